@@ -122,7 +122,7 @@ async def test_locks_are_refused_where_several_servers_accept_writes(dialect: st
         node.remove()
 
 
-# contract: V2, L8; case: U35
+# contract: L8; case: U35
 @SERVERS
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("notices", [False, True], ids=["at the end", "in the handler"])
@@ -170,7 +170,7 @@ async def test_a_server_that_dies_in_a_transactional_job_costs_no_attempt(
     assert f"attempt 1 was undone, and isn't counted: database 'default' ({database.dialect}://127.0.0.1" in caplog.text
 
 
-# contract: V2, K2; case: U36
+# contract: K2; case: U36
 @pytest.mark.databases("mariadb", reason="U36: Galera is MariaDB's")
 def test_a_galera_node_without_quorum_is_an_outage(app: App) -> None:
     db = app.databases["default"]
@@ -185,7 +185,7 @@ def test_a_galera_node_without_quorum_is_an_outage(app: App) -> None:
         db.run(answer)
 
 
-# contract: V2; case: U37
+# contract: K2; case: U37
 @pytest.mark.databases("postgresql", reason="U37: several hosts in a URL are PostgreSQL's")
 def test_messages_name_all_hosts_and_the_error(database: Database) -> None:
     app = App("postgresql://postgres@/shop?host=127.0.0.1:1&host=127.0.0.2:1&connect_timeout=2")
