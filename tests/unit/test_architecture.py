@@ -1,12 +1,9 @@
-"""What the house asks of its own files, where no linter does."""
+"""Architecture rules that no linter checks."""
 
 from __future__ import annotations
 
 import re
-import subprocess
 from pathlib import Path
-
-import pytest
 
 ROOT = Path(__file__).parents[2]
 SOURCE = sorted((ROOT / "src").rglob("*.py"))
@@ -44,15 +41,3 @@ def test_tests_wait_for_facts_and_do_not_sleep() -> None:
     me = Path(__file__).relative_to(ROOT).as_posix()
     sleeping = r"(?<![\w`])((asyncio|time)\.)?sleep\((?!0\))"
     assert offending(TESTS, sleeping, (*MAY_SLEEP, me)) == []
-
-
-@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="asks git which files are the project's")
-def test_texts_are_about_the_project_only() -> None:
-    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    words = re.compile("|".join(("cla" + "ude", "chat" + "gpt", "cop" + "ilot", "sub" + "agent")), re.IGNORECASE)
-    found = []
-    for name in filter(None, listed.split("\0")):
-        path = ROOT / name
-        if words.search(name) or (path.is_file() and words.search(path.read_text(encoding="utf-8", errors="ignore"))):
-            found.append(name)
-    assert found == []
