@@ -33,6 +33,10 @@ class MariaDB(MySQL):
     for_share: ClassVar[str] = "LOCK IN SHARE MODE NOWAIT"
     returning: ClassVar[str] = " RETURNING token, id"
 
+    def or_update(self, key: str, *columns: str) -> str:
+        # MariaDB has no row alias, and MySQL has deprecated VALUES().
+        return f"ON DUPLICATE KEY UPDATE {', '.join(f'{column} = VALUES({column})' for column in columns)}"
+
     def claim(self, conn: Connection, db: DbLike, source: Source, limit: int, suspects: int | None) -> list[Claimed]:
         levels = scan.due_levels(self.levels(conn, db, source))
         if len(levels) != 1 or len(set(lease_of(source).values())) != 1 or db.in_transaction(conn):
