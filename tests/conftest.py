@@ -25,7 +25,7 @@ from support.jobtable import JobTable
 from support.kill import KillKit
 from support.leaks import LeakWatch
 
-SERVERS = ("postgresql", "mariadb")
+SERVERS = ("postgresql", "mariadb", "mysql")
 DIALECTS = ("sqlite", *SERVERS)
 IN_CI = os.environ.get("CI") == "true"
 WATCHED = ("contract", "races")  # folders whose tests may leave nothing behind
@@ -184,7 +184,7 @@ def app(app_factory: Callable[..., Any], jobs: Any, ping: Any) -> Any:
 
 @pytest.fixture
 def own_server(dialect: str) -> own.OwnServer:
-    """A throw-away server of the suite's own (PostgreSQL, MariaDB) that the test may stop, pause, kill and start."""
+    """A throw-away server of the suite's own that the test may stop, pause, kill and start."""
     try:
         return servers.own_server(dialect)
     except own.CannotStart as failure:

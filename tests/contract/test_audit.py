@@ -102,7 +102,9 @@ def test_it_commits_and_rolls_back_with_the_deed(app: App, table: JobTable, engi
     assert told(app) == [("replay", {"state": "dead"}, 2, "me"), ("purge", {"id": ids[0]}, 1, None)]
 
 
-@pytest.mark.databases("mariadb", reason="E2: elsewhere a session's character set has every character, or is converted")
+@pytest.mark.databases(
+    "mariadb", "mysql", reason="E2: elsewhere a session's character set has every character, or is converted"
+)
 def test_texts_stay_whole_in_a_session_of_an_older_character_set(app: App, table: JobTable, database: Database) -> None:
     # contract: O6, O2
     [id_] = table.dead(job="Überweisung 支付", key="ключ")

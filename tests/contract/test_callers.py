@@ -70,7 +70,7 @@ def test_postgresql_sees_one_transaction_and_no_setting_changed(
     assert counts(engine) == ((1, 5) if commit else (0, 0))
 
 
-@pytest.mark.databases("mariadb", reason="C17: there the server counts what a session sends, by kind")
+@pytest.mark.databases("mariadb", "mysql", reason="C17: there the server counts what a session sends, by kind")
 @pytest.mark.parametrize("commit", [True, False])
 def test_mariadb_counts_no_statement_but_reads_and_inserts(
     app: App, ping: Any, engine: sa.Engine, commit: bool

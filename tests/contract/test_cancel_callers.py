@@ -138,7 +138,7 @@ async def test_a_key_that_it_frees_in_an_async_transaction(app: App, table: JobT
     assert table.states([old.id, new.id]) == ["cancelled", "pending"]
 
 
-@pytest.mark.databases("mariadb", reason="E4: elsewhere a statement sees what is committed before it")
+@pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
 def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable, engine: sa.Engine) -> None:
     # contract: O4, E4
     claimed, ended, replayed, gone = table.add(4)
@@ -164,7 +164,7 @@ def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable,
     assert table.states([claimed, ended, replayed, late.id]) == ["running", "succeeded", "cancelled", "cancelled"]
 
 
-@pytest.mark.databases("mariadb", reason="E4: elsewhere a statement sees what is committed before it")
+@pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
 def test_a_replay_takes_a_cancel_back_that_its_snapshot_does_not_show(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:
@@ -219,7 +219,7 @@ def test_another_database_is_refused(app: App, table: JobTable) -> None:  # cont
     assert table.states([id_]) == ["pending"]
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="E4: SQLite has one writer at a time")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
 def test_it_waits_for_another_cancel_of_the_same_record_only_and_not_for_ever(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:

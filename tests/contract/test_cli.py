@@ -346,7 +346,7 @@ def test_a_signal_ends_the_waiting(database: Database, folder: Path, run: Callab
     assert worker.end() == 0
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="C24: SQLite has no login")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C24: SQLite has no login")
 def test_a_wrong_login_is_refused_at_once_although_run_may_wait(
     cli: Cli, database: Database, run: Callable[..., Running], monkeypatch: pytest.MonkeyPatch
 ) -> None:

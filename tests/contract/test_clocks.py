@@ -155,7 +155,7 @@ def test_one_attempt_that_times_out_is_one_start(engine: sa.Engine, dialect: str
 
 # --- C73, C74: a client whose clock is wrong --------------------------------------------------------------------------
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="L2: SQLite's clock is the host's")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's")
 
 
 @pytest.fixture

@@ -233,7 +233,7 @@ def test_many_answer_each_item_in_order(case: Case, joined: bool) -> None:
 # --- whose clock -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="L2: SQLite's clock is the host's")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's")
 def test_the_age_is_by_the_databases_clock(
     app_factory: AppFactory, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

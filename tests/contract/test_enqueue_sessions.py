@@ -20,9 +20,11 @@ from support.jobtable import statements
 
 AppFactory = Callable[..., App]
 MARIADB = pytest.mark.databases(
-    "mariadb", reason="S5: the others have neither modes nor packets, and one character set"
+    "mariadb", "mysql", reason="S5: the others have neither modes nor packets, and one character set"
 )
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="L2: SQLite's clock is the host's, and it has no zone")
+SERVERS = pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's, and it has no zone"
+)
 EMOJI = "a\U0001f600b"
 
 
@@ -59,7 +61,8 @@ def payload(app: App, id_: int) -> bytes:
 @MARIADB
 def test_whatever_the_callers_sql_mode_is(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E2, S5
-    modes = ["", "ANSI", "ORACLE", "NO_BACKSLASH_ESCAPES", "TRADITIONAL", "EMPTY_STRING_IS_NULL", "MSSQL"]
+    modes = ["", "ANSI", "NO_BACKSLASH_ESCAPES", "TRADITIONAL"]
+    modes += ["ORACLE", "EMPTY_STRING_IS_NULL", "MSSQL"] if engine.name == "mariadb" else ["TIME_TRUNCATE_FRACTIONAL"]
     for mode in [*modes, "NO_BACKSLASH_ESCAPES,ANSI_QUOTES,PIPES_AS_CONCAT", "PAD_CHAR_TO_FULL_LENGTH"]:
         text, key = "it's \\ \" ` \x00 é", f"k\\'\"{mode}"
         with engine.begin() as conn:

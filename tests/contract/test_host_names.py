@@ -17,7 +17,7 @@ from support.databases import Database
 from support.proxy import Proxy
 from support.waiting import wait_until_async
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="SQLite has no host")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no host")
 
 
 @pytest.fixture

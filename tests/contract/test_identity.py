@@ -16,7 +16,7 @@ from support.databases import Database, SQLite, make_database
 from support.live import Live
 
 AppFactory = Callable[..., App]
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="E3: a SQLite connection stays with its file")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E3: a SQLite connection stays with its file")
 
 
 @pytest.fixture
@@ -123,6 +123,7 @@ def test_what_leads_to_the_same_tables_is_accepted_by_whatever_url(
         "sqlite": lambda url: url.set(database=str(url.database).replace("/test.db", "/./test.db")),
         "postgresql": lambda url: url.update_query_dict({"application_name": "another"}),
         "mariadb": lambda url: url.set(drivername="mysql+pymysql").update_query_dict({"charset": "utf8mb4"}),
+        "mysql": lambda url: url.set(drivername="mysql+pymysql").update_query_dict({"charset": "utf8mb4"}),
     }
     same = sa.create_engine(other_ways[database.dialect](database.sync_url))
     with same.begin() as conn:
@@ -139,6 +140,7 @@ def test_a_session_that_was_sent_elsewhere_is_refused(
     here, there = {
         "postgresql": ("SET search_path TO public", "SET search_path TO tenant"),
         "mariadb": (f"USE {database.parsed.database}", f"USE {elsewhere.parsed.database}"),
+        "mysql": (f"USE {database.parsed.database}", f"USE {elsewhere.parsed.database}"),
     }[database.dialect]
     with engine.connect() as conn:
         ping.enqueue(connection=conn)

@@ -15,16 +15,18 @@ from support.databases import Database
 LIMITED = {
     "postgresql": {"options": "-cidle_in_transaction_session_timeout=1000"},
     "mariadb": {"init_command": "SET SESSION idle_transaction_timeout = 1, wait_timeout = 60"},
+    "mysql": {"init_command": "SET SESSION wait_timeout = 60"},
 }
 LOOK = {
     "postgresql": "SELECT current_setting('idle_in_transaction_session_timeout') || current_setting('timezone')"
     " || current_setting('tcp_keepalives_idle')",
     "mariadb": "SELECT concat(@@idle_transaction_timeout, ' ', @@idle_write_transaction_timeout, ' ', @@wait_timeout)",
+    "mysql": "SELECT concat(@@wait_timeout)",
 }
-LONG = {"postgresql": "3hUTC10", "mariadb": "10800 10800 10800"}
+LONG = {"postgresql": "3hUTC10", "mariadb": "10800 10800 10800", "mysql": "10800"}
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="C6: a file has no sessions")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: a file has no sessions")
 async def test_a_limit_for_idle_sessions_ends_no_hold(database: Database, dialect: str) -> None:
     # contract: C1, C6, L3, L8
     db = Store("default", make_url(database.url).update_query_dict(LIMITED[dialect]))

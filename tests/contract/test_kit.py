@@ -514,7 +514,7 @@ def test_a_connection_can_hold_the_tables_too(news: News, engine: sa.Engine) -> 
     assert sa.inspect(engine).get_table_names() == []
 
 
-@pytest.mark.databases("mariadb", reason="S1: elsewhere DDL is part of the transaction")
+@pytest.mark.databases("mariadb", "mysql", reason="S1: elsewhere DDL is part of the transaction")
 def test_a_connection_without_the_tables_is_refused_where_they_would_commit(news: News, engine: sa.Engine) -> None:
     # contract: X1, S1
     declared(news)

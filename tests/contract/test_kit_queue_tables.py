@@ -35,7 +35,7 @@ from support import ready
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 FORMS = {"row lock": RowLock(), "lease": Lease(60), "advisory": AdvisoryLock("accounts-{account}")}
 PLACES = [("file", "sqlite"), ("engine", "postgresql"), ("engine", "mariadb"), ("connection", "postgresql"),
-          ("connection", "mariadb")]  # fmt: skip
+          ("connection", "mariadb"), ("engine", "mysql"), ("connection", "mysql")]  # fmt: skip
 
 
 def everywhere(name: str, *, file: Sequence[Any], engine: Sequence[Any], connection: Sequence[Any]) -> Any:

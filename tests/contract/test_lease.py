@@ -22,7 +22,7 @@ from support.databases import Database
 from support.jobtable import LEASE_MS, NOON, JobTable
 from support.races import Blocker
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="L4: SQLite has no row locks")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
 KINDS = ("ack", "retry", "failed", "dead", "blocked", "snooze", "returned")
 ENDED = ("succeeded", "dead", "blocked", "cancelled")
 

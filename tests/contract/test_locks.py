@@ -259,7 +259,7 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
         table.db.run(source.claim, 5, Skip(limited=True))
 
 
-@pytest.mark.databases("mariadb", reason="F1: only here does the turn change the session")
+@pytest.mark.databases("mariadb", "mysql", reason="F1: only here does the turn change the session")
 def test_the_turn_leaves_the_session_as_it_was(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, C1
     first, second = with_locks(table, "a", "b")
@@ -372,7 +372,7 @@ def test_cases_in_a_transaction_dont_wait_for_each_other(
 # --- somebody has the record, or the turn ---------------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="F1: on SQLite, nobody else can write meanwhile")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, nobody else can write meanwhile")
 def test_a_record_that_somebody_has_locked_keeps_nobody_out(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, F2, C2; case: C13
     first, second, other = with_locks(table, "a", "a", "b")
@@ -384,7 +384,7 @@ def test_a_record_that_somebody_has_locked_keeps_nobody_out(table: JobTable, eng
     assert take(table, 5) == [first]
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="F1: on SQLite, one worker at a time writes anyway")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, one worker at a time writes anyway")
 def test_only_one_claim_waits_for_a_worker_that_stands_still(table: JobTable, database: Database) -> None:
     # contract: F1, F5
     [locked] = with_locks(table, "a")

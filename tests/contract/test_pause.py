@@ -164,7 +164,9 @@ def test_in_the_callers_transaction(app: App, engine: sa.Engine) -> None:  # con
     ]
 
 
-@pytest.mark.databases("mariadb", reason="E2: elsewhere a statement sees what is committed, in every character set")
+@pytest.mark.databases(
+    "mariadb", "mysql", reason="E2: elsewhere a statement sees what is committed, in every character set"
+)
 def test_in_a_blind_session_of_an_older_character_set(app: App, database: Database) -> None:  # contract: O5, E4
     old = sa.create_engine(database.sync_url.update_query_dict({"charset": "latin1"}))
     with Session(old) as session, session.begin():

@@ -252,7 +252,7 @@ async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], e
     await app.aclose()
 
 
-@pytest.mark.databases("sqlite", "mariadb", reason="J1: what PostgreSQL takes is refused elsewhere")
+@pytest.mark.databases("sqlite", "mariadb", "mysql", reason="J1: what PostgreSQL takes is refused elsewhere")
 def test_a_pooler_is_refused_where_there_is_none(database_url: str) -> None:
     # contract: J1, M1
     # case: C25

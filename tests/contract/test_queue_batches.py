@@ -154,8 +154,9 @@ async def test_a_row_with_an_unreadable_column_stops_no_other(live: Live, form: 
         "sqlite": ["attempt = 'x'", "run_at = '0000 or so'", "priority = 'high', headers = x'ff00'"],
         "postgresql": ["attempt = 2147483647", "run_at = '-infinity'", "priority = -2147483648, headers = '{'"],
         "mariadb": ["attempt = 2147483647", "run_at = '0000-00-00'", "priority = -2147483648, headers = '{'"],
+        "mysql": ["attempt = 2147483647", "run_at = '0000-00-00'", "priority = -2147483648, headers = '{'"],
     }[database.dialect]
-    if database.dialect == "mariadb":
+    if database.dialect in {"mariadb", "mysql"}:
         odd[1] = "run_at = '0001-01-01'"
     for id_, change in zip((2, 4, 6), odd, strict=True):
         mail.execute(f"UPDATE mail SET {change} WHERE id = {id_}")

@@ -136,7 +136,7 @@ def test_a_row_at_its_last_attempt_is_not_set_aside_while_it_is_in_work(live: Li
         assert sorted(mail.bodies(letters)) == sorted(["in work", *mail.bodies(letters)[1:]])
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="C6: on SQLite one process alone claims by keys")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: on SQLite one process alone claims by keys")
 def test_a_row_in_work_whose_key_is_changed_is_nobody_elses(live: Live) -> None:
     # contract: C6, C5, Q2
     mail = Queue(live, "advisory", "attempt", "group", key="to-{kind}")
@@ -261,4 +261,4 @@ def test_each_row_by_lease_costs_the_same_few_statements(
                 hand.end(hand.take())
             rounds.append(list(sent))
     assert rounds[0] == rounds[1]  # so that they are prepared once
-    assert len(rounds[0]) <= {"postgresql": 8, "mariadb": 9, "sqlite": 12}[database.dialect]
+    assert len(rounds[0]) <= {"postgresql": 8, "mariadb": 9, "mysql": 9, "sqlite": 12}[database.dialect]

@@ -90,7 +90,7 @@ TIMES: dict[str, Callable[[str], Any]] = {
     "aware": lambda _: Aware(),
     "epoch": lambda _: Epoch(),
     "seconds": WHOLE_SECONDS.__getitem__,
-    "utc": lambda dialect: mysql.TIMESTAMP(fsp=3, timezone=True) if dialect == "mariadb" else Instant,
+    "utc": lambda dialect: mysql.TIMESTAMP(fsp=3, timezone=True) if dialect in {"mariadb", "mysql"} else Instant,
 }
 PAYLOADS: dict[str, tuple[Any, Callable[[str], Any], type]] = {
     "bytes": (sa.LargeBinary(200), str.encode, bytes),
@@ -261,7 +261,7 @@ async def test_a_table_without_payload_hands_its_rows_over(live: Live, form: str
     assert set(others[0]) == {column.name for column in queue.table.c}
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="Q1: every integer of SQLite has 64 bits")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Q1: every integer of SQLite has 64 bits")
 async def test_a_key_may_be_wider_than_it_is_described(live: Live, form: str, dialect: str) -> None:
     # contract: Q1, Q2
     mail = Queue(live, form, key="one at a time")

@@ -21,7 +21,7 @@ from support.queue_tables import FORMS, Hand, Queue, claim_of, skip_missing
 from support.waiting import wait_until_async
 
 PAGE = Path(__file__).parents[2] / "docs" / "queue-tables.md"
-HEADINGS = {"postgresql": "PostgreSQL", "mariadb": "MariaDB, MySQL", "sqlite": "SQLite"}
+HEADINGS = {"postgresql": "PostgreSQL", "mariadb": "MariaDB, MySQL", "mysql": "MariaDB, MySQL", "sqlite": "SQLite"}
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ def test_a_row_moves_with_the_columns_that_nobody_described(
     # contract: Q2, Q3, Q6
     mail = Queue(Live(app_factory, database), skip_missing(form, dialect), "attempt")
     mail.letters()
-    name = "`Note`" if dialect == "mariadb" else '"Note"'
+    name = "`Note`" if dialect in {"mariadb", "mysql"} else '"Note"'
     mail.execute(f"ALTER TABLE mail ADD COLUMN {name} varchar(20)")
     mail.add("a")
     options = {"max_attempts": 1, "dead_letter": "failed_mail"}

@@ -338,7 +338,7 @@ async def test_a_start_waits_for_a_table_that_somebody_alters(
         await live.app.aclose()
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="K2: a file has no sessions")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: a file has no sessions")
 async def test_a_start_whose_session_is_ended_begins_again(
     live: Live, dialect: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

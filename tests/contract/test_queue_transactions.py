@@ -155,7 +155,9 @@ async def test_an_end_that_the_commit_refuses_is_a_failed_attempt(live: Live, fo
 
 
 @KINDS
-@pytest.mark.databases("postgresql", "mariadb", reason="L8: on SQLite nobody else can write while the handler does")
+@pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="L8: on SQLite nobody else can write while the handler does"
+)
 async def test_the_effects_of_who_lost_its_lease_are_undone(live: Live, database: Database, is_async: bool) -> None:
     # contract: L3, L8, Q6
     mail = Queue(live, "lease", "attempt", "run_at", seconds=60)

@@ -142,7 +142,7 @@ def test_dry_run_counts_a_key_once_over_batches(app: App, table: JobTable) -> No
     assert app.records.release() == Done(201, 1)
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="O3: SQLite has no locked rows")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O3: SQLite has no locked rows")
 def test_a_record_that_somebody_has_locked_is_passed_over(app: App, table: JobTable, database: Database) -> None:
     # contract: O3
     first, second = blocked(table, 2)
@@ -155,7 +155,7 @@ def test_a_record_that_somebody_has_locked_is_passed_over(app: App, table: JobTa
     assert app.records.release() == Done(1, 0)
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="E4: SQLite has one writer at a time")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
 def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O3, E4
     app.databases["default"].wait_ms = 300
     app.close()  # connections with the shorter bound
@@ -197,7 +197,7 @@ def test_a_conflict_leaves_the_callers_transaction_usable(
 
 
 @pytest.mark.parametrize("name", ["post", "mail"])
-@pytest.mark.databases("mariadb", reason="E4: elsewhere a statement sees what is committed before it")
+@pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
 def test_a_blind_snapshot_sees_no_key_and_takes_none(app: App, table: JobTable, engine: sa.Engine, name: str) -> None:
     # contract: O3, E4
     [old] = blocked(table, key="k", job=name)

@@ -300,7 +300,7 @@ def test_the_new_time_has_the_one_form(app: App, table: JobTable, engine: sa.Eng
     assert all(time[10] == " " and time[19] == "." for time in times)
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="O2: SQLite has no locked rows")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O2: SQLite has no locked rows")
 @pytest.mark.parametrize("what", ["replay", "purge"])
 def test_a_record_that_somebody_has_locked_is_passed_over(
     app: App, table: JobTable, database: Database, what: str
@@ -318,7 +318,7 @@ def test_a_record_that_somebody_has_locked_is_passed_over(
     assert second is not None
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="E4: SQLite has one writer at a time")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
 def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O2, E4
     app.databases["default"].wait_ms = 300
     app.close()  # connections with the shorter bound

@@ -921,7 +921,9 @@ def test_a_thousand_schedules_cost_one_statement_an_idle_pass(office: Office) ->
     assert 0 < wait <= 60
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="T5: SQLite has one writer, and the other waits for its turn")
+@pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="T5: SQLite has one writer, and the other waits for its turn"
+)
 def test_another_scheduler_that_is_at_it_is_passed_over_in_silence(
     office: Office, database: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

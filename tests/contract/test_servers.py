@@ -30,7 +30,7 @@ from support.urls import plain, sync_url
 from support.waiting import wait_until_async
 
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="V2: SQLite has no server")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V2: SQLite has no server")
 
 
 # contract: E4; case: U5

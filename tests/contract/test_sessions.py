@@ -24,7 +24,7 @@ from support.live import Live
 from support.waiting import Signals, wait_until, wait_until_async
 
 pytestmark = pytest.mark.databases(
-    "postgresql", "mariadb", reason="C1, C6: no session of SQLite's holds single records"
+    "postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds single records"
 )
 slow = pytest.mark.slow
 # Each is proven in either form; what the loops share the long run takes alone.
@@ -32,7 +32,7 @@ KINDS = pytest.mark.parametrize(
     "kind",
     ["async", "sync transactional", pytest.param("sync", marks=slow), pytest.param("async transactional", marks=slow)],
 )
-SLEEP = {"postgresql": "SELECT pg_sleep(60)", "mariadb": "SELECT SLEEP(60)"}
+SLEEP = {"postgresql": "SELECT pg_sleep(60)", "mariadb": "SELECT SLEEP(60)", "mysql": "SELECT SLEEP(60)"}
 
 
 @pytest.fixture(params=HELD)

@@ -16,7 +16,7 @@ from support.jobtable import NOON, JobTable, statements
 from support.races import Blocker
 
 pytestmark = pytest.mark.core
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="L6: SQLite has no row locks")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L6: SQLite has no row locks")
 SETTLED, LOST, BUSY = SettleResult.SETTLED, SettleResult.LOST, SettleResult.BUSY
 
 

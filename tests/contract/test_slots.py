@@ -17,7 +17,7 @@ from support.queue_tables import Queue
 from support.waiting import wait_until, wait_until_async
 
 SLOTS = {"leased": 2, "charges": 2, "locked": 3, "keyed": 3}
-ON_SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="C1: SQLite has no row locks")
+ON_SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1: SQLite has no row locks")
 
 
 class Busy:

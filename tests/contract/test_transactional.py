@@ -258,7 +258,7 @@ async def test_a_transaction_that_the_handler_ended_by_hand_fails_the_attempt(
     assert (record.state, record.error_class) == ("dead", "rowlock.errors.TransactionMisuse")
 
 
-@pytest.mark.databases("mariadb", reason="L8: elsewhere DDL does not commit")
+@pytest.mark.databases("mariadb", "mysql", reason="L8: elsewhere DDL does not commit")
 async def test_ddl_that_commits_fails_the_attempt(live: Live, receipts: Callable[[], list[str]]) -> None:
     # contract: L8
     def act(ctx: Context, attempt: int) -> None:
@@ -271,7 +271,7 @@ async def test_ddl_that_commits_fails_the_attempt(live: Live, receipts: Callable
 
 
 @KINDS
-@pytest.mark.databases("mariadb", reason="L8: elsewhere no statement sets a session to commit by itself")
+@pytest.mark.databases("mariadb", "mysql", reason="L8: elsewhere no statement sets a session to commit by itself")
 async def test_a_session_that_commits_by_itself_is_no_other_handler_s(
     live: Live, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
@@ -653,7 +653,7 @@ async def test_its_timeout_starts_when_it_has_the_file(
     assert (record.state, record.attempt, receipts()) == ("succeeded", 1, ["one 1"])
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="K2: SQLite is a file: there is no network")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite is a file: there is no network")
 @pytest.mark.parametrize(
     ("where", "is_async"),
     [("SAVEPOINT rowlock_", True), ("RELEASE SAVEPOINT rowlock_", True), ("COMMIT", True), ("COMMIT", False)],
@@ -717,7 +717,7 @@ async def test_a_commit_that_was_not_answered(
     assert not live.told("lost"), "the effect of the first try was recognised"
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="L8: SQLite has no connection to cut")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L8: SQLite has no connection to cut")
 @KINDS
 async def test_a_connection_that_is_cut_undoes_the_attempt(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, engine: sa.Engine, dialect: str
@@ -750,7 +750,7 @@ async def test_a_connection_that_is_cut_undoes_the_attempt(
 # --- before it starts ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="C8: SQLite has one place")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8: SQLite has one place")
 async def test_a_pool_without_room_for_them_is_refused(app_factory: Callable[..., App], database: Database) -> None:
     # contract: C8
     def app(pool: int) -> App:
@@ -838,7 +838,9 @@ def test_a_handler_alone_works_on_the_connection_of_the_test(engine: sa.Engine) 
 
 
 @KINDS
-@pytest.mark.databases("postgresql", "mariadb", reason="L8: on SQLite such a handler keeps the write lock to its end")
+@pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="L8: on SQLite such a handler keeps the write lock to its end"
+)
 @pytest.mark.parametrize("ends", ["goes on", "raises"])
 async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, ends: str

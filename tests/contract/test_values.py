@@ -289,7 +289,7 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
 ) -> None:
     # contract: W3, S5
     # case: C61
-    if not strict and dialect != "mariadb":
+    if not strict and dialect not in {"mariadb", "mysql"}:
         pytest.skip("only mariadb: C61: the others have no mode in which texts are cut off")
     made = bench(Texts)
     frame = len(made.job.wire.encode(Texts()).encode())
@@ -319,7 +319,7 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     assert made.got == [of(size) for size in sizes] * 3
 
 
-@pytest.mark.databases("mariadb", reason="C61: only its servers bound the length of a statement")
+@pytest.mark.databases("mariadb", "mysql", reason="C61: only its servers bound the length of a statement")
 def test_a_server_that_takes_only_small_statements(
     own_server: OwnServer, own_database: Database, app_factory: AppFactory
 ) -> None:

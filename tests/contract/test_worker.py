@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import re
 import threading
@@ -28,7 +29,7 @@ from support.live import Live
 from support.races import Blocker
 from support.waiting import Signals, wait_until, wait_until_async
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="L4: SQLite has no row locks")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
 S = r"[`\"]?"
 CLAIM = rf"SET {S}state{S} = 'running'"
 SETTLE = rf"SET {S}state{S} = 'succeeded'"
@@ -74,7 +75,7 @@ async def test_one_worker_runs_async_and_sync_handlers_of_many_queues_at_once(ma
             assert all_there.wait(20)
 
         def without_default(function: Any, prefix: str) -> Any:
-            if asyncio.iscoroutinefunction(function):
+            if inspect.iscoroutinefunction(function):
 
                 async def bound() -> None:
                     await function(prefix)

@@ -266,7 +266,7 @@ def test_signals_while_idle_and_before_the_first_claim(
 
 
 # contract: M5, M6, K2
-@pytest.mark.databases("postgresql", "mariadb", reason="M6: a file is not waited for")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="M6: a file is not waited for")
 def test_a_signal_while_the_worker_waits_for_its_database(kill_kit, database) -> None:
     from support.proxy import Proxy
 

@@ -7,11 +7,13 @@ import sqlalchemy as sa
 
 from support.story import Table, complaints, logged, mostly_slow, wait_logged
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="L5: on SQLite the lease covers the timeout instead")
+SERVERS = pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="L5: on SQLite the lease covers the timeout instead"
+)
 
 
 # contract: L4, L7, K3; case: C02, C09
-@mostly_slow("postgresql", ("postgresql", "mariadb"))  # L5: on SQLite the lease covers the timeout instead
+@mostly_slow("postgresql", ("postgresql", "mariadb", "mysql"))  # L5: on SQLite the lease covers the timeout instead
 def test_long_blocking_and_burning_handlers_keep_their_leases(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         """

@@ -13,7 +13,7 @@ from support.proxy import Proxy
 from support.story import Table, complaints, logged, wait_logged
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.databases("postgresql", "mariadb", reason="K2: SQLite is a file: there is no network")
+pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: SQLite is a file: there is no network")
 LOST = ["reset", pytest.param("blackhole", marks=pytest.mark.slow)]  # whose answer is waited for: 10 s
 
 

@@ -15,7 +15,9 @@ from support.proxy import Proxy
 from support.story import Table, complaints, logged, wait_logged
 from support.waiting import wait_until
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="K2: SQLite is a file, and has no server to lose")
+SERVERS = pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="K2: SQLite is a file, and has no server to lose"
+)
 JOBS = """
 @jobs.job(name="held", max_attempts=3, timeout=60, lease=60)
 async def held(ctx: Context) -> None:
@@ -224,7 +226,9 @@ def test_a_refused_login_is_told_at_once_and_not_waited_for(
 ) -> None:
     """C24: nobody's waiting makes a wrong password right."""
     kit = kill_kit(JOBS, own_database, job={"poll_ms": 50})
-    wrong = make_url(own_database.url).set(username="root" if dialect == "mariadb" else "nobody", password="hunter2")
+    wrong = make_url(own_database.url).set(
+        username="root" if dialect in {"mariadb", "mysql"} else "nobody", password="hunter2"
+    )
     worker = kit.start(url=wrong.render_as_string(hide_password=False))
     _refused(worker)
     assert "password" in worker.stderr
@@ -238,7 +242,7 @@ def test_a_database_that_is_read_only_for_a_while(
     kit = kill_kit(JOBS, own_database, job={"poll_ms": 50})
     held = kit.module.held.enqueue().id
     url = own_database.url
-    if dialect == "mariadb":  # root may write on a read-only server
+    if dialect in {"mariadb", "mysql"}:  # root may write on a read-only server
         own_table.write("CREATE OR REPLACE USER app@'127.0.0.1' IDENTIFIED BY 'app'")
         own_table.write(f"GRANT ALL ON {own_database.parsed.database}.* TO app@'127.0.0.1'")
         url = make_url(url).set(username="app", password="app").render_as_string(hide_password=False)
@@ -263,7 +267,7 @@ def test_a_database_that_is_read_only_for_a_while(
 
 def _read_only(database: Database, table: Table, dialect: str, on: bool) -> None:
     """PostgreSQL: sessions that are opened meanwhile stay read-only for ever, as on a server that was demoted."""
-    if dialect == "mariadb":
+    if dialect in {"mariadb", "mysql"}:
         table.write(f"SET GLOBAL read_only = {int(on)}")
         return
     name = database.parsed.database

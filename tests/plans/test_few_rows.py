@@ -19,7 +19,7 @@ from support.jobtable import JobTable
 
 
 @pytest.mark.databases(
-    "mariadb", reason="L4: InnoDB locks every row that a statement reads; the other plans are measured"
+    "mariadb", "mysql", reason="L4: InnoDB locks every row that a statement reads; the other plans are measured"
 )
 def test_rows_that_are_named_are_found_by_their_ids(database: Database, engine: sa.Engine) -> None:
     # contract: L4, C2

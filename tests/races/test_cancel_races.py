@@ -28,7 +28,7 @@ from support.jobtable import JobTable
 from support.races import Blocker, in_background, wait_for_waiters
 from support.waiting import in_threads, wait_until
 
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="O4: SQLite has one writer and no row locks")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O4: SQLite has one writer and no row locks")
 WAYS = pytest.mark.parametrize("how", ["changes it", "only locks it", "rolls back"])
 SHORT = timedelta(milliseconds=300)
 

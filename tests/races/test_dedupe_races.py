@@ -17,7 +17,9 @@ from support.waiting import barrier, in_threads, wait_until
 
 AppFactory = Callable[..., App]
 HOUR = timedelta(hours=1)
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="E4: SQLite has one write transaction at a time")
+SERVERS = pytest.mark.databases(
+    "postgresql", "mariadb", "mysql", reason="E4: SQLite has one write transaction at a time"
+)
 
 
 @pytest.fixture

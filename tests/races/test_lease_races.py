@@ -24,7 +24,7 @@ from support.races import Blocker, in_background
 from support.waiting import in_threads, wait_until
 
 pytestmark = pytest.mark.core
-SERVERS = pytest.mark.databases("postgresql", "mariadb", reason="L4: SQLite has no row locks")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
 SHORT = timedelta(milliseconds=150)
 LEASE_MS = 60_000
 

@@ -107,14 +107,14 @@ def test_two_replays_of_one_record(app: App, table: JobTable) -> None:  # contra
     assert [entry.count for entry in app.audit.list().items] == [1]
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="E4: SQLite has one write transaction at a time")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one write transaction at a time")
 def test_a_replay_that_loses_its_key_between_look_and_write(
     app: App, table: JobTable, database: Database, engine: sa.Engine
 ) -> None:
     # contract: O2, E4
     lost, free = table.dead(key="k")[0], table.dead()[0]
     at = "'2027-01-01 00:00:00.000000'"
-    key = "`key`" if database.dialect == "mariadb" else "key"
+    key = "`key`" if database.dialect in {"mariadb", "mysql"} else "key"
     with Blocker(database) as other:  # a plain INSERT of somebody's: it takes no lock that is looked at first
         other.execute(
             "INSERT INTO rowlock_job (job, fingerprint, payload, queue, priority, state, run_at, attempt,"

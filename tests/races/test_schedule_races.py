@@ -81,7 +81,7 @@ def minutes(table: JobTable) -> list[int]:
     return [(row.run_at - NOON) // MINUTE for row in table.rows()]
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="T5: on SQLite the second waits, see below")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: on SQLite the second waits, see below")
 def test_a_second_scheduler_passes_over_a_cursor_that_is_held(table: JobTable) -> None:
     # contract: T5; case: C41
     tick = job()
@@ -185,7 +185,7 @@ def test_a_cursor_that_is_forgotten_under_a_pass_is_not_judged(table: JobTable) 
     assert minutes(table) == []
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="T5: SQLite has one writer")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: SQLite has one writer")
 def test_of_two_names_both_cursors_are_had_or_none(table: JobTable) -> None:
     # contract: J4, T5: a program of the earlier name is in the middle of a pass
     old, new = job(name="old"), job(name="new", aliases=("old",))

@@ -55,7 +55,7 @@ def test_a_record_that_is_replayed_between_look_and_deletion_survives(table: Job
     assert left(table) == [first, second]
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="C7: on SQLite one transaction writes at a time")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C7: on SQLite one transaction writes at a time")
 def test_a_row_that_somebody_holds_is_passed_over_and_waited_for_by_nobody(table: JobTable, database: Database) -> None:
     # contract: N3, L2
     table.add(2_000, state="dead", finished_at=table.now())  # MariaDB reads a table of five rows whole, and waits

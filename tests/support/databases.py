@@ -149,7 +149,8 @@ class MariaDB(Database):
 
     def _processes(self) -> list[sa.Row]:
         return self.server.run(
-            "SELECT id, command, state, info FROM information_schema.processlist WHERE db = :name",
+            "SELECT id AS id, command AS command, state AS state, info AS info"
+            " FROM information_schema.processlist WHERE db = :name",
             name=self.parsed.database,
         )
 
@@ -177,6 +178,10 @@ class MariaDB(Database):
         self.server.run(f"DROP DATABASE IF EXISTS {self.parsed.database}")
 
 
+class MySQL(MariaDB):
+    dialect = "mysql"
+
+
 def make_database(server: Server, dialect: str) -> Database:
     """A new, empty database on this server; `clear()` gives it back."""
-    return {"postgresql": PostgreSQL, "mariadb": MariaDB}[dialect].make(server)
+    return {"postgresql": PostgreSQL, "mariadb": MariaDB, "mysql": MySQL}[dialect].make(server)

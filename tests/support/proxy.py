@@ -47,6 +47,16 @@ def _reset(writer: asyncio.StreamWriter) -> None:
     writer.transport.abort()
 
 
+def _without_tls(greeting: bytes) -> bytes:
+    """Clear CLIENT_SSL (0x0800) in a MySQL server's first packet, Protocol::HandshakeV10."""
+    if greeting[4:5] != b"\x0a":  # an error packet
+        return greeting
+    changed = bytearray(greeting)
+    # After the version come its NUL, the connection id (4 bytes), salt (8), a filler, and the flags, low byte first.
+    changed[greeting.index(0, 5) + 15] &= ~0x08
+    return bytes(changed)
+
+
 class Proxy:
     """Runs on a thread of its own from `with` to its end. `cut` is set when `after` has done its work."""
 
@@ -163,13 +173,15 @@ class Proxy:
             link.server.close()
 
     async def _down(self, link: _Link, reader: asyncio.StreamReader) -> None:
+        # MySQL's drivers take TLS if it is offered, and the proxy has to read what passes.
+        hide_tls = self._target.get_backend_name() != "postgresql" and "ssl" not in " ".join(self._target.query)
         async for data in self._chunks(reader):
             if link.cut:
                 self.cut.set()
                 if link.cut == "reset":
                     link.reset()
                 continue
-            said = data
+            said, hide_tls = _without_tls(data) if hide_tls else data, False
             for words, others in self.says.items():
                 said = said.replace(words, others)
             link.client.write(said)

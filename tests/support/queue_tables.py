@@ -40,6 +40,7 @@ Instant = sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), "mysql"
 WHOLE_SECONDS: dict[str, Any] = {
     "sqlite": sqlite.DATETIME(truncate_microseconds=True), "postgresql": postgresql.TIMESTAMP(precision=0),
     "mariadb": mysql.DATETIME(),
+    "mysql": mysql.DATETIME(),
 }  # fmt: skip
 TYPES: dict[str, Any] = {
     "group": sa.String(50), "priority": sa.Integer, "run_at": Instant, "attempt": sa.Integer, "processed_at": Instant,

@@ -20,6 +20,7 @@ from support.databases import Database, SQLite
 ANY_TABLE = {
     "postgresql": "SELECT 1 FROM pg_tables WHERE schemaname NOT IN ('pg_catalog', 'information_schema') LIMIT 1",
     "mariadb": "SHOW TABLES",
+    "mysql": "SHOW TABLES",
 }
 META = "INSERT INTO rowlock_meta (name, value) VALUES (:name, :value)"
 _files: list[bytes] = []  # a migrated SQLite file, once there is one
@@ -81,11 +82,14 @@ def _noted(database: Database, migration: Callable[[], object]) -> list[str]:
         sa.event.remove(sa.Engine, "before_cursor_execute", note)
     engine = sa.create_engine(database.sync_url, poolclass=sa.NullPool)
     with engine.connect() as conn:
-        if database.dialect == "mariadb":  # each of the steps rebuilds or commits; the tables as they are now do not
+        if database.dialect in {
+            "mariadb",
+            "mysql",
+        }:  # each of the steps rebuilds or commits; the tables as they are now do not
             names = conn.exec_driver_sql("SHOW TABLES").scalars().all()
             made = [conn.exec_driver_sql(f"SHOW CREATE TABLE {name}").one()[1] for name in names]
             made = [re.sub(r" AUTO_INCREMENT=\d+", "", one).replace("%", "%%") for one in made]
         rows = conn.exec_driver_sql("SELECT name, value FROM rowlock_meta WHERE name <> 'installation'").all()
     values = ", ".join(f"('{name}', '{value}')" for name, value in rows)
     fill = f"INSERT INTO rowlock_meta (name, value) VALUES {values}"
-    return [*made, fill] if database.dialect == "mariadb" else ["; ".join([*made, fill])]
+    return [*made, fill] if database.dialect in {"mariadb", "mysql"} else ["; ".join([*made, fill])]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import getpass
 import os
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -16,8 +16,12 @@ from sqlalchemy.engine import URL, make_url
 from support import own
 from support.urls import plain, sync_url
 
-NAMED = {"postgresql": "ROWLOCK_TEST_POSTGRES_URL", "mariadb": "ROWLOCK_TEST_MARIADB_URL"}
-MARIADB_SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql.sock")
+NAMED = {
+    "postgresql": "ROWLOCK_TEST_POSTGRES_URL",
+    "mariadb": "ROWLOCK_TEST_MARIADB_URL",
+    "mysql": "ROWLOCK_TEST_MYSQL_URL",
+}
+SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql.sock")
 
 
 class NoServer(Exception):
@@ -59,12 +63,12 @@ def find(dialect: str) -> Server:
         return _named(dialect, make_url(named))
     tried = []
     for url in _local_urls(dialect):
-        failure = _refusal(url)
+        failure = _refusal(dialect, url)
         if failure is None:
             return _tidied(Server(url, "a server that runs here", local=True))
         tried.append(f"{plain(url)}: {failure}")
     try:
-        server = _OWN[dialect]()
+        server = own_server(dialect)
     except own.CannotStart as failure:
         tried.append(str(failure))
         hint = f"Start one, or name one in {NAMED[dialect]}."
@@ -73,8 +77,8 @@ def find(dialect: str) -> Server:
 
 
 def _named(dialect: str, url: URL) -> Server:
-    if failure := _refusal(url):
-        raise NoServer(f"{NAMED[dialect]} names {url!r}, which does not answer: {failure}")
+    if failure := _refusal(dialect, url):
+        raise NoServer(f"{NAMED[dialect]} names {url!r}, which can't be used: {failure}")
     return Server(url, f"named by {NAMED[dialect]}", local=False)
 
 
@@ -84,13 +88,13 @@ def _local_urls(dialect: str) -> Iterator[URL]:
             for database in ("test", "postgres"):
                 yield URL.create("postgresql", user, host="127.0.0.1", port=5432, database=database)
         return
-    for socket in MARIADB_SOCKETS:
+    for socket in SOCKETS:
         if Path(socket).exists():
-            yield URL.create("mariadb", "root", host="localhost", database="test", query={"unix_socket": socket})
-    yield URL.create("mariadb", "root", host="127.0.0.1", port=3306, database="test")
+            yield URL.create(dialect, "root", host="localhost", database="test", query={"unix_socket": socket})
+    yield URL.create(dialect, "root", host="127.0.0.1", port=3306, database="test")
 
 
-def _refusal(url: URL) -> str | None:
+def _refusal(dialect: str, url: URL) -> str | None:
     """Why this URL can't be used, or None."""
     timeout = {"connect_timeout": 3}
     engine = sa.create_engine(sync_url(url), poolclass=sa.NullPool, connect_args=timeout)
@@ -99,7 +103,8 @@ def _refusal(url: URL) -> str | None:
             connection.execute(sa.text("SELECT 1"))
     except (sa.exc.SQLAlchemyError, OSError) as failure:
         return str(getattr(failure, "orig", failure)).strip().splitlines()[0]
-    return None
+    found = "mariadb" if getattr(engine.dialect, "is_mariadb", False) else engine.name
+    return None if found == dialect else f"it is a {found} server"
 
 
 def _tidied(server: Server) -> Server:
@@ -129,20 +134,6 @@ def _runs(pid: int) -> bool:
 
 
 @cache
-def own_postgres() -> own.OwnPostgres:
-    """A throw-away PostgreSQL that tests may stop, restart and kill; started once, when first asked for."""
-    return own.OwnPostgres().start()
-
-
-@cache
-def own_mariadb() -> own.OwnMariaDB:
-    """A throw-away MariaDB that tests may stop, restart and kill; started once, when first asked for."""
-    return own.OwnMariaDB().start()
-
-
-_OWN: dict[str, Callable[[], own.OwnServer]] = {"postgresql": own_postgres, "mariadb": own_mariadb}
-
-
 def own_server(dialect: str) -> own.OwnServer:
-    """`own_postgres()` or `own_mariadb()`. Raises own.CannotStart."""
-    return _OWN[dialect]()
+    """A throw-away server that tests may stop, restart and kill; started once. Raises own.CannotStart."""
+    return {"postgresql": own.OwnPostgres, "mariadb": own.OwnMariaDB, "mysql": own.OwnMySQL}[dialect]().start()

@@ -17,7 +17,9 @@ from support.waiting import BOUND, wait_until
 _EXPECTED = re.compile(r"ready: |rowlock: |[-0-9]+T[:.0-9]+Z (INFO|WARNING) rowlock: ")
 
 
-def mostly_slow(brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "mariadb")) -> pytest.MarkDecorator:
+def mostly_slow(
+    brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "mariadb", "mysql")
+) -> pytest.MarkDecorator:
     """For what takes long, or has little to do with databases: the short run takes one of them, the long run all."""
     return pytest.mark.parametrize(
         "dialect", [pytest.param(name, marks=() if name == brief else pytest.mark.slow) for name in names]
@@ -27,12 +29,16 @@ def mostly_slow(brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "m
 def all_on_sqlite(name: str, values: Iterable[Any]) -> pytest.MarkDecorator:
     """For values that no database treats differently: the short run takes all on SQLite, one on each server."""
     listed = list(values)
-    short = {("sqlite", value) for value in listed} | {("postgresql", listed[0]), ("mariadb", listed[0])}
+    short = {("sqlite", value) for value in listed} | {
+        ("postgresql", listed[0]),
+        ("mariadb", listed[0]),
+        ("mysql", listed[0]),
+    }
     return pytest.mark.parametrize(
         ("dialect", name),
         [
             pytest.param(dialect, value, marks=() if (dialect, value) in short else pytest.mark.slow)
-            for dialect in ("sqlite", "postgresql", "mariadb")
+            for dialect in ("sqlite", "postgresql", "mariadb", "mysql")
             for value in listed
         ],
     )

@@ -206,7 +206,7 @@ def test_a_case_takes_no_loop_of_the_thread_away(app: App) -> None:
     try:
         with TestApp(app) as t:
             t.drain()
-        assert asyncio.get_event_loop_policy().get_event_loop() is loop
+        assert asyncio.get_event_loop() is loop
     finally:
         asyncio.set_event_loop(None)
         loop.close()

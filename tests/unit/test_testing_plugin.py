@@ -9,6 +9,7 @@ import pytest
 
 from rowlock import App
 from rowlock.testing.plugin import load
+from support.servers import NAMED
 from support.zygote import run_python
 
 NEWSROOM = """
@@ -186,10 +187,10 @@ def test_a_marker_that_can_not_be_met_is_refused(project: Project, marker: str) 
     assert "postgresql, mariadb" in printed
 
 
-@pytest.mark.parametrize("dialect", ["postgresql", "mariadb"])
+@pytest.mark.parametrize("dialect", ["postgresql", "mariadb", "mysql"])
 def test_a_server_gives_each_case_a_database_of_its_own(project: Project, database_url: str, dialect: str) -> None:
     # contract: X1, X5
-    named = {"postgresql": "ROWLOCK_TEST_POSTGRES_URL", "mariadb": "ROWLOCK_TEST_MARIADB_URL"}[dialect]
+    named = NAMED[dialect]
     printed = project.pytest(
         f"""
         import pytest
