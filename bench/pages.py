@@ -76,7 +76,7 @@ def fill(place: Place, records: int) -> None:
         "state": state, "max_attempts": "5", "timeout_ms": "30000", "attempt": "CASE WHEN i % 50 = 1 THEN 0 ELSE 1 END",
         "run_at": f"CASE WHEN i % 100 = 1 THEN {later} ELSE {ago} END", "created_at": ago,
         "finished_at": f"CASE WHEN i % 50 = 1 OR i % 25000 = 3 THEN NULL ELSE {ago} END",
-        "lease": f"CASE WHEN i % 25000 = 3 THEN {later} END",
+        "lease_expires_at": f"CASE WHEN i % 25000 = 3 THEN {later} END",
         "token": f"CASE WHEN i % 25000 = 3 THEN {text('t', 'i')} END",
         "key": f"CASE WHEN i % 10 = 0 THEN {text('order:', 'i')} END",
         "error_category": "CASE WHEN i % 250 = 0 THEN 'failed' END",

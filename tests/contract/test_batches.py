@@ -122,7 +122,7 @@ def test_the_block_is_one_transaction(case: TestApp, work: Work) -> None:
         work.work.enqueue("ok", batch=batch)
         work.work.enqueue("ok")
         raise ZeroDivisionError
-    assert [rows(case, table) for table in (schema.job, schema.batch, schema.member)] == [[], [], []]
+    assert [rows(case, table) for table in (schema.job, schema.batch, schema.batch_job)] == [[], [], []]
 
     with Session(case.engine()) as session:
         for end in (session.rollback, session.commit):
@@ -208,7 +208,7 @@ def test_records_that_are_swept_meanwhile_still_count(case: TestApp, work: Work)
 
     case.advance(days=8)
     case.sweep()
-    assert (rows(case, schema.batch), rows(case, schema.member)) == ([], [])
+    assert (rows(case, schema.batch), rows(case, schema.batch_job)) == ([], [])
     with pytest.raises(NotFound, match="kept for 7 days"):
         case.app.batches.get(batch.id)
 
@@ -330,7 +330,10 @@ def test_on_connections_that_commit_each_statement(case: TestApp, work: Work) ->
             pass
         with case.app.batch(then=work.last) as batch:
             work.work.enqueue("ok", batch=batch)
-        with failing(sa.Engine, lambda sql: "INTO rowlock_member" in sql, RuntimeError, 1), pytest.raises(RuntimeError):
+        with (
+            failing(sa.Engine, lambda sql: "INTO rowlock_batch_job" in sql, RuntimeError, 1),
+            pytest.raises(RuntimeError),
+        ):
             work.work.enqueue("dead", batch=batch, connection=connection)
         case.assert_enqueued(work.work, count=1)  # no record that the batch doesn't know
         work.work.enqueue("dead", batch=batch, connection=connection)
@@ -378,4 +381,4 @@ def test_a_record_without_a_batch_sends_no_statement_more(case: TestApp, work: W
     with statements(case.databases["default"].engine()) as sent:
         work.work.enqueue("ok")
         work.work.enqueue_many(["ok"] * 3)
-    assert not [each for each in sent if "rowlock_batch" in each or "rowlock_member" in each]
+    assert not [each for each in sent if "rowlock_batch" in each or "rowlock_batch_job" in each]

@@ -126,7 +126,7 @@ def test_each_kind_is_set_aside_and_the_rest_of_the_queue_goes_on(post: Post) ->
     for id_, (category, columns) in spoiled.items():
         row = post.row(id_)
         assert (row.state, row.error_category) == ("blocked", category), columns
-        assert (row.attempt, row.finished_at, row.lease) == (before[id_].attempt, NOON, None), columns
+        assert (row.attempt, row.finished_at, row.lease_expires_at) == (before[id_].attempt, NOON, None), columns
         same = ("payload", "job", "fingerprint", "key", "queue", "priority", "run_at", "max_attempts", "timeout_ms")
         assert [getattr(row, name) for name in same] == [getattr(before[id_], name) for name in same]
         assert (row.error_class, row.error_summary) == (None, None)

@@ -319,7 +319,7 @@ async def test_a_cancel_of_an_earlier_life_does_not_hit_the_next(make: Callable[
     async with live.worker():
         done = job.enqueue()
         await signals["runs"].wait_async()
-        live.change(done, state="dead", lease=None, error_category="rejected")
+        live.change(done, state="dead", lease_expires_at=None, error_category="rejected")
         with live.store.engine().connect() as connection:  # it came too late
             live.store.dialect.note_cancels(connection, live.store, [done.id], None)
         fails = False

@@ -146,10 +146,10 @@ def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable,
     with Session(engine) as session, session.begin():
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         now = table.now()
-        table.change(claimed, state="running", lease=now + timedelta(minutes=1), token="t")
+        table.change(claimed, state="running", lease_expires_at=now + timedelta(minutes=1), token="t")
         table.change(ended, state="succeeded", finished_at=now)
         table.change(replayed, state="pending")
-        table.change(gone, state="running", lease=now + timedelta(minutes=1), token="t")
+        table.change(gone, state="running", lease_expires_at=now + timedelta(minutes=1), token="t")
         assert app.records.cancel(claimed, connection=session) is State.RUNNING
         assert app.records.cancel(replayed, connection=session) is State.CANCELLED
         with pytest.raises(InvalidState, match="succeeded"):
@@ -172,7 +172,7 @@ def test_a_replay_takes_a_cancel_back_that_its_snapshot_does_not_show(
     [hold] = table.running()
     with Session(engine) as other_session, Session(engine) as session, session.begin():
         app.records.cancel(hold.id, connection=other_session)
-        table.change(hold.id, state="dead", lease=None)
+        table.change(hold.id, state="dead", lease_expires_at=None)
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         other_session.commit()
         assert app.records.replay(state="dead", connection=session, dry_run=True) == Done(1, 0, unknown=1)

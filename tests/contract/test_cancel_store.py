@@ -60,7 +60,7 @@ def test_a_pending_record_is_cancelled_at_once_and_frees_its_key(jobs: JobTable)
     assert cancel(jobs, id_, by="ada") is State.CANCELLED
     row = jobs.row(id_)
     assert (row.state, row.finished_at, row.error_category) == ("cancelled", jobs.now(), "cancelled")
-    assert (row.error_class, row.error_summary, row.lease) == (None, None, None)
+    assert (row.error_class, row.error_summary, row.lease_expires_at) == (None, None, None)
     assert jobs.claim() == []
     assert jobs.cancels() == {}
     jobs.add(key="k")  # the unique index would refuse it
@@ -136,7 +136,7 @@ def test_an_attempt_that_did_not_complete_settles_as_cancelled(
     assert verdicts == [SettleResult.CANCELLED, SettleResult.SETTLED]
     row = jobs.row(hold.id)
     assert (row.state, row.error_category, row.finished_at) == ("cancelled", "cancelled", jobs.now())
-    assert (row.attempt, row.lease) == (1 - values.get("refund", False), None)
+    assert (row.attempt, row.lease_expires_at) == (1 - values.get("refund", False), None)
     assert jobs.row(other.id).state == state
     jobs.clock.move(seconds=10)
     assert carried(jobs) == []
@@ -184,7 +184,7 @@ def test_a_record_whose_worker_died_becomes_cancelled(jobs: JobTable) -> None:
     jobs.clock.move(milliseconds=LEASE_MS)
     assert carried(jobs) == [hold.id]
     row = jobs.row(hold.id)
-    assert (row.state, row.token, row.lease, row.error_category) == ("cancelled", None, None, "cancelled")
+    assert (row.state, row.token, row.lease_expires_at, row.error_category) == ("cancelled", None, None, "cancelled")
     assert row.finished_at == jobs.now()
     assert [record.id for record in jobs.rescue()] == [other.id]
     assert jobs.cancels() == {}

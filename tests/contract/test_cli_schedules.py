@@ -62,7 +62,7 @@ def seen(app_factory: Callable[..., App], engine: sa.Engine) -> datetime:
     db.run(schedules.begin, [hourly, gone], db.run(schedules.read))
     last = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) - timedelta(hours=2)
     with engine.begin() as connection:
-        connection.execute(schema.cursor.update().values(last_minute=last))
+        connection.execute(schema.schedule.update().values(last_minute=last))
     return last
 
 
@@ -91,7 +91,7 @@ def test_accept_and_forget_say_what_they_did(cli: Cli, seen: datetime, engine: s
     # contract: T7, O6
     assert cli("schedules", "accept", "hourly").out == "hourly: nothing has changed\n"
     with engine.begin() as connection:
-        connection.execute(schema.cursor.update().values(fingerprint="f" * 64))
+        connection.execute(schema.schedule.update().values(fingerprint="f" * 64))
     assert {each["name"]: each["state"] for each in cli("schedules", "list", "--json").json}["hourly"] == "changed"
     assert cli("schedules", "accept", "hourly", "--by", "ann", "--json").json == {"name": "hourly", "accepted": True}
     assert cli("schedules", "forget", "gone").out == "gone: forgotten\n"
@@ -101,7 +101,7 @@ def test_accept_and_forget_say_what_they_did(cli: Cli, seen: datetime, engine: s
     assert "has a cursor" in cli("schedules", "accept", "fresh").sentence
     with engine.connect() as connection:
         rows = connection.execute(sa.select(schema.audit).order_by(schema.audit.c.id)).all()
-    assert [(row.action, row._mapping["by"]) for row in rows] == [("accept", "ann"), ("forget", None)]
+    assert [(row.action, row.actor) for row in rows] == [("accept", "ann"), ("forget", None)]
 
 
 def test_run_pause_and_resume_say_what_they_did(cli: Cli, seen: datetime) -> None:

@@ -277,7 +277,7 @@ async def test_every_path_writes_texts_of_one_width(app_factory: AppFactory, dat
     live.change(corrupt, payload="{")
     live.change(stranger, job="nobody's")
     live.change(exhausted, attempt=3)
-    live.change(expired, state="running", token="t", attempt=1, lease=now - timedelta(hours=1))
+    live.change(expired, state="running", token="t", attempt=1, lease_expires_at=now - timedelta(hours=1))
     async with live.worker():
         for each in [*made, corrupt, stranger, exhausted, expired]:
             await live.ended(each)
@@ -313,5 +313,5 @@ def test_whole_seconds_and_parts_of_them_sort_as_time(database: Database) -> Non
         jobs.clock.time = NOON - timedelta(microseconds=1)
         assert [record.id for record in jobs.claim(9)] == due[-2::-1]
         with jobs.db.engine().connect() as connection:
-            texts = set(connection.exec_driver_sql("SELECT lease FROM rowlock_job").scalars())
+            texts = set(connection.exec_driver_sql("SELECT lease_expires_at FROM rowlock_job").scalars())
         assert texts == {"2027-03-01 12:00:59.000000", "2027-03-01 12:00:59.999999"}

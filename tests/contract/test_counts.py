@@ -33,7 +33,7 @@ def history(table: JobTable, number: int, **weights: int) -> list[dict[str, Any]
             **base,
             "state": state,
             "queue": chance.choice(("mail", "web", "web", "web")),
-            "lease": now + timedelta(hours=1) if state == "running" else None,
+            "lease_expires_at": now + timedelta(hours=1) if state == "running" else None,
             "created_at": now - timedelta(seconds=number - n),
         }
         for n, state in enumerate(chance.choices(list(weights), list(weights.values()), k=number))

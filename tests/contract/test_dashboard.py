@@ -213,8 +213,8 @@ def test_hostile_texts_stay_texts(ada: Visitor, shop: App, table: JobTable) -> N
     [dead] = table.dead(payload=payload, headers=HOSTILE, **texts)
     with table.db.engine().connect() as conn:
         now = table.now()
-        row = {"record": dead, "attempt": 1, "worker": HOSTILE, "ended_at": now, "outcome": "failed"}
-        conn.execute(schema.attempt.insert().values(**row, error_place=HOSTILE, error_text=f"{HOSTILE}\n{HOSTILE}"))
+        row = {"job_id": dead, "attempt": 1, "worker": HOSTILE, "ended_at": now, "outcome": "failed"}
+        conn.execute(schema.attempt.insert().values(**row, error_location=HOSTILE, error_text=f"{HOSTILE}\n{HOSTILE}"))
         conn.execute(schema.batch.insert().values(job=HOSTILE, request="{}", created_at=now))
         conn.execute(schema.limit.insert().values(name=HOSTILE, at_once=1))
     table.db.run(write_alive, HOSTILE, HOSTILE[:60], {HOSTILE: 1})

@@ -97,7 +97,7 @@ async def test_the_documented_table_is_what_happens(case: Case) -> None:
         job: Any = case.plain if title == "without a window" else case.charge
         for age in AGES[title]:
             lease = NOON + HOUR if state == "running" else None
-            where = {"job": job.name, "state": state, "created_at": NOON - age, "lease": lease, "token": "t"}
+            where = {"job": job.name, "state": state, "created_at": NOON - age, "lease_expires_at": lease, "token": "t"}
             keys = [f"{state} {title} {age} {n}" for n in range(5)]
             there = [case.add(key=key, **where) for key in keys]
             with case.engine.begin() as connection:
@@ -155,7 +155,12 @@ def test_a_running_record_is_met_and_left_as_it_is(case: Case) -> None:
     # contract: E5, E4
     # case: C51 (of its scopes Rowlock has "queued and running", and with a window that and succeeded)
     id_ = case.add(
-        state="running", lease=NOON + HOUR, token="t", claimed_by="w", claimed_at=NOON, created_at=NOON - HOUR * 9
+        state="running",
+        lease_expires_at=NOON + HOUR,
+        token="t",
+        claimed_by="w",
+        claimed_at=NOON,
+        created_at=NOON - HOUR * 9,
     )
     before = case.rows()
     with case.engine.begin() as connection:

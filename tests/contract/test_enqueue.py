@@ -119,7 +119,7 @@ def test_an_active_record_answers_for_its_key_and_is_left_as_it_was(app: App, se
     for state in ("pending", "running"):
         with engine.begin() as conn:
             lease = "'2027-01-01 00:00:00.000000'"
-            conn.execute(sa.text(f"UPDATE rowlock_job SET state = '{state}', lease = {lease}, token = 't'"))
+            conn.execute(sa.text(f"UPDATE rowlock_job SET state = '{state}', lease_expires_at = {lease}, token = 't'"))
         before = rows(engine)
         again = send.enqueue(Text("again"), key="k", delay=60, priority=1)
         assert (again.id, again.created, again.state) == (first.id, False, state)

@@ -162,7 +162,7 @@ async def test_what_ends_without_its_handler_is_told_as_well(make: Callable[...,
 
     back, gone, worn, absurd, unknown = (each.id for each in job.enqueue_many([None] * 5))
     past = datetime.now(UTC) - timedelta(hours=1)
-    held = {"state": "running", "token": "t" * 32, "lease": past, "claimed_at": past - timedelta(hours=1)}
+    held = {"state": "running", "token": "t" * 32, "lease_expires_at": past, "claimed_at": past - timedelta(hours=1)}
     live.change(back, **held, attempt=1)
     live.change(gone, **held, attempt=3)
     live.change(worn, attempt=3)
@@ -203,7 +203,7 @@ async def test_a_lost_hold_is_told_and_counted_once(make: Callable[..., Live]) -
     done = job.enqueue()
     async with live.worker():
         await wait_until_async(lambda: live.told("claimed"))
-        live.change(done, state="pending", token=None, lease=None, attempt=1)
+        live.change(done, state="pending", token=None, lease_expires_at=None, attempt=1)
         await wait_until_async(lambda: live.told("lost"))
         await live.ended(done)
     [lost] = live.told("lost")

@@ -98,7 +98,7 @@ def version(app_factory: AppFactory, database_url: str) -> Callable[..., Version
 
 def announced(app: App) -> set[tuple[str, str]]:
     with app.databases["default"].engine().connect() as connection:
-        rows = connection.execute(sa.select(schema.program.c.job, schema.program.c.fingerprint))
+        rows = connection.execute(sa.select(schema.known_job.c.job, schema.known_job.c.fingerprint))
         return {(row.job, row.fingerprint) for row in rows}
 
 

@@ -109,7 +109,7 @@ async def test_the_database_keeps_the_place_and_only_safe_texts(
     assert [row.attempt for row in rows] == [2, 1]
     for row in rows:
         assert (row.error_category, row.error_class, row.error_text) == ("failed", "ValueError", None)
-        inner, outer = (row.error_place or "").split(" <- ")
+        inner, outer = (row.error_location or "").split(" <- ")
         assert "test_failed_attempts.py:" in inner
         assert (inner.split()[1], outer.split()[1]) == ("pay", "charge")
         assert row.started_at is not None
@@ -117,7 +117,7 @@ async def test_the_database_keeps_the_place_and_only_safe_texts(
     assert kept(live.store, safe.id)[0].error_text == "the bank answered 503"
     [row] = kept(live.store, late.id)
     assert (row.outcome, row.error_text) == ("timed_out", None)
-    assert (row.error_place or "").endswith(" slow")  # where the handler was when its time was over
+    assert (row.error_location or "").endswith(" slow")  # where the handler was when its time was over
 
 
 async def test_the_place_of_a_group_is_where_its_first_error_was(
@@ -138,7 +138,7 @@ async def test_the_place_of_a_group_is_where_its_first_error_was(
         ended = await live.ended(charge.enqueue())
     [row] = kept(live.store, ended.id)
     assert row.error_class == "ExceptionGroup"
-    assert [frame.split()[1] for frame in (row.error_place or "").split(" <- ")] == ["pay", "transfer", "charge"]
+    assert [frame.split()[1] for frame in (row.error_location or "").split(" <- ")] == ["pay", "transfer", "charge"]
 
 
 async def test_errors_full_keeps_text_and_traceback_clean_and_within_8_kb(

@@ -169,7 +169,7 @@ def test_tables_that_were_made_anew_are_known_again(app: App, ping: Any, engine:
     with engine.begin() as conn:
         ping.enqueue(connection=conn)
     with engine.begin() as conn:
-        for table in ("rowlock_job", "rowlock_program", "rowlock_meta"):
+        for table in ("rowlock_job", "rowlock_known_job", "rowlock_meta"):
             conn.exec_driver_sql(f"DROP TABLE {table}")
     with engine.connect() as conn, pytest.raises(NotMigrated):
         ping.enqueue(connection=conn)

@@ -249,9 +249,9 @@ def test_renewal_moves_each_deadline_by_its_own_lease_from_now(jobs: JobTable) -
     now = jobs.clock.move(seconds=59)
     answer = jobs.db.run(renew, holds)
     assert (answer.renewed, answer.lost, answer.busy) == ({hold.id for hold in holds}, set(), set())
-    assert [row.lease - now for row in jobs.rows()] == [timedelta(seconds=n) for n in range(1, 6)]
+    assert [row.lease_expires_at - now for row in jobs.rows()] == [timedelta(seconds=n) for n in range(1, 6)]
     assert jobs.db.run(renew_one, holds[0]._replace(lease_ms=7_000))
-    assert jobs.row(holds[0].id).lease == now + timedelta(seconds=7)
+    assert jobs.row(holds[0].id).lease_expires_at == now + timedelta(seconds=7)
     row = jobs.row(holds[0].id)
     assert (row.state, row.attempt, row.token) == ("running", 1, holds[0].token)
 
@@ -280,7 +280,9 @@ def test_a_row_that_an_operator_holds_delays_only_its_own_renewal(jobs: JobTable
         assert (answer.renewed, answer.lost, answer.busy) == ({hold.id for hold in free}, {lost.id}, {held.id})
         assert jobs.db.run(verify_holds, [held[:2]]) == set()
         operator.rollback()
-    assert {row.lease for row in jobs.rows([hold.id for hold in free])} == {now + timedelta(milliseconds=LEASE_MS)}
+    assert {row.lease_expires_at for row in jobs.rows([hold.id for hold in free])} == {
+        now + timedelta(milliseconds=LEASE_MS)
+    }
     assert jobs.db.run(renew, [held]).renewed == {held.id}
 
 
@@ -304,7 +306,7 @@ def test_an_expired_record_is_claimed_again_with_a_new_token(jobs: JobTable) -> 
         assert jobs.row(id_).run_at == run_at
     row = jobs.row(id_)
     assert (row.state, row.attempt, row.error_category) == ("dead", 3, "attempts_exhausted")
-    assert (row.finished_at, row.lease) == (jobs.clock.now(), None)
+    assert (row.finished_at, row.lease_expires_at) == (jobs.clock.now(), None)
     assert (rescued.state, rescued.category) == ("dead", "attempts_exhausted")
     assert len(tokens) == 3
     assert jobs.claim(1) == []
@@ -335,9 +337,9 @@ def test_rescue_leaves_alone_what_changed_since_it_was_read(jobs: JobTable, data
     held, free = jobs.running(2, lease=timedelta(seconds=-1))
     later: datetime = NOON + timedelta(hours=1)
     changes = {
-        "renewed": "lease = :later",
-        "settled": "state = 'succeeded', lease = NULL",
-        "taken": "token = 'new', lease = :later",
+        "renewed": "lease_expires_at = :later",
+        "settled": "state = 'succeeded', lease_expires_at = NULL",
+        "taken": "token = 'new', lease_expires_at = :later",
     }[change]
     with Blocker(database) as holder:
         values = {"later": jobs.db.dialect.to_db(later)} if ":later" in changes else {}
@@ -374,7 +376,7 @@ def test_clean_up_judges_again_what_changed_between_its_look_and_its_lock(
     # contract: L1
     if step == "rescue":
         changed, same = (hold.id for hold in jobs.running(2, lease=timedelta(seconds=-1)))
-        new = {"lease": NOON + timedelta(seconds=30)}
+        new = {"lease_expires_at": NOON + timedelta(seconds=30)}
     else:
         changed, same = jobs.add(2, attempt=5, max_attempts=5)
         new = {"attempt": 0}

@@ -291,11 +291,11 @@ def test_a_worker_of_an_earlier_version_leaves_these_records_alone(table: JobTab
     assert take(table, 10) == [first, third]
     assert take(table, 10) == []  # the second is in a line now
     stored = table.db.run(lambda conn, db: db.dialect.pending_pairs(conn))
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.program.c.fingerprint)).scalars().all())
+    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
     assert announced == [pair[2] for pair in stored]  # at once: nobody may take it for unknown
     known = {Pair("a", FINGERPRINT)}
     table.db.run(announce, known)
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.program.c.fingerprint)).scalars().all())
+    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
     assert {pair[2] for pair in stored} <= set(announced)
     assert table.db.run(block_unknown, known, 0) == []
     assert table.row(second).state == "pending"
@@ -305,7 +305,7 @@ def test_a_worker_of_an_earlier_version_leaves_these_records_alone(table: JobTab
     assert take(table) == []
     table.clock.move(hours=1, seconds=1)
     table.db.run(announce, known)
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.program.c.fingerprint)).scalars().all())
+    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
     assert set(announced) == {FINGERPRINT, marked(FINGERPRINT)}
 
 
@@ -409,5 +409,7 @@ def test_no_line_waits_for_ever_behind_others(table: JobTable) -> None:
         ids += table.add(3, fingerprint=fingerprint, lock_name=str(n), run_at=best if n == 99 else table.now())
         line = {"fingerprint": fingerprint, "queue": source.queue, "job": "a", "lock_name": str(n)}
         opens_at = best + timedelta(seconds=n)  # so the best record is in the line that is looked at last
-        table.db.run(lambda conn, _, row=line | {"opens_at": opens_at}: conn.execute(schema.line.insert().values(row)))
+        table.db.run(
+            lambda conn, _, row=line | {"opens_at": opens_at}: conn.execute(schema.wait_list.insert().values(row))
+        )
     assert ids[-3] in [id_ for _ in range(2) for id_ in take(table, 1)]

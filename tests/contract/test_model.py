@@ -56,7 +56,7 @@ LEASES = {"a": 1_000, "b": 2_500}
 PROGRAM = {Pair(job, FINGERPRINT): Known((job,), None) for job in LEASES}
 BACKOFF = Backoff(BACKOFF_MS / 1_000, BACKOFF_CAP_MS / 1_000)
 COLUMNS = (
-    *("id", "job", "key", "priority", "run_at", "max_attempts", "state", "attempt", "handed_back", "lease"),
+    *("id", "job", "key", "priority", "run_at", "max_attempts", "state", "attempt", "handed_back", "lease_expires_at"),
     *("token", "error_category", "finished_at"),
 )
 
@@ -311,7 +311,7 @@ class Machine(RuleBasedStateMachine):
     def time_of_a_lease(self, number: int, early: bool) -> None:
         """The instant of a deadline, at which the lease has ended, or the last microsecond of it."""
         if (id_ := self.pick(number, "running")) is not None:
-            self._to(max(self.model.now, self.model.records[id_].lease - early))
+            self._to(max(self.model.now, self.model.records[id_].lease_expires_at - early))
 
     def _to(self, now: int) -> None:
         self.model.now = now
@@ -330,7 +330,7 @@ class Machine(RuleBasedStateMachine):
             token = row.token if row.token in self.tokens or row.token is None else model.token  # an enqueue's own
             found = Record(
                 row.job, row.key, row.priority, _since(row.run_at), row.max_attempts, row.state, row.attempt,
-                row.handed_back, _since(row.lease), token, row.error_category, _since(row.finished_at),
+                row.handed_back, _since(row.lease_expires_at), token, row.error_category, _since(row.finished_at),
             )  # fmt: skip
             assert found == model, f"record {id_}"
             self.model.active(row.job, row.key)

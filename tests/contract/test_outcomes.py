@@ -163,7 +163,7 @@ def judge(record: Record, expected: Expected, what: str) -> None:
     )  # fmt: skip
     assert seen == expected, what
     assert record.finished_at in (None, NOON)
-    assert record.lease is None
+    assert record.lease_expires_at is None
 
 
 @pytest.mark.parametrize("which", ["an early attempt", "the last attempt"])

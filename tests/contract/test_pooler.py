@@ -138,7 +138,11 @@ async def test_leases_are_kept_through_a_transaction_pooler(pooled_app: Callable
 
     def renewed() -> bool:
         with engine.connect() as conn:
-            leases.add(conn.exec_driver_sql("SELECT lease FROM rowlock_job WHERE id = %s", (record.id,)).scalar_one())
+            leases.add(
+                conn.exec_driver_sql(
+                    "SELECT lease_expires_at FROM rowlock_job WHERE id = %s", (record.id,)
+                ).scalar_one()
+            )
         return len(leases - {None}) > 5
 
     async with app.worker():

@@ -50,7 +50,7 @@ def post(input: type = Letter, *, name: str = "post", **options: Any) -> Jobs:
 
 def announced(app: App) -> dict[str, Any]:
     with app.databases["default"].engine().connect() as connection:
-        rows = connection.execute(sa.select(schema.program.c.job, schema.program.c.announced_at))
+        rows = connection.execute(sa.select(schema.known_job.c.job, schema.known_job.c.announced_at))
         return {row.job: row.announced_at for row in rows}
 
 

@@ -110,7 +110,7 @@ async def test_one_is_shown_with_the_tables_names_and_without_its_payload(app: A
     row = table.row(hold.id)
     record = await app.records.aget(hold.id)
     assert record == app.records.get(hold.id) == app.records.list().items[0] == (await app.records.alist()).items[0]
-    names, more = set(type(record).__slots__), {"error_place", "progress", "result_expires_at", "batch"}
+    names, more = set(type(record).__slots__), {"error_location", "progress", "result_expires_at", "batch"}
     assert names == set(row._fields) - {"payload", "token", "handed_back"} | more
     assert {name: getattr(record, name) for name in names - more} == {name: row._mapping[name] for name in names - more}
     assert "secret" not in repr(record)

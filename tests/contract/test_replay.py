@@ -53,7 +53,7 @@ def app(app_factory: Callable[..., App]) -> App:
     return app_factory(jobs)
 
 
-CHANGED = {"state", "run_at", "attempt", "handed_back", "finished_at", "lease"}
+CHANGED = {"state", "run_at", "attempt", "handed_back", "finished_at", "lease_expires_at"}
 
 
 @pytest.mark.parametrize("state", ["dead", "blocked"])
@@ -66,7 +66,7 @@ def test_a_record_begins_anew_and_keeps_everything_else(app: App, table: JobTabl
     assert table.row(id_)._mapping == before
     assert app.records.replay(id_) == Done(1, 0)
     after = table.row(id_)._mapping
-    assert {name for name in after if after[name] != before[name]} == CHANGED - {"lease"}
+    assert {name for name in after if after[name] != before[name]} == CHANGED - {"lease_expires_at"}
     assert (after["state"], after["attempt"], after["handed_back"], after["finished_at"]) == ("pending", 0, 0, None)
     assert timedelta(0) <= table.now() - after["run_at"] < timedelta(minutes=1)
     with pytest.raises(InvalidState, match="pending, not dead or blocked"):

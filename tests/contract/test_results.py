@@ -62,7 +62,7 @@ def case(app_factory: Callable[..., App], jobs: Jobs, engine: sa.Engine) -> Iter
 
 def results(db: Any) -> dict[int, str]:
     with db.engine().connect() as connection:
-        return {row.record: row.value for row in connection.execute(sa.select(schema.result))}
+        return {row.job_id: row.value for row in connection.execute(sa.select(schema.result))}
 
 
 # --- what comes back ----------------------------------------------------------------------------------------------

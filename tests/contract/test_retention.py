@@ -33,7 +33,7 @@ def add(case: TestApp, state: str, *, age: timedelta, ended: timedelta | None = 
         "job": "ping", "fingerprint": "f" * 64, "payload": "null", "queue": "default", "priority": 100, "state": state,
         "run_at": NOW - age, "attempt": 1, "max_attempts": 3, "timeout_ms": 1_000, "created_at": NOW - age,
         "handed_back": 0, "finished_at": None if ended is None else NOW - ended,
-        "lease": NOW + HOUR if state == "running" else None,
+        "lease_expires_at": NOW + HOUR if state == "running" else None,
     }  # fmt: skip
     with case.engine().begin() as conn:
         made = conn.execute(schema.job.insert().values(row | columns))
@@ -206,16 +206,16 @@ def test_old_announcements_go_by_the_sweep(case: TestApp) -> None:
         for n, age in enumerate((29 * DAY, 30 * DAY, 31 * DAY))
     ]
     with case.engine().begin() as conn:
-        conn.execute(schema.program.insert(), rows)
+        conn.execute(schema.known_job.insert(), rows)
     assert case.sweep().swept == 2
     with case.engine().connect() as conn:
-        assert len(conn.execute(sa.select(schema.program)).all()) == 1
+        assert len(conn.execute(sa.select(schema.known_job)).all()) == 1
 
 
 def test_what_operators_did_is_kept_for_ninety_days(case: TestApp) -> None:
     # contract: O6
     rows = [
-        {"at": NOW - age, "action": "purge", "detail": "{}", "count": 1, "by": None}
+        {"at": NOW - age, "action": "purge", "detail": "{}", "count": 1, "actor": None}
         for age in (90 * DAY - MS, 90 * DAY, 91 * DAY)
     ]
     with case.engine().begin() as conn:

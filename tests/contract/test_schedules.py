@@ -150,7 +150,7 @@ def test_the_cursors_are_plain_rows(office: Office) -> None:
     office.schedule("0 9 * * *", "daily")
     office.case.drain()
     with office.engine.connect() as connection:
-        statement = "SELECT name, fingerprint, last_minute, updated_at FROM rowlock_cursor"
+        statement = "SELECT name, fingerprint, last_minute, updated_at FROM rowlock_schedule"
         name, fingerprint, last, updated = connection.exec_driver_sql(statement).one()
     assert (name, len(fingerprint)) == ("daily", 64)
     if isinstance(last, str):
@@ -414,7 +414,7 @@ def test_skip_looks_at_the_state_of_the_previous_occurrence(office: Office, stat
             connection.execute(schema.job.delete().where(where))
         else:
             lease = office.case.now + timedelta(hours=1)
-            connection.execute(schema.job.update().where(where).values(state=state, lease=lease))
+            connection.execute(schema.job.update().where(where).values(state=state, lease_expires_at=lease))
     office.case.advance(minutes=1)
     second = office.make(tick)
     assert second is not None
@@ -564,7 +564,7 @@ async def test_a_worker_does_not_start_with_a_changed_schedule(
     db = app.databases["default"]
     db.run(cursors.begin, [tick], db.run(cursors.read))
     with engine.begin() as connection:
-        connection.execute(schema.cursor.update().values(fingerprint="f" * 64))
+        connection.execute(schema.schedule.update().values(fingerprint="f" * 64))
     with pytest.raises(StartRefused, match="differs from the schedule that database"):
         async with app.worker():
             pass
@@ -585,7 +585,7 @@ def test_who_accepted_and_forgot_is_kept(office: Office) -> None:
     changed.case.schedules.forget("gone")
     with office.engine.connect() as connection:
         rows = connection.execute(sa.select(schema.audit).order_by(schema.audit.c.id)).all()
-    assert [(row.action, row.detail, row._mapping["by"]) for row in rows] == [
+    assert [(row.action, row.detail, row.actor) for row in rows] == [
         ("accept", '{"schedule":"tick"}', "ann"),
         ("forget", '{"schedule":"gone"}', None),
     ]
@@ -710,7 +710,7 @@ def test_a_paused_schedule_makes_nothing_until_it_is_resumed(office: Office) -> 
     assert office.minutes() == [at("01 16:00")]
     with office.engine.connect() as connection:
         rows = connection.execute(sa.select(schema.audit).order_by(schema.audit.c.id)).all()
-    assert [(row.action, row.detail, row._mapping["by"]) for row in rows] == [
+    assert [(row.action, row.detail, row.actor) for row in rows] == [
         ("pause", '{"schedule":"tick"}', "ann"), ("resume", '{"schedule":"tick"}', None),
     ]  # fmt: skip
 
@@ -932,7 +932,7 @@ def test_another_scheduler_that_is_at_it_is_passed_over_in_silence(
     office.case.drain()
     office.case.advance(60)
     with Blocker(database) as other:
-        other.lock_row("rowlock_cursor", name="tick")
+        other.lock_row("rowlock_schedule", name="tick")
         assert office.make(tick) is None
         assert asyncio.run(_scheduler(office).work()) == 0.5
     assert office.case.drain() == 1
@@ -967,7 +967,7 @@ def _put_back(app: App, job: Any, engine: sa.Engine, *, minutes: int) -> None:
     db.run(cursors.begin, [job], db.run(cursors.read))
     last = db.run(cursors.read).cursors[job.name].last_minute
     with engine.begin() as connection:
-        connection.execute(schema.cursor.update().values(last_minute=last - minutes * MINUTE))
+        connection.execute(schema.schedule.update().values(last_minute=last - minutes * MINUTE))
 
 
 def _jobs_of(engine: sa.Engine) -> list[Any]:

@@ -49,7 +49,7 @@ def test_success_ends_the_record_and_clears_the_error_of_an_earlier_attempt(jobs
     now = jobs.clock.move(seconds=3)
     assert jobs.db.run(settle, [ack(hold)]) == [SETTLED]
     row = jobs.row(hold.id)
-    assert (row.state, row.finished_at, row.lease, row.token) == ("succeeded", now, None, hold.token)
+    assert (row.state, row.finished_at, row.lease_expires_at, row.token) == ("succeeded", now, None, hold.token)
     assert (row.error_category, row.error_class, row.error_summary) == (None, None, None)
     assert (row.attempt, row.payload) == (1, "null")
 
@@ -62,7 +62,7 @@ def test_a_failure_waits_from_the_settlement_on_and_says_why(jobs: JobTable) -> 
     row = jobs.row(hold.id)
     assert (row.state, row.run_at, row.finished_at) == ("pending", now + timedelta(seconds=2.5), None)
     assert (row.error_category, row.error_class, row.error_summary) == ("failed", "builtins.Boom", "safe")
-    assert (row.attempt, row.lease) == (1, None)
+    assert (row.attempt, row.lease_expires_at) == (1, None)
 
 
 def test_the_longest_delays_can_be_written(jobs: JobTable) -> None:
@@ -212,7 +212,7 @@ def test_a_conflict_of_one_is_its_own_and_undoes_no_other(jobs: JobTable) -> Non
     holds = jobs.running(28)
     stolen, expired, gone = holds[7], holds[8], holds[17]
     jobs.change(stolen.id, token="another's")
-    jobs.change(expired.id, lease=NOON)
+    jobs.change(expired.id, lease_expires_at=NOON)
     jobs.change(gone.id, state="dead")
     before = {row.id: row for row in jobs.rows()}
     batch = mixed(holds)
@@ -222,7 +222,7 @@ def test_a_conflict_of_one_is_its_own_and_undoes_no_other(jobs: JobTable) -> Non
         if row.id in lost:
             assert row == before[row.id]
             continue
-        assert (row.state, row.lease) == (one.state, None)
+        assert (row.state, row.lease_expires_at) == (one.state, None)
         if one.outcome in ("snooze", "failed", "retry") and one.state is State.PENDING:
             expected = one.at or NOON + timedelta(milliseconds=one.delay_ms or 0)
             assert row.run_at == expected
@@ -248,7 +248,7 @@ def test_one_kind_in_any_number_settles_what_is_held_and_nothing_else(jobs: JobT
     holds = jobs.running(number)
     assert jobs.db.run(settle, [ack(hold) for hold in holds[: number // 2]]) == [SETTLED] * (number // 2)
     jobs.change(holds[-1].id, token="another's")
-    jobs.change(holds[-2].id, lease=NOON)
+    jobs.change(holds[-2].id, lease_expires_at=NOON)
     before = {row.id: row for row in jobs.rows()}
     rest = holds[number // 2 :]
     assert jobs.db.run(settle, [ack(hold) for hold in rest]) == [SETTLED] * (len(rest) - 2) + [LOST] * 2

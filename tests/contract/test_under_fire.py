@@ -29,7 +29,7 @@ STATEMENTS = {
     "settle": rf"SET {S}state{S} = 'succeeded'",
     "renew": rf"UPDATE.*SET {S}lease{S} =",
     "rescue": rf"{S}lease{S} <= .*ORDER BY {S}lease",
-    "announce": r"INSERT INTO rowlock_program",
+    "announce": r"INSERT INTO rowlock_known_job",
 }
 SECRET = "S3CR3T"
 
@@ -59,7 +59,7 @@ async def test_a_worker_does_not_start_what_still_runs_in_it(make: Callable[...,
     async with live.worker():
         done = deaf.enqueue()
         await wait_until_async(lambda: starts)
-        live.change(done, state="pending", token=None, lease=None)  # what a rescue does
+        live.change(done, state="pending", token=None, lease_expires_at=None)  # what a rescue does
         await wait_until_async(lambda: live.told("lost"))
         await wait_until_async(lambda: [event.outcome for event in live.told("settled")][:1] == ["returned"])
         assert starts == [1]  # taken, and given back unspent
@@ -139,7 +139,7 @@ async def test_a_secret_argument_shows_nowhere_on_any_way_of_a_record(
     waiting = task.enqueue(Login("waits"), delay=3_600)
     dead = task.enqueue(Login("dead"))
     past = live.store.clock.host_now()
-    live.change(dead, state="running", token="t", lease=past, claimed_at=past, attempt=2)
+    live.change(dead, state="running", token="t", lease_expires_at=past, claimed_at=past, attempt=2)
     async with live.worker():
         await wait_until_async(lambda: started.keys() == made.keys())
         live.app.records.cancel(made["cancel"].id)

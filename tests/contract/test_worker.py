@@ -35,7 +35,7 @@ CLAIM = rf"SET {S}state{S} = 'running'"
 SETTLE = rf"SET {S}state{S} = 'succeeded'"
 RENEW = rf"SET {S}lease{S} ="
 RESCUE = rf"{S}lease{S} <= .*ORDER BY {S}lease"
-ANNOUNCE = r"INSERT INTO rowlock_program"
+ANNOUNCE = r"INSERT INTO rowlock_known_job"
 
 
 @pytest.fixture
@@ -374,9 +374,11 @@ async def test_the_smallest_pool_is_enough(app_factory: Callable[..., App], data
     job.enqueue_many([None] * 40)
     async with app.worker():
         await wait_until_async(lambda: [row.state for row in live.rows()].count("running") == 20)
-        first = {row.id: row.lease for row in live.rows() if row.lease}
+        first = {row.id: row.lease_expires_at for row in live.rows() if row.lease_expires_at}
         if database.dialect != "sqlite":  # there a lease covers the timeout, and is renewed too seldom to be waited for
-            await wait_until_async(lambda: all(row.lease > first[row.id] for row in live.rows() if row.id in first))
+            await wait_until_async(
+                lambda: all(row.lease_expires_at > first[row.id] for row in live.rows() if row.id in first)
+            )
         go.set()
         await wait_until_async(lambda: len(done) == 40)
     await app.aclose()
@@ -447,7 +449,7 @@ async def test_who_lost_its_hold_is_told_and_changes_nothing_any_more(make: Call
     async with live.worker():
         done = job.enqueue()
         await signals["runs"].wait_async()
-        live.change(done, token="another's", lease=live.store.clock.host_now() + timedelta(hours=1))
+        live.change(done, token="another's", lease_expires_at=live.store.clock.host_now() + timedelta(hours=1))
         stolen, row = datetime.now(), live.row(done)  # noqa: DTZ005 - a span
         assert await signals["told"].wait_async() is StopReason.LOST
         # Half the lease, 2 s at most (on SQLite the lease is longer); the rest is for a busy machine.
@@ -471,10 +473,10 @@ async def test_leases_are_renewed_for_as_long_as_handlers_run(
     async with live.worker():
         long.enqueue_many([None] * 3)
         await wait_until_async(lambda: [row.state for row in live.rows()] == ["running"] * 3)
-        first = [row.lease for row in live.rows()]
+        first = [row.lease_expires_at for row in live.rows()]
         lease = timedelta(seconds=2)
         await wait_until_async(
-            lambda: all(row.lease > old + lease for row, old in zip(live.rows(), first, strict=True))
+            lambda: all(row.lease_expires_at > old + lease for row, old in zip(live.rows(), first, strict=True))
         )
         signals["go"].set()
         await wait_until_async(lambda: len(live.told("settled")) == 3)
@@ -504,9 +506,11 @@ async def test_an_operators_lock_delays_only_the_renewal_of_its_own_row(
         await wait_until_async(lambda: [row.state for row in live.rows()] == ["running"] * 4)
         with Blocker(database) as operator:
             held = await asyncio.to_thread(operator.lock_row, "rowlock_job", id=done.id)
-            first = {row.id: row.lease for row in live.rows()}
+            first = {row.id: row.lease_expires_at for row in live.rows()}
             free = [id_ for id_ in first if id_ != held.id]
-            await wait_until_async(lambda: all(live.row(id_).lease > first[id_] + timedelta(seconds=1) for id_ in free))
+            await wait_until_async(
+                lambda: all(live.row(id_).lease_expires_at > first[id_] + timedelta(seconds=1) for id_ in free)
+            )
             await wait_until_async(lambda: [event.id for event in live.told("lost")] == [held.id])
             operator.rollback()
         signals["go"].set()
@@ -565,7 +569,7 @@ async def test_a_worker_ends_though_an_operator_holds_a_row_that_it_would_settle
             done = job.enqueue()
             await signals["runs"].wait_async()
             await asyncio.to_thread(operator.lock_row, "rowlock_job", id=done.id)
-            lease = live.row(done).lease
+            lease = live.row(done).lease_expires_at
             await wait_until_async(lambda: live.store.clock.host_now() > lease - timedelta(milliseconds=350))
             signals["go"].set()
         assert "1 settlements not written" in caplog.text
@@ -603,7 +607,7 @@ async def test_what_does_not_end_in_time_is_handed_back_with_its_attempt(make: C
     for id_, run_at in zip(ids, before, strict=True):
         row = live.row(id_)
         assert (row.state, row.attempt, row.handed_back) == ("pending", 0, 1)
-        assert (row.run_at, row.lease, row.error_category) == (run_at, None, None)
+        assert (row.run_at, row.lease_expires_at, row.error_category) == (run_at, None, None)
 
 
 # --- S6: nothing secret -----------------------------------------------------------------------------------------------

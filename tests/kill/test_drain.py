@@ -37,8 +37,8 @@ def test_a_signal_lets_running_attempts_finish_and_starts_nothing_more(
     worker.term()  # at once: a wrapper passed on what the whole group got
     kit.wait_for("stopping", 2)
     # Still renewed while it drains.
-    leases = [row.lease for row in table.rows() if row.state == "running"]
-    table.wait(lambda rows: [row.lease for row in rows if row.state == "running"] > leases)
+    leases = [row.lease_expires_at for row in table.rows() if row.state == "running"]
+    table.wait(lambda rows: [row.lease_expires_at for row in rows if row.state == "running"] > leases)
     kit.release("stopping")
     assert worker.wait() == 0
     assert table.states() == {"succeeded": 2, "pending": 20}
@@ -187,7 +187,7 @@ def test_a_handler_that_can_not_be_stopped_keeps_its_lease_and_not_the_process(
     assert worker.wait() == 1
     assert time.time() - asked < 3 + 5  # shutdown_ms, and what closing takes; the rest is for a busy machine
     assert {(row.state, row.attempt) for row in table.rows()} == {("running", 1)}
-    assert all(row.lease is not None for row in table.rows())
+    assert all(row.lease_expires_at is not None for row in table.rows())
     assert len(kit.effects("swallowed")) == 1
     kit.start()
     table.wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)

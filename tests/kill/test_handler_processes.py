@@ -151,8 +151,8 @@ async def beside(ctx: Context) -> None:
     assert row.error_class.removeprefix(f"{kit.name}.") == error
     assert (row.error_summary or "").endswith(summary or "")
     if summary is None:
-        assert f"{kit.name}.py:" in row.error_place
-        assert row.error_place.endswith(" work")
+        assert f"{kit.name}.py:" in row.error_location
+        assert row.error_location.endswith(" work")
     kit.release("end")
     Table(engine).wait(lambda rows: {row.id: row.state for row in rows}[beside.id] == "succeeded", story=kit.story)
     assert worker.running

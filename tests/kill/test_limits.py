@@ -141,7 +141,7 @@ def test_a_shutdown_that_ends_attempts_frees_their_limit(kill_kit, engine: sa.En
     kit.wait_for("start", 3)
     first.term()
     assert first.wait() == 0
-    assert {(row.state, row.lease) for row in Table(engine).rows()} == {("pending", None)}
+    assert {(row.state, row.lease_expires_at) for row in Table(engine).rows()} == {("pending", None)}
     second = kit.start()
     kit.wait_for("start", 6, timeout=10)  # the leases that the first one had would last a minute
     second.kill()

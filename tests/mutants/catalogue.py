@@ -48,17 +48,19 @@ class Mutant:
 
 _PG_STATE = Change(PG, " AND (t.state || '') = 'running'\n   ORDER", "\n   ORDER")
 _PG_TOKEN = Change(PG, "h JOIN pair p ON p.id = h.id AND p.token = h.token", "h")
-_PG_LEASE = Change(PG, "WHERE h.lease > (SELECT now FROM clock)", "WHERE (SELECT now FROM clock) IS NOT NULL")
+_PG_LEASE = Change(
+    PG, "WHERE h.lease_expires_at > (SELECT now FROM clock)", "WHERE (SELECT now FROM clock) IS NOT NULL"
+)
 _PG_PAIRS = Change(PG, "h JOIN pair p ON p.id = h.id AND p.token = h.token", "h JOIN pair p ON p.token = h.token")
 _PG_CLOCK = Change(
     PG, "clock AS MATERIALIZED (SELECT {now} AS now,", "clock AS MATERIALIZED (SELECT statement_timestamp() AS now,"
 )
 
 _LITE_PAIR = " AND (id, token) IN (VALUES {pairs})"
-_LITE_STATE = Change(LITE, "AND state = 'running' AND lease > ", "AND lease > ")
+_LITE_STATE = Change(LITE, "AND state = 'running' AND lease_expires_at > ", "AND lease_expires_at > ")
 _LITE_LEASE = (
-    Change(LITE, "'running' AND lease > ?", "'running' AND coalesce(lease, '') <> ?"),
-    Change(LITE, "'running' AND lease > :rl_now", "'running' AND :rl_now <> ''"),
+    Change(LITE, "'running' AND lease_expires_at > ?", "'running' AND coalesce(lease_expires_at, '') <> ?"),
+    Change(LITE, "'running' AND lease_expires_at > :rl_now", "'running' AND :rl_now <> ''"),
 )
 _LITE_TOKEN = (
     Change(LITE, _LITE_PAIR, " AND (id, 1) IN (VALUES {','.join(['(?, ? IS NULL OR 1)'] * room)})"),
@@ -76,11 +78,11 @@ _LITE_CLOCK = Change(
 
 _MY_STATE = (
     Change(MY, " AND state = 'running'\"\n        f\" ORDER BY", '"\n        f" ORDER BY'),
-    Change(MY, " AND state = 'running' AND lease > {now}", " AND lease > {now}"),
+    Change(MY, " AND state = 'running' AND lease_expires_at > {now}", " AND lease_expires_at > {now}"),
 )
 _MY_LEASE = (
-    Change(MY, " AND state = 'running' AND lease > {now}", " AND state = 'running'"),
-    Change(MY, " = 'running' AND lease <= {now}", " = 'none'"),
+    Change(MY, " AND state = 'running' AND lease_expires_at > {now}", " AND state = 'running'"),
+    Change(MY, " = 'running' AND lease_expires_at <= {now}", " = 'none'"),
 )
 _MY_TOKEN = (
     Change(MYSQL, "held = {row[0] for row in rows if wanted[row[0]] == row[1]}", "held = {row[0] for row in rows}"),
@@ -155,7 +157,7 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "renew: what stands is told without the lease",
-        EVERY, LEASE, (Change(_RENEW, " AND lease > {db.dialect.now(db)}", ""),),
+        EVERY, LEASE, (Change(_RENEW, " AND lease_expires_at > {db.dialect.now(db)}", ""),),
     ),
     Mutant(
         "settle: a repeated one knows its effect without the token",
@@ -217,7 +219,7 @@ MUTANTS: list[Mutant] = [
         "enqueue: keys are not unique among active records",
         EVERY, ENQUEUE,
         (
-            Change(f"{STORE}/migrations/step0001.py", "CREATE UNIQUE INDEX rowlock_job_active_key", "CREATE INDEX rowlock_job_active_key"),  # noqa: E501
+            Change(f"{STORE}/schema.py", 'mysql="active_key", unique=True', 'mysql="active_key"'),
             Change(PG, "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING\n", "    ON CONFLICT DO NOTHING\n"),  # noqa: E501
             Change(LITE, "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING", "    ON CONFLICT DO NOTHING"),  # noqa: E501
         ),

@@ -26,7 +26,7 @@ def table(database: Database) -> Iterator[JobTable]:
 
 def analyze(engine: sa.Engine) -> None:
     with engine.begin() as connection:
-        for table in ("rowlock_job", "rowlock_cursor"):
+        for table in ("rowlock_job", "rowlock_schedule"):
             mysql = engine.name in {"mysql", "mariadb"}
             connection.exec_driver_sql(f"ANALYZE TABLE {table}" if mysql else f"ANALYZE {table}")
 
@@ -43,7 +43,7 @@ def test_a_pass_reads_one_cursor_and_one_record(table: JobTable, engine: sa.Engi
     table.db.run(schedules.begin, [tick], table.db.run(schedules.read))
     with engine.begin() as connection:
         row = {"fingerprint": "f" * 64, "last_minute": NOON, "updated_at": NOON}
-        connection.execute(schema.cursor.insert(), [{"name": f"job {n}", **row} for n in range(CURSORS)])
+        connection.execute(schema.schedule.insert(), [{"name": f"job {n}", **row} for n in range(CURSORS)])
     table.add(RECORDS, job="n" * 1_000)
     table.clock.move(minutes=1)
     assert table.db.run(schedules.materialise, tick, table.db.run(schedules.read)) is not None

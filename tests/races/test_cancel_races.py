@@ -119,7 +119,7 @@ def test_a_cancel_does_not_wait_for_a_row_that_is_held_past_its_lease(
         mine = settlement(hold, State.CANCELLED, "cancelled", category=Category.CANCELLED)
         late = in_background(lambda: jobs.db.run(settle_one, mine))
         wait_for_waiters(database)
-        until = jobs.row(hold.id).lease
+        until = jobs.row(hold.id).lease_expires_at
         wait_until(lambda: jobs.now() > until)
         assert carried(jobs) == []
         blocker.rollback() if how == "rolls back" else blocker.commit()
@@ -205,7 +205,7 @@ def test_a_replay_takes_a_cancel_back_that_came_too_late(jobs: JobTable, categor
     # contract: O4, O2
     [hold] = jobs.running()
     cancel(jobs, hold.id)
-    jobs.change(hold.id, state="dead", lease=None, error_category=category)
+    jobs.change(hold.id, state="dead", lease_expires_at=None, error_category=category)
     replay(jobs, hold.id)
     assert (carried(jobs), jobs.cancels()) == ([], {})
     [record] = jobs.claim()
@@ -219,7 +219,7 @@ def test_what_carries_cancels_out_passes_a_replay_by(jobs: JobTable, database: D
     # contract: O4, O2
     [hold] = jobs.running()
     cancel(jobs, hold.id)
-    jobs.change(hold.id, state="dead", lease=None, error_category="failed")
+    jobs.change(hold.id, state="dead", lease_expires_at=None, error_category="failed")
     with Blocker(database) as blocker:  # a replay in an open transaction
         blocker.lock_row("rowlock_job", id=hold.id)
         blocker.execute("UPDATE rowlock_job SET state = 'pending', attempt = 0 WHERE id = :id", id=hold.id)
@@ -238,7 +238,7 @@ def test_a_cancel_that_somebody_has_locked_is_passed_by(jobs: JobTable, database
     first, second = jobs.running(2)
     for hold in (first, second):
         cancel(jobs, hold.id)
-        jobs.change(hold.id, state=state, lease=None)
+        jobs.change(hold.id, state=state, lease_expires_at=None)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_cancel", id=first.id)
         assert carried(jobs) == ([second.id] if state == "dead" else [])

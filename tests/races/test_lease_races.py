@@ -118,7 +118,7 @@ def test_a_lease_that_ends_during_the_wait_is_refused(
         assert wait.result.result(10) is False
     row = jobs.row(hold.id)
     assert (row.state, row.token) == ("running", hold.token)
-    assert row.lease <= wait.begun + wait.lease
+    assert row.lease_expires_at <= wait.begun + wait.lease
 
 
 @pytest.mark.databases("postgresql", reason="L2: the plan decides what a PostgreSQL statement reads first")
@@ -134,7 +134,7 @@ def test_no_plan_lets_the_clock_be_read_before_the_lock(
     with Blocker(database) as blocker:
         wait = ShortWait(jobs, blocker, renewing)
         if ends == "was renewed":
-            renewed = "UPDATE rowlock_job SET lease = lease + interval '1 minute' WHERE id = :id"
+            renewed = "UPDATE rowlock_job SET lease_expires_at = lease_expires_at + interval '1 minute' WHERE id = :id"
             blocker.execute(renewed, id=wait.hold.id)
         wait.outlast()
         blocker.commit()
@@ -154,7 +154,7 @@ def test_a_renewal_that_waited_gives_the_whole_lease_from_its_end(jobs: JobTable
         until = jobs.now()
         blocker.rollback() if how == "rolls back" else blocker.commit()
         assert wait.result.result(10) is True
-    assert until + timedelta(seconds=5) <= jobs.row(hold.id).lease <= jobs.now() + timedelta(seconds=5)
+    assert until + timedelta(seconds=5) <= jobs.row(hold.id).lease_expires_at <= jobs.now() + timedelta(seconds=5)
 
 
 @pytest.mark.parametrize("act", ACTS)
@@ -167,7 +167,7 @@ def test_a_lease_that_was_renewed_during_the_wait_stands(
         wait = ShortWait(jobs, blocker, act)
         hold = wait.hold
         value = jobs.db.dialect.to_db(longer)
-        blocker.execute("UPDATE rowlock_job SET lease = :lease WHERE id = :id", id=hold.id, lease=value)
+        blocker.execute("UPDATE rowlock_job SET lease_expires_at = :lease WHERE id = :id", id=hold.id, lease=value)
         wait.outlast()
         blocker.commit()
         assert wait.result.result(10) is True
@@ -260,7 +260,7 @@ def test_holder_and_rescuer_at_the_same_instant_never_both_win(jobs: JobTable) -
     others = jobs.another()
     for n in range(12):
         [hold] = jobs.running(lease=timedelta(milliseconds=30))
-        wait_until(lambda hold=hold: jobs.now() >= jobs.row(hold.id).lease - timedelta(milliseconds=5))
+        wait_until(lambda hold=hold: jobs.now() >= jobs.row(hold.id).lease_expires_at - timedelta(milliseconds=5))
         done, rescued = in_threads(
             lambda hold=hold, n=n: settling(jobs, hold) if n % 2 else renewing(jobs, hold),
             lambda: others.run(rescue),

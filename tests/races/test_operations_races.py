@@ -134,7 +134,7 @@ def test_a_replay_that_loses_its_key_between_look_and_write(
 def test_a_late_settlement_changes_no_replayed_record(app: App, table: JobTable) -> None:  # contract: O2, L1
     # case: C07
     [hold] = table.running()
-    table.change(hold.id, state="dead", lease=None, finished_at=table.now())
+    table.change(hold.id, state="dead", lease_expires_at=None, finished_at=table.now())
     app.records.replay(hold.id)
     before = table.row(hold.id)
     late = [Settlement(hold.id, hold.token, State.SUCCEEDED, "ack")]

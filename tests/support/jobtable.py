@@ -95,7 +95,7 @@ class JobTable:
     def running(self, number: int = 1, *, lease: timedelta = timedelta(minutes=1), **columns: Any) -> list[LeaseRef]:
         """Rows that somebody holds; `lease` from now."""
         now = self.now()
-        ids = self.add(number, state="running", attempt=1, lease=now + lease, claimed_at=now, **columns)
+        ids = self.add(number, state="running", attempt=1, lease_expires_at=now + lease, claimed_at=now, **columns)
         if "token" in columns:
             return [LeaseRef(id_, columns["token"], LEASE_MS) for id_ in ids]
         for id_ in ids:

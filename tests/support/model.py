@@ -26,7 +26,7 @@ class Record:
     state: str = "pending"
     attempt: int = 0
     handed_back: int = 0
-    lease: int | None = None
+    lease_expires_at: int | None = None
     token: str | None = None
     category: str | None = None
     finished: int | None = None
@@ -43,9 +43,9 @@ class Model:
 
     def owns(self, id_: int, token: str) -> bool:
         record = self.records.get(id_)
-        if record is None or record.state != "running" or record.lease is None:
+        if record is None or record.state != "running" or record.lease_expires_at is None:
             return False
-        return record.token == token and record.lease > self.now
+        return record.token == token and record.lease_expires_at > self.now
 
     def active(self, job: str, key: str | None) -> int | None:
         found = [
@@ -68,7 +68,7 @@ class Model:
 
     def claim(self, id_: int, token: str, lease_ms: int) -> None:
         record = self.records[id_]
-        record.state, record.token, record.lease = "running", token, self.now + lease_ms * MS
+        record.state, record.token, record.lease_expires_at = "running", token, self.now + lease_ms * MS
         record.attempt += 1
 
     def renew(self, id_: int, token: str, lease_ms: int) -> str:
@@ -76,7 +76,7 @@ class Model:
             return "lost"
         if id_ in self.locked:
             return "busy"
-        self.records[id_].lease = self.now + lease_ms * MS
+        self.records[id_].lease_expires_at = self.now + lease_ms * MS
         return "renewed"
 
     def settle(self, id_: int, token: str, kind: str, wait_ms: int, *, repeated: bool) -> str:
@@ -127,16 +127,16 @@ class Model:
                 self._leave(record, "blocked", kind)
 
     def _leave(self, record: Record, state: str, category: str | None) -> None:
-        record.state, record.category, record.finished, record.lease = state, category, self.now, None
+        record.state, record.category, record.finished, record.lease_expires_at = state, category, self.now, None
 
     def _wait(self, record: Record, due: int, category: str | None) -> None:
-        record.state, record.category, record.due, record.lease = "pending", category, due, None
+        record.state, record.category, record.due, record.lease_expires_at = "pending", category, due, None
 
     def rescue(self) -> dict[int, str]:
         """What leases no longer cover: each id, and what it is now."""
         moved: dict[int, str] = {}
         for id_, record in self.records.items():
-            if record.state == "running" and record.lease <= self.now and id_ not in self.locked:
+            if record.state == "running" and record.lease_expires_at <= self.now and id_ not in self.locked:
                 record.token = None
                 if record.attempt < record.most:
                     self._wait(record, record.due, record.category)

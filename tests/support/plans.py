@@ -74,7 +74,7 @@ def _postgresql(conn: sa.Connection, act: Callable[[], Any]) -> Read:
     return read
 
 
-WATCHED = frozenset({"rowlock_job", "rowlock_cancel", "rowlock_cursor", "rowlock_batch", "rowlock_member"})
+WATCHED = frozenset({"rowlock_job", "rowlock_cancel", "rowlock_schedule", "rowlock_batch", "rowlock_batch_job"})
 
 
 def _of_node(node: dict[str, Any], read: Read, *, top: bool = True) -> None:
@@ -147,7 +147,13 @@ def _is_search(step: str) -> bool:
         ) or (
             any(
                 small in step
-                for small in ("rowlock_program", "rowlock_meta", "rowlock_pause", "rowlock_cancel", "rowlock_cursor")
+                for small in (
+                    "rowlock_known_job",
+                    "rowlock_meta",
+                    "rowlock_pause",
+                    "rowlock_cancel",
+                    "rowlock_schedule",
+                )
             )
         )
-    return not re.match(r"SCAN (rowlock_job|rowlock_cancel|rowlock_cursor|t|k)\b", step)
+    return not re.match(r"SCAN (rowlock_job|rowlock_cancel|rowlock_schedule|t|k)\b", step)

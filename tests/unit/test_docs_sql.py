@@ -19,7 +19,7 @@ TABLES = ROOT / "docs" / "tables.md"
 def test_the_statements_on_the_page_are_those_of_the_code() -> None:
     dialect, now = PostgreSQL(), "clock_timestamp()"
     success = settle._Kind(State.SUCCEEDED, False, False, False, False, False)
-    extend = f"lease = {dialect.plus_ms('{now}', '{lease_ms}')}"
+    extend = f"lease_expires_at = {dialect.plus_ms('{now}', '{lease_ms}')}"
     assert re.findall(r"```sql\n(.*?)\n```", PAGE.read_text(), re.DOTALL) == [
         sql.claim(128, f"(SELECT {now})", now, 1, starts=False).strip(),
         sql.fenced_update(extend, now, (), False).strip(),

@@ -201,7 +201,7 @@ def _count(count: Count) -> tuple[str, ...]:
 
 
 def _row(record: Record) -> tuple[str, ...]:
-    place = (record.error_place or "").partition(" <- ")[0]
+    place = (record.error_location or "").partition(" <- ")[0]
     return (
         str(record.id),
         str(record.state),
@@ -215,7 +215,7 @@ def _row(record: Record) -> tuple[str, ...]:
 
 
 def _attempt(attempt: FailedAttempt) -> tuple[str, ...]:
-    error = " at ".join(filter(None, (attempt.error_class, attempt.error_place)))
+    error = " at ".join(filter(None, (attempt.error_class, attempt.error_location)))
     return (str(attempt.attempt), instant(attempt.ended_at), attempt.worker or "", attempt.outcome, error)
 
 

@@ -1,6 +1,6 @@
 """Batches: records that belong together, and one more that is enqueued when all of them have ended.
 
-Each record of a batch has a row in `rowlock_member`. Whether it has ended is read from the record itself. So nothing
+Each record of a batch has a row in `rowlock_batch_job`. Whether it has ended is read from the record itself. So nothing
 has to be written when one ends, and no number can be wrong after a crash. An open batch names one record that it waits
 for. While that one hasn't ended, nobody looks at the others.
 """
@@ -129,8 +129,8 @@ def add(conn: Connection, db: Db, members: Collection[tuple[int, int]]) -> None:
     pairs = sorted(set(members))
     for start in range(0, len(pairs), CHUNK):
         rows = ", ".join(f"({batch}, {record})" for batch, record in pairs[start : start + CHUNK])
-        there = db.dialect.or_update("batch, record", "record")
-        conn.exec_driver_sql(f"INSERT INTO rowlock_member (batch, record) VALUES {rows} {there}")
+        there = db.dialect.or_update("batch, job_id", "job_id")
+        conn.exec_driver_sql(f"INSERT INTO rowlock_batch_job (batch, job_id) VALUES {rows} {there}")
 
 
 # --- ending a batch -----------------------------------------------------------------------------------------------
@@ -141,8 +141,8 @@ SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for
  ORDER BY b.id LIMIT {PAGE}"""
 
 _COUNTS = """
-SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.record)
-  FROM rowlock_member m LEFT JOIN rowlock_job j ON j.id = m.record
+SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.job_id)
+  FROM rowlock_batch_job m LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE m.batch = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
 """Count the records of a batch by state. One statement sees all of them at one time."""
 
@@ -161,7 +161,7 @@ def end_batches(conn: Connection, db: Db, after: int = 0) -> Look:
 
 def end_empty(conn: Connection, db: Db, id: int) -> Then | None:
     """End a batch of this transaction if it has no record."""
-    there = conn.execute(select(schema.member.c.record).where(schema.member.c.batch == id).limit(1)).first()
+    there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
     return _end(conn, db, id) if there is None else None
 
 
@@ -175,8 +175,8 @@ def _end(conn: Connection, db: Db, id: int) -> Then | None:
     # The newest first: it is likely to end last.
     waits_for = conn.execute(
         text(
-            "SELECT m.record FROM rowlock_member m JOIN rowlock_job j ON j.id = m.record"
-            f" WHERE m.batch = :id AND {db.dialect.is_still(*NOT_ENDED)} ORDER BY m.record DESC LIMIT 1"
+            "SELECT m.job_id FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id"
+            f" WHERE m.batch = :id AND {db.dialect.is_still(*NOT_ENDED)} ORDER BY m.job_id DESC LIMIT 1"
         ),
         {"id": id},
     ).scalar()
@@ -197,7 +197,7 @@ def _end(conn: Connection, db: Db, id: int) -> Then | None:
     [made] = db.dialect.insert(conn, db, [row])
     conn.execute(
         schema.batch.update().where(c.id == id).values(
-            ended_at=database_now(conn, db), waits_for=None, record=made.id, succeeded=ended.succeeded, dead=ended.dead,
+            ended_at=database_now(conn, db), waits_for=None, job_id=made.id, succeeded=ended.succeeded, dead=ended.dead,
             cancelled=ended.cancelled, purged=ended.purged,
         )
     )  # fmt: skip
@@ -211,25 +211,27 @@ def _counts(conn: Connection, id: int) -> dict[str, _Count]:
 
 def let_go(conn: Connection, db: Db, records: Sequence[int]) -> None:
     """Call this before records are deleted, in the same transaction. Open batches then know how each has ended."""
-    these = f"record {db.dialect.in_ids(records)}"
+    these = f"job_id {db.dialect.in_ids(records)}"
     conn.execute(
         text(
-            f"DELETE FROM rowlock_member WHERE {these} AND NOT EXISTS"
-            " (SELECT 1 FROM rowlock_batch b WHERE b.id = rowlock_member.batch AND b.ended_at IS NULL)"
+            f"DELETE FROM rowlock_batch_job WHERE {these} AND NOT EXISTS"
+            " (SELECT 1 FROM rowlock_batch b WHERE b.id = rowlock_batch_job.batch AND b.ended_at IS NULL)"
         )
     )
     conn.execute(
         text(
-            "UPDATE rowlock_member SET outcome ="
+            "UPDATE rowlock_batch_job SET outcome ="
             " (SELECT CASE WHEN j.state IN ('succeeded', 'cancelled') THEN j.state ELSE 'purged' END"
-            f" FROM rowlock_job j WHERE j.id = rowlock_member.record) WHERE {these}"
+            f" FROM rowlock_job j WHERE j.id = rowlock_batch_job.job_id) WHERE {these}"
         )
     )
 
 
 def forget(conn: Connection, db: Db, batches: Sequence[int]) -> None:
     """Call this when ended batches are deleted, to delete what `let_go` has noted. The rest goes with its records."""
-    conn.execute(text(f"DELETE FROM rowlock_member WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL"))
+    conn.execute(
+        text(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
+    )
 
 
 # --- looking ------------------------------------------------------------------------------------------------------
@@ -251,7 +253,7 @@ def get(conn: Connection, db: Db, id: int) -> BatchStatus:
     return BatchStatus(
         row.id, row.job, row.created_at, row.ended_at,
         how[State.SUCCEEDED], how[State.DEAD], how[State.CANCELLED], how[PURGED], how[State.BLOCKED],
-        how[State.PENDING] + how[State.RUNNING], waits_for, row.record,
+        how[State.PENDING] + how[State.RUNNING], waits_for, row.job_id,
     )  # fmt: skip
 
 
@@ -277,12 +279,12 @@ def newest(conn: Connection, _db: Db, before: int | None, limit: int) -> list[Su
 
 def of_record(conn: Connection, _db: Db, record: int) -> list[int]:
     """Return the batches that a record belongs to, also those that have ended."""
-    c = schema.member.c
-    return list(conn.execute(select(c.batch).where(c.record == record).order_by(c.batch)).scalars())
+    c = schema.batch_job.c
+    return list(conn.execute(select(c.batch).where(c.job_id == record).order_by(c.batch)).scalars())
 
 
 def open_of(conn: Connection, record: int) -> list[int]:
     """Return the open batches that a record belongs to."""
-    batch, member = schema.batch.c, schema.member.c
-    wanted = select(batch.id).join(schema.member, member.batch == batch.id).order_by(batch.id)
-    return list(conn.execute(wanted.where(member.record == record, batch.ended_at.is_(None))).scalars())
+    batch, member = schema.batch.c, schema.batch_job.c
+    wanted = select(batch.id).join(schema.batch_job, member.batch == batch.id).order_by(batch.id)
+    return list(conn.execute(wanted.where(member.job_id == record, batch.ended_at.is_(None))).scalars())

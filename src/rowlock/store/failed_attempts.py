@@ -36,7 +36,7 @@ class FailedAttempt:
     """failed, timed_out, retry, dead, cancelled, returned (cut off by a shutdown) or lost (its worker was gone)."""
     error_category: str | None
     error_class: str | None
-    error_place: str | None
+    error_location: str | None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     error_text: str | None
     """What is kept of the exception's text. With `errors="full"`, it is the whole traceback."""
@@ -67,8 +67,8 @@ def keep(
     if outcome == "returned":  # the settlement has given this attempt back
         number = f"attempt + CASE WHEN handed_back <= {HAND_BACKS_FREE} THEN 1 ELSE 0 END"
     statement = text(
-        "INSERT INTO rowlock_attempt (record, attempt, worker, started_at, ended_at, outcome,"
-        " error_category, error_class, error_place, error_text)"
+        "INSERT INTO rowlock_attempt (job_id, attempt, worker, started_at, ended_at, outcome,"
+        " error_category, error_class, error_location, error_text)"
         f" SELECT id, {number}, claimed_by, claimed_at, {db.dialect.now(db)},"
         " :outcome, :category, :class, :place, :kept"
         f" FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
@@ -80,7 +80,7 @@ def keep(
 def delete_of(conn: Connection, db: Db, records: Sequence[int]) -> None:
     """Delete the rows of records that this transaction deletes."""
     # By their ids: in a caller's transaction, MySQL would lock the gaps between records, too.
-    rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE record {db.dialect.in_ids(records)}"))
+    rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
     if rows:
         conn.execute(text(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row[0] for row in rows])}"))
 
@@ -88,12 +88,12 @@ def delete_of(conn: Connection, db: Db, records: Sequence[int]) -> None:
 def last_of(conn: Connection, _db: Db, id: int, limit: int) -> list[FailedAttempt]:
     """Return the last attempts of a record that didn't succeed, newest first."""
     c = schema.attempt.c
-    rows = conn.execute(select(*_SHOWN).where(c.record == id).order_by(c.id.desc()).limit(limit))
+    rows = conn.execute(select(*_SHOWN).where(c.job_id == id).order_by(c.id.desc()).limit(limit))
     return [FailedAttempt(*row) for row in rows]
 
 
 def places_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:
     """Return where the last failure of each record happened, as far as it is known."""
     c = schema.attempt.c
-    last = select(func.max(c.id)).where(c.record.in_(records), c.error_place.is_not(None)).group_by(c.record)
-    return {row[0]: row[1] for row in conn.execute(select(c.record, c.error_place).where(c.id.in_(last)))}
+    last = select(func.max(c.id)).where(c.job_id.in_(records), c.error_location.is_not(None)).group_by(c.job_id)
+    return {row[0]: row[1] for row in conn.execute(select(c.job_id, c.error_location).where(c.id.in_(last)))}

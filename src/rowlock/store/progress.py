@@ -30,15 +30,15 @@ def write(conn: Connection, db: Db, reports: Sequence[Report]) -> None:
         ids = db.dialect.in_ids([report.id for report in reports])
         tokens = {row[0]: row[1] for row in fetch(conn, text(f"SELECT id, token FROM rowlock_job WHERE id {ids}"))}
         rows = [
-            {"record": id, "token": token, "done": said.done, "total": said.total, "note": said.note} | db.now_params()
+            {"job_id": id, "token": token, "done": said.done, "total": said.total, "note": said.note} | db.now_params()
             for id, token, said in sorted(reports)
             if tokens.get(id) == token
         ]
         if rows:
-            columns = db.dialect.or_update("record", "token", "done", "total", "note", "updated_at")
+            columns = db.dialect.or_update("job_id", "token", "done", "total", "note", "updated_at")
             statement = (
-                "INSERT INTO rowlock_progress (record, token, done, total, note, updated_at)"
-                f" VALUES (:record, :token, :done, :total, :note, {db.dialect.now(db)}) {columns}"
+                "INSERT INTO rowlock_progress (job_id, token, done, total, note, updated_at)"
+                f" VALUES (:job_id, :token, :done, :total, :note, {db.dialect.now(db)}) {columns}"
             )
             conn.execute(text(statement), rows)
 
@@ -46,8 +46,8 @@ def write(conn: Connection, db: Db, reports: Sequence[Report]) -> None:
 def of(conn: Connection, id: int) -> Progress | None:
     """Return how far the record's last attempt has got. None if it hasn't said so."""
     job, c = schema.job.c, schema.progress.c
-    own = and_(job.id == c.record, job.token == c.token)
+    own = and_(job.id == c.job_id, job.token == c.token)
     row = conn.execute(
-        select(c.done, c.total, c.note, c.updated_at).join(schema.job, own).where(c.record == id)
+        select(c.done, c.total, c.note, c.updated_at).join(schema.job, own).where(c.job_id == id)
     ).first()
     return None if row is None else Progress(*row)

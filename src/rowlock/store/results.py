@@ -34,16 +34,16 @@ def keep(conn: Connection, db: Db, settlements: Sequence[Settlement]) -> None:
     now = database_now(conn, db)
     rows = [
         {
-            "record": each.id,
+            "job_id": each.id,
             "value": each.result.text,
             "expires_at": db.dialect.to_db(now + timedelta(milliseconds=each.result.keep_ms)),
         }
         for each in settlements
         if each.result is not None
     ]
-    statement = "INSERT INTO rowlock_result (record, value, expires_at) VALUES (:record, :value, :expires_at)"
+    statement = "INSERT INTO rowlock_result (job_id, value, expires_at) VALUES (:job_id, :value, :expires_at)"
     # A row that is there already is of another record: somebody has emptied the job table, and its ids began anew.
-    conn.execute(text(f"{statement} {db.dialect.or_update('record', 'value', 'expires_at')}"), rows)
+    conn.execute(text(f"{statement} {db.dialect.or_update('job_id', 'value', 'expires_at')}"), rows)
 
 
 def find(conn: Connection, db: Db, id: int) -> Found:
@@ -51,7 +51,7 @@ def find(conn: Connection, db: Db, id: int) -> Found:
     value = f"CASE WHEN r.expires_at > {db.dialect.callers_now(db)} THEN {db.dialect.raw('value')} END"
     statement = (
         f"SELECT j.job, j.state, {value} FROM (SELECT 1 AS one) AS always"
-        f" LEFT JOIN rowlock_job j ON j.id = {int(id)} LEFT JOIN rowlock_result r ON r.record = {int(id)}"
+        f" LEFT JOIN rowlock_job j ON j.id = {int(id)} LEFT JOIN rowlock_result r ON r.job_id = {int(id)}"
     )
     [(job, state, found)] = fetch(conn, text(statement), db.now_params())
     return Found(job, None if state is None else State(state), found)
@@ -65,4 +65,4 @@ def stored(conn: Connection, db: Db, id: int) -> bytes | None:
 
 def kept_until(conn: Connection, id: int) -> datetime | None:
     """Return when a record's result expires. None if there is none."""
-    return conn.execute(select(schema.result.c.expires_at).where(schema.result.c.record == id)).scalar_one_or_none()
+    return conn.execute(select(schema.result.c.expires_at).where(schema.result.c.job_id == id)).scalar_one_or_none()

@@ -76,7 +76,7 @@ class Made(NamedTuple):
     """The minute at which the cursor stood before this pass."""
 
 
-_COLUMNS = tuple(schema.cursor.c[name] for name in Cursor._fields)
+_COLUMNS = tuple(schema.schedule.c[name] for name in Cursor._fields)
 
 
 def read(conn: Connection, db: Database) -> Look:
@@ -146,7 +146,7 @@ def _insert(conn: Connection, db: Database, rows: list[dict[str, Any]]) -> None:
     names = ", ".join(Cursor._fields)
     marks = ", ".join(f":{name}" for name in Cursor._fields)
     for row in rows:
-        db.dialect.insert_new(conn, f"INSERT INTO rowlock_cursor ({names}) VALUES ({marks})", row)
+        db.dialect.insert_new(conn, f"INSERT INTO rowlock_schedule ({names}) VALUES ({marks})", row)
 
 
 # --- a pass (T5, T6) ------------------------------------------------------------------------------------------
@@ -179,7 +179,7 @@ def materialise(
 
 def _lock(conn: Connection, db: Database, job: AnyJob, look: Look) -> list[Cursor]:
     """Lock the job's cursors, and return them. Return none if somebody has one of them locked."""
-    statement = select(*_COLUMNS).where(_named(db, job.names)).order_by(schema.cursor.c.name)
+    statement = select(*_COLUMNS).where(_named(db, job.names)).order_by(schema.schedule.c.name)
     found = [Cursor(*row) for row in conn.execute(statement.with_for_update(skip_locked=True))]
     return found if {cursor.name for cursor in found} >= {cursor.name for cursor in look.of(job)} else []
 
@@ -211,7 +211,7 @@ def _advance(
     if last is not None:
         values |= {"last_run_at": last[0], "last_id": last[1]}
     names = [cursor.name for cursor in cursors]
-    conn.execute(schema.cursor.update().where(_named(db, names)).values(values))
+    conn.execute(schema.schedule.update().where(_named(db, names)).values(values))
 
 
 # --- what an operator says (T7) -------------------------------------------------------------------------------
@@ -264,7 +264,7 @@ def _set_paused(conn: Connection, db: Database, job: AnyJob, by: str | None, *, 
     values: dict[str, Any] = {"paused_at": now if pause else None, "updated_at": now}
     if not pause:
         values["last_minute"] = max(floor_minute(now), last_of(there).last_minute)
-    conn.execute(schema.cursor.update().where(_named(db, job.names)).values(values))
+    conn.execute(schema.schedule.update().where(_named(db, job.names)).values(values))
     action = audit.Action.PAUSE if pause else audit.Action.RESUME
     audit.note(conn, db, action, detail={"schedule": job.name}, by=by)
     return True
@@ -278,19 +278,19 @@ def _accept(conn: Connection, db: Database, job: AnyJob, by: str | None) -> bool
     # The minutes before this one were never the new cron's, so that none of them is made.
     minute = max(floor_minute(now), last_of(there).last_minute)
     values = {"fingerprint": _schedule(job).cron.fingerprint, "last_minute": minute, "updated_at": now}
-    conn.execute(schema.cursor.update().where(_named(db, job.names)).values(values))
+    conn.execute(schema.schedule.update().where(_named(db, job.names)).values(values))
     audit.note(conn, db, audit.Action.ACCEPT, detail={"schedule": job.name}, by=by)
     return True
 
 
 def _forget(conn: Connection, db: Database, name: str, by: str | None) -> None:
     _locked(conn, db, [name])
-    conn.execute(schema.cursor.delete().where(_named(db, [name])))
+    conn.execute(schema.schedule.delete().where(_named(db, [name])))
     audit.note(conn, db, audit.Action.FORGET, detail={"schedule": name}, by=by)
 
 
 def _locked(conn: Connection, db: Database, names: Sequence[str]) -> list[Cursor]:
-    statement = select(*_COLUMNS).where(_named(db, names)).order_by(schema.cursor.c.name)
+    statement = select(*_COLUMNS).where(_named(db, names)).order_by(schema.schedule.c.name)
     found = [Cursor(*row) for row in conn.execute(statement.with_for_update())]
     if not found:
         raise NotFound(
@@ -302,7 +302,7 @@ def _locked(conn: Connection, db: Database, names: Sequence[str]) -> list[Cursor
 def _named(db: Database, names: Sequence[str]) -> ColumnElement[bool]:
     """Return the condition for cursors of these names, in words that keep the index."""
     if db.dialect.name_hash is None:
-        return schema.cursor.c.name.in_(names)
+        return schema.schedule.c.name.in_(names)
     # In hexadecimal digits, which no session's character set changes.
     hashes: list[ColumnElement[Any]] = [
         literal_column(f"X'{sha256(name.encode()).hexdigest()}'", LargeBinary) for name in names

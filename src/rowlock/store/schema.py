@@ -1,4 +1,4 @@
-"""Rowlock's own tables, as the store's statements see them. The DDL is in `migrations`.
+"""Rowlock's own tables and indexes. `dialects/ddl.py` writes each database's DDL from them.
 
 They are private, and only Rowlock writes to them. You can read them with SQL. Later versions may add columns.
 """
@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Text
+from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Text, text
 from sqlalchemy.types import TypeDecorator
 from typing_extensions import override
 
+from rowlock.store.dialects.ddl import Index
 from rowlock.store.fingerprints import plain
 from rowlock.store.utc_datetime import Instant
 
@@ -28,6 +29,8 @@ class Fingerprint(TypeDecorator[str]):
 
 metadata = MetaData()
 
+_JOB_AND_KEY = "concat(cast(job AS binary), x'00', cast(`key` AS binary))"  # bytes, so that no collation applies
+
 job = Table(
     "rowlock_job",
     metadata,
@@ -36,33 +39,60 @@ job = Table(
     Column("fingerprint", Fingerprint, nullable=False),
     Column("payload", Text, nullable=False),
     Column("key", String(1024)),
-    Column("queue", String(128), nullable=False),
-    Column("priority", Integer, nullable=False),
-    Column("state", String(16), nullable=False),
-    Column("run_at", Instant, nullable=False),
-    Column("attempt", Integer, nullable=False),
+    Column("queue", String(128), nullable=False, server_default=text("'default'")),
+    Column("priority", Integer, nullable=False, server_default=text("100")),
+    Column("state", String(16), nullable=False, server_default=text("'pending'")),
+    Column("run_at", Instant, nullable=False, info={"default_now": True}),
+    Column("attempt", Integer, nullable=False, server_default=text("0")),
     Column("max_attempts", Integer, nullable=False),
     Column("timeout_ms", Integer, nullable=False),
     Column("headers", Text),
     Column("token", String(64)),
-    Column("lease", Instant),
+    Column("lease_expires_at", Instant),
     Column("claimed_by", String(255)),
     Column("error_category", String(32)),
     Column("error_class", String(255)),
     Column("error_summary", String(500)),
-    Column("created_at", Instant, nullable=False),
+    Column("created_at", Instant, nullable=False, info={"default_now": True}),
     Column("claimed_at", Instant),
     Column("finished_at", Instant),
-    Column("handed_back", Integer, nullable=False),
+    Column("handed_back", Integer, nullable=False, server_default=text("0")),
     Column("lock_name", String(1024)),
     Column("limit_name", String(1024)),
+    info={
+        "checks": {
+            "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
+            "rowlock_job_lease": "state <> 'running' OR lease_expires_at IS NOT NULL",
+        },
+        "check_times": True,
+        # These stand in for partial indexes: they are NULL in the rows that the index would leave out.
+        "mysql_columns": (
+            (
+                "pair binary(16) GENERATED ALWAYS AS"
+                " (unhex(left(sha2(concat(cast(job AS binary), x'00', cast(fingerprint AS binary)), 256), 32)))"
+                " STORED"
+            ),
+            (
+                "active_key varbinary(2049) GENERATED ALWAYS AS"
+                f" (if(state IN ('pending', 'running') AND `key` IS NOT NULL, {_JOB_AND_KEY}, NULL)) VIRTUAL"
+            ),
+            (
+                "done_key varbinary(2049) GENERATED ALWAYS AS"
+                f" (if(state = 'succeeded' AND `key` IS NOT NULL, {_JOB_AND_KEY}, NULL)) VIRTUAL"
+            ),
+            (
+                "exhausted tinyint GENERATED ALWAYS AS"
+                " (if(state = 'pending' AND attempt >= max_attempts, 1, NULL)) VIRTUAL"
+            ),
+        ),
+    },
 )
 
 attempt = Table(
     "rowlock_attempt",
     metadata,
     Column("id", BigInteger, primary_key=True),
-    Column("record", BigInteger, nullable=False),
+    Column("job_id", BigInteger, nullable=False),
     Column("attempt", Integer, nullable=False),
     Column("worker", String(255)),
     Column("started_at", Instant),
@@ -70,7 +100,7 @@ attempt = Table(
     Column("outcome", String(32), nullable=False),
     Column("error_category", String(32)),
     Column("error_class", String(255)),
-    Column("error_place", Text),
+    Column("error_location", Text),
     Column("error_text", Text),
 )
 """Attempts that didn't succeed."""
@@ -78,7 +108,7 @@ attempt = Table(
 result = Table(
     "rowlock_result",
     metadata,
-    Column("record", BigInteger, primary_key=True, autoincrement=False),
+    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
     Column("value", Text, nullable=False),
     Column("expires_at", Instant, nullable=False),
 )
@@ -87,7 +117,7 @@ result = Table(
 progress = Table(
     "rowlock_progress",
     metadata,
-    Column("record", BigInteger, primary_key=True, autoincrement=False),
+    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
     Column("token", String(64), nullable=False),
     Column("done", BigInteger, nullable=False),
     Column("total", BigInteger),
@@ -109,15 +139,15 @@ batch = Table(
     Column("dead", BigInteger),
     Column("cancelled", BigInteger),
     Column("purged", BigInteger),
-    Column("record", BigInteger),
+    Column("job_id", BigInteger),
 )
 """Records that belong together. `request` becomes the record of `job` when all of them have ended."""
 
-member = Table(
-    "rowlock_member",
+batch_job = Table(
+    "rowlock_batch_job",
     metadata,
     Column("batch", BigInteger, primary_key=True, autoincrement=False),
-    Column("record", BigInteger, primary_key=True, autoincrement=False),
+    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
     Column("outcome", String(16)),
 )
 """The records of batches. `outcome` says how one ended that was deleted before its batch had ended."""
@@ -152,8 +182,8 @@ worker = Table(
 )
 """The worker processes. In one `pid_namespace`, they see each other's process ids. `queues` has the slots, as JSON."""
 
-program = Table(
-    "rowlock_program",
+known_job = Table(
+    "rowlock_known_job",
     metadata,
     Column("pair", String(64), primary_key=True),
     Column("job", String(1024), nullable=False),
@@ -164,14 +194,14 @@ program = Table(
 cancel = Table(
     "rowlock_cancel",
     metadata,
-    Column("id", BigInteger, primary_key=True),
+    Column("id", BigInteger, primary_key=True, autoincrement=False),
     Column("asked_at", Instant, nullable=False),
     Column("asked_by", String(255)),
 )
 """Records that somebody asked to cancel while they were in work; a row goes when that is carried out."""
 
-cursor = Table(
-    "rowlock_cursor",
+schedule = Table(
+    "rowlock_schedule",
     metadata,
     Column("name", String(1024), primary_key=True),
     Column("fingerprint", String(64), nullable=False),
@@ -180,6 +210,9 @@ cursor = Table(
     Column("last_run_at", Instant),
     Column("last_id", BigInteger),
     Column("paused_at", Instant),
+    info={
+        "mysql_columns": ["name_hash binary(32) GENERATED ALWAYS AS (unhex(sha2(cast(name AS binary), 256))) STORED"],
+    },
 )
 
 audit = Table(
@@ -190,7 +223,7 @@ audit = Table(
     Column("action", String(32), nullable=False),
     Column("detail", Text, nullable=False),
     Column("count", BigInteger, nullable=False),
-    Column("by", String(255)),
+    Column("actor", String(255)),
 )
 
 pause = Table(
@@ -205,17 +238,17 @@ sweep = Table(
     metadata,
     Column("name", String(64), primary_key=True),
     Column("token", String(64)),
-    Column("lease", Instant),
+    Column("lease_expires_at", Instant),
     Column("next_at", Instant),
     Column("position", Text),
 )
 
-start = Table(
-    "rowlock_start",
+row_start = Table(
+    "rowlock_row_start",
     metadata,
     Column("place", String(64), primary_key=True),
     Column("source", String(255), nullable=False),
-    Column("record", String(255), nullable=False),
+    Column("row_id", String(255), nullable=False),
     Column("starts", Integer, nullable=False),
     Column("started_at", Instant, nullable=False),
 )
@@ -243,8 +276,8 @@ rate = Table(
 )
 """The starts that count for a rate, one row for each claim, until they leave the window."""
 
-line = Table(
-    "rowlock_line",
+wait_list = Table(
+    "rowlock_wait_list",
     metadata,
     Column("fingerprint", String(64), primary_key=True),
     Column("queue", String(128), nullable=False),
@@ -254,3 +287,34 @@ line = Table(
     Column("opens_at", Instant, nullable=False),
 )
 """The lines of records that wait for a full lock or limit. Before `opens_at`, none of them can start."""
+
+INDEXES = (
+    # The claim.
+    Index(job.name, "due", "queue, job, fingerprint, priority, run_at, id", where="state = 'pending'",
+          mysql="state, queue, pair, priority, run_at, id"),
+    # The rescuer: expired leases, and pending jobs without attempts left.
+    Index(job.name, "expired", "lease_expires_at", where="state = 'running'", mysql="state, lease_expires_at"),
+    Index(job.name, "exhausted", "state, id", where="state = 'pending' AND attempt >= max_attempts", mysql="exhausted"),
+    # Unique keys, and `dedupe_for`.
+    Index(job.name, "active_key", "job, key", where="state IN ('pending', 'running') AND key IS NOT NULL",
+          mysql="active_key", unique=True),
+    Index(job.name, "done_key", "job, key, created_at", where="state = 'succeeded' AND key IS NOT NULL",
+          mysql="done_key, created_at"),
+    # Retention, and lists by state. On MySQL, `letters` would slow down every job, so `ended` serves both.
+    Index(job.name, "ended", "state, created_at, id", where="state NOT IN ('pending', 'running')",
+          mysql="state, created_at, id"),
+    Index(job.name, "letters", "state, id, queue", where="state IN ('dead', 'blocked', 'cancelled')"),
+    Index(attempt.name, "job_id", "job_id, id"),
+    Index(result.name, "expires_at", "expires_at"),
+    Index(progress.name, "updated_at", "updated_at"),
+    Index(batch.name, "ended_at", "ended_at"),
+    Index(batch.name, "open", "id", where="ended_at IS NULL"),
+    Index(batch_job.name, "job_id", "job_id"),
+    Index(history.name, "at", "at"),
+    Index(schedule.name, "name", mysql="name_hash", unique=True),
+    Index(audit.name, "at", "at, id"),
+    Index(row_start.name, "started_at", "started_at"),
+    Index(rate.name, "limit", "limit_hash, until"),
+    Index(rate.name, "until", "until"),
+    Index(wait_list.name, "opens", "queue, opens_at"),
+)  # fmt: skip

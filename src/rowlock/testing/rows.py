@@ -77,7 +77,7 @@ def failed_row(
         state=State.DEAD if found is None else State.PENDING,
         run_at=(None if found is None else aware(found[1])) or context.run_at,
         attempt=context.attempt, max_attempts=context.max_attempts, timeout_ms=whole_ms(subscription.timeout),
-        headers=None, lease=None, claimed_by=None,
+        headers=None, lease_expires_at=None, claimed_by=None,
         error_category=Category.TIMED_OUT if isinstance(error, TimeoutError) else Category.FAILED,
         error_class=error_class(error), error_summary=None, created_at=context.run_at, claimed_at=None,
         finished_at=None,

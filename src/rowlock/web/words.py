@@ -99,7 +99,7 @@ def explained(why: Explanation, record: Record) -> tuple[str, str]:
         if record.error_category not in {Category.FAILED, Category.TIMED_OUT}:
             how = f"It ended at attempt {record.attempt} of {record.max_attempts}"
         cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES[Category(record.error_category or "failed")]
-        place = (record.error_place or "").partition(" <- ")[0]
+        place = (record.error_location or "").partition(" <- ")[0]
         last = f"The last time: {cause}{f' in {place}' if place else ''}"
         return f"{how}, and won't run again by itself.", ": ".join(filter(None, (last, record.error_summary)))
     worker = "worker " if why.state is State.RUNNING else ""

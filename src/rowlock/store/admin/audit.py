@@ -98,7 +98,7 @@ def note(
                 # In ASCII: the character set of a caller's session may lack other characters.
                 detail=json.dumps(told, default=_plain, separators=(",", ":")),
                 count=count,
-                by=None if by is None else db.dialect.as_text(by),
+                actor=None if by is None else db.dialect.as_text(by),
             )
         )
         key = made.inserted_primary_key
@@ -146,7 +146,7 @@ def list_(
 ) -> AuditPage:
     """Return at most `limit` (1..1,000) actions, newest first. `after` is the `next` of the page before."""
     c = schema.audit.c
-    wanted = [column == value for column, value in ((c.action, action), (c.by, by)) if value is not None]
+    wanted = [column == value for column, value in ((c.action, action), (c.actor, by)) if value is not None]
     if after is not None:
         wanted.append(c.id < after)
     rows = conn.execute(select(schema.audit).where(*wanted).order_by(c.id.desc()).limit(limit + 1)).all()
@@ -155,7 +155,7 @@ def list_(
 
 
 def _entry(row: Row[Any]) -> AuditEntry:
-    return AuditEntry(row.id, row.at, row.action, json.loads(row.detail), row._mapping["count"], row.by)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
+    return AuditEntry(row.id, row.at, row.action, json.loads(row.detail), row._mapping["count"], row.actor)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
 
 
 def _plain(value: object) -> object:

@@ -198,14 +198,19 @@ def _asked(asked: Row[Any]) -> str:
 
 
 def _running(record: Record, now: datetime, asked: Row[Any] | None) -> _Answer:
-    assert record.lease is not None  # the table's CHECK
-    facts: dict[str, object] = {"holder": record.claimed_by, "until": record.lease, "since": record.claimed_at}
+    assert record.lease_expires_at is not None  # the table's CHECK
+    facts: dict[str, object] = {
+        "holder": record.claimed_by,
+        "until": record.lease_expires_at,
+        "since": record.claimed_at,
+    }
     facts |= {"attempt": record.attempt, "max_attempts": record.max_attempts}
     facts |= {} if asked is None else _cancel(asked)
     attempt = f"attempt {record.attempt} of {record.max_attempts}"
-    if record.lease > now:
+    if record.lease_expires_at > now:
         sentence = (
-            f"{record.claimed_by} works on it, {attempt}, and holds it until {_time(record.lease)} or renews that"
+            f"{record.claimed_by} works on it, {attempt},"
+            f" and holds it until {_time(record.lease_expires_at)} or renews that"
             f"{'' if asked is None else f'; {_asked(asked)}'}"
         )
         return Reason.HELD, sentence, facts
@@ -214,7 +219,8 @@ def _running(record: Record, now: datetime, asked: Row[Any] | None) -> _Answer:
         following = State.CANCELLED
     left = f"it becomes {following}{' again' if following is State.PENDING else ''}"
     sentence = (
-        f"{record.claimed_by} held it until {_time(record.lease)} and didn't renew that ({attempt}); {left} within "
+        f"{record.claimed_by} held it until {_time(record.lease_expires_at)}"
+        f" and didn't renew that ({attempt}); {left} within "
         f"5 s if a worker is running{'' if asked is None else f'; {_asked(asked)}'}"
     )
     return Reason.LEASE_EXPIRED, sentence, {**facts, "next": following.value}
@@ -264,7 +270,7 @@ def _before(conn: Connection, record: Record, now: datetime) -> int:
 def _failure(record: Record) -> dict[str, object]:
     told = {
         "category": record.error_category, "error_class": record.error_class, "summary": record.error_summary,
-        "place": record.error_place,
+        "place": record.error_location,
     }  # fmt: skip
     return {name: value for name, value in told.items() if value is not None}
 
@@ -281,7 +287,7 @@ def _told(record: Record) -> str:
     parts = [part for part in (record.error_category, record.error_class, record.error_summary) if part]
     if not parts:
         return ""
-    place = f", at {record.error_place}" if record.error_place else ""
+    place = f", at {record.error_location}" if record.error_location else ""
     return f" ({': '.join(parts)}{place}){_NO_TEXT if record.error_class and not record.error_summary else ''}"
 
 

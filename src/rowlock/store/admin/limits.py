@@ -73,11 +73,11 @@ def _changing(conn: Connection, db: Db, limit: str) -> Generator[None]:
 
     No claim judges by the earlier numbers meanwhile, and then says that nobody needs to look.
     """
-    name = schema.line.c.limit_name
+    name = schema.wait_list.c.limit_name
     waiting = or_(name == limit, func.substr(name, 1, len(limit) + 1) == f"{limit}:")
     with db.in_turn(conn):
         yield
-        conn.execute(schema.line.update().where(waiting).values(opens_at=database_now(conn, db)))
+        conn.execute(schema.wait_list.update().where(waiting).values(opens_at=database_now(conn, db)))
 
 
 def list_(conn: Connection, db: Db) -> tuple[LimitInfo, ...]:

@@ -46,7 +46,7 @@ class Record:
     max_attempts: int
     timeout_ms: int
     headers: str | None
-    lease: datetime | None
+    lease_expires_at: datetime | None
     claimed_by: str | None
     error_category: str | None
     error_class: str | None
@@ -58,7 +58,7 @@ class Record:
     """The record's lock: of all records with this one, one runs at a time."""
     limit_name: str | None = None
     """The record's limit, and behind a colon what it counts separately."""
-    error_place: str | None = None
+    error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     progress: Progress | None = None
     """How far the last attempt has got, if its handler said so. Only `records.get` looks for it."""
@@ -186,4 +186,4 @@ def _told(conn: Connection, rows: Sequence[Row[Any]]) -> list[Record]:
 def _record(row: Row[Any], place: str | None) -> Record:
     values = dict(row._mapping)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
     values["state"] = State(values["state"])
-    return Record(**values, error_place=place)
+    return Record(**values, error_location=place)

@@ -33,9 +33,8 @@ UNSEEN = 0
 """Stands for a record that can't be seen yet, because the transaction that inserts it hasn't ended."""
 
 _BACK = (
-    "UPDATE rowlock_job {hint} SET state = 'pending', run_at = {now}, finished_at = NULL, lease = NULL, {more}, "
-    + OUT_OF_LINE
-    + " WHERE id {ids} AND {still}"
+    "UPDATE rowlock_job {hint} SET state = 'pending', run_at = {now},"
+    " finished_at = NULL, lease_expires_at = NULL, {more}, " + OUT_OF_LINE + " WHERE id {ids} AND {still}"
 )
 
 

@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, Executable, literal, text
 from sqlalchemy.engine import URL, Connection
 
+from rowlock.store.dialects.ddl import Ddl
 from rowlock.store.dialects.time_columns import AS_STORED, TimeColumns
 from rowlock.store.types import (
     IS_SUSPECT,
@@ -53,6 +54,7 @@ class Dialect(ABC):
     max_batch: ClassVar[int]
     """The most records that one statement can name."""
     transactional_ddl: ClassVar[bool]
+    definitions: ClassVar[Ddl]
     one_writer: ClassVar[bool] = False
     """One transaction at a time can write, so Rowlock's async work shares one thread and its transactions."""
     begin: ClassVar[str] = "BEGIN"
@@ -330,7 +332,7 @@ class Dialect(ABC):
     def upsert_programs(self, conn: Connection, db: DbLike, rows: Sequence[Mapping[str, str]]) -> None:
         """Write that the pairs (`pair`, `job`, `fingerprint`) are announced now."""
         statement = text(
-            "INSERT INTO rowlock_program (pair, job, fingerprint, announced_at)"
+            "INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at)"
             f" VALUES (:pair, :job, :fingerprint, {self.now(db)}) {self.or_update('pair', 'announced_at')}"
         )
         conn.execute(statement, [dict(row) | db.now_params() for row in rows])
@@ -413,19 +415,15 @@ class Dialect(ABC):
     # --- records that may crash their process (C5) ------------------------------------------------------------
 
     def note_starts(self, conn: Connection, db: DbLike, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
-        """Count a start for each row of `rowlock_start`, and return the number of its earlier starts, by `place`."""
+        """Count a start for each row of `rowlock_row_start`, and return its earlier starts, by `place`."""
         values, params = starts_of(rows, self.now(db))
         statement = text(
             f"{STARTS} VALUES {values} ON CONFLICT (place) DO UPDATE"
-            " SET starts = rowlock_start.starts + 1, started_at = excluded.started_at RETURNING place, starts"
+            " SET starts = rowlock_row_start.starts + 1, started_at = excluded.started_at RETURNING place, starts"
         )
         return {place: starts - 1 for place, starts in conn.execute(statement, params | db.now_params())}
 
     # --- schema -------------------------------------------------------------------------------------------
-
-    def ddl(self, conn: Connection, statements: Mapping[str, str]) -> Mapping[str, str]:
-        """Return a schema step's statements as this server takes them, by the object that each makes."""
-        return statements
 
     @abstractmethod
     def has_table(self, conn: Connection, table: str) -> bool:
@@ -491,12 +489,12 @@ def fetch(conn: Connection, statement: Executable, params: Mapping[str, Any] | N
     return list(conn.execute(statement, params or {}))
 
 
-STARTS = "INSERT INTO rowlock_start (place, source, record, starts, started_at)"
+STARTS = "INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at)"
 
 
 def starts_of(rows: Sequence[dict[str, Any]], now: str) -> tuple[str, dict[str, Any]]:
     """Return the VALUES of `note_starts`, and their parameters."""
-    values = ", ".join(f"(:place{n}, :source{n}, :record{n}, 1, {now})" for n in range(len(rows)))
+    values = ", ".join(f"(:place{n}, :source{n}, :row_id{n}, 1, {now})" for n in range(len(rows)))
     return values, {f"{name}{n}": value for n, row in enumerate(rows) for name, value in row.items()}
 
 

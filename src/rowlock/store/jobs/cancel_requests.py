@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 PAGE = 200
 
 AS_CANCELLED = (
-    "state = 'cancelled', finished_at = {now}, lease = NULL,"
+    "state = 'cancelled', finished_at = {now}, lease_expires_at = NULL,"
     f" error_category = '{Category.CANCELLED}', error_class = NULL, error_summary = NULL"
 )
 """The values of every cancelled record. They stand behind assignments that read the earlier state."""
@@ -101,7 +101,7 @@ def _carry_out(conn: Connection, db: Db, loose: Sequence[int], there: set[int]) 
 
 
 def _held(db: Db) -> str:
-    return f"({db.dialect.is_still('running')} AND lease > {db.dialect.scan_now(db)})"
+    return f"({db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.scan_now(db)})"
 
 
 def _complete(state: str, category: str | None) -> bool:

@@ -64,8 +64,8 @@ def rescue(conn: Connection, db: Db, limit: int = 200, *, crashed: bool = True) 
     a suspect. If `crashed` is False, the record isn't marked, because an outage may have ended the leases of healthy
     workers.
     """
-    expired = f"lease <= {db.dialect.scan_now(db)}"
-    for ids in _pages(conn, db, f"state = 'running' AND {expired} ORDER BY lease", limit):
+    expired = f"lease_expires_at <= {db.dialect.scan_now(db)}"
+    for ids in _pages(conn, db, f"state = 'running' AND {expired} ORDER BY lease_expires_at", limit):
         with db.transaction(conn):
             # The clock is read after the rows are held; what was renewed or settled meanwhile is left alone (L2).
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
@@ -86,7 +86,7 @@ def free(conn: Connection, db: Db, workers: Collection[str]) -> None:
     held = (c.state == State.RUNNING.value, c.claimed_by.in_(workers))
     # Read first: MySQL and MariaDB would lock every record in work. Somebody may have taken one over since.
     if ids := [row[0] for row in fetch(conn, select(c.id).where(*held))]:
-        conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease=database_now(conn, db)))
+        conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
 
 
 def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
@@ -133,7 +133,8 @@ def _move(
         return
     ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"
     statement = text(
-        f"UPDATE rowlock_job {db.dialect.looking.by_id} SET state = '{state}', lease = NULL, token = {mark}{ended}"
+        f"UPDATE rowlock_job {db.dialect.looking.by_id}"
+        f" SET state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
         f" WHERE id {db.dialect.in_ids([row[0] for row in rows])} AND {db.dialect.is_still('pending', 'running')}"
     )
     conn.execute(statement, db.now_params())

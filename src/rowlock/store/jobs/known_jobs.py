@@ -46,17 +46,17 @@ def announce(conn: Connection, db: Db, pairs: Collection[Pair]) -> None:
     if not pairs:
         return
     # Workers of a version without locks and limits would block these records, if nobody announced their stored forms.
-    c = schema.line.c
+    c = schema.wait_list.c
     forms = {Pair(job, marked(fingerprint)) for job, fingerprint in pairs}
     lines = {Pair(*row) for row in conn.execute(select(c.job, c.fingerprint).limit(MOST_ANNOUNCED))}
     known = forms.union(pairs, (line for line in lines if Pair(line.job, plain(line.fingerprint)) in pairs))
     with db.transaction(conn):
         note(conn, db, known)
     # Read first: a DELETE with this condition would lock every row that it examines on MariaDB.
-    c, old = schema.program.c, database_now(conn, db) - FORGET_STORED
+    c, old = schema.known_job.c, database_now(conn, db) - FORGET_STORED
     stale = select(c.pair).where(c.fingerprint.startswith(MARK), c.announced_at < old).limit(MOST_COUNTED)
     if gone := list(conn.execute(stale).scalars()):
-        conn.execute(schema.program.delete().where(c.pair.in_(gone)))
+        conn.execute(schema.known_job.delete().where(c.pair.in_(gone)))
 
 
 def note(conn: Connection, db: Db, pairs: Iterable[Pair]) -> None:
@@ -141,7 +141,7 @@ def _sentence(job: str, count: int, *, own: bool) -> str:
 
 def last_announced(conn: Connection, db: Db, pair: Pair) -> datetime | None:
     """When a serving process last said that it knows this pair; None if none has in the last 30 days."""
-    row = conn.execute(select(schema.program.c.announced_at).where(schema.program.c.pair == _key(pair))).first()
+    row = conn.execute(select(schema.known_job.c.announced_at).where(schema.known_job.c.pair == _key(pair))).first()
     return None if row is None else row[0]
 
 
@@ -159,7 +159,7 @@ def runnable_blocked(conn: Connection, db: Db, jobs: Collection[str]) -> list[tu
 
 
 def _announced(conn: Connection, since: datetime, *, inclusive: bool) -> set[Pair]:
-    c = schema.program.c
+    c = schema.known_job.c
     recent = c.announced_at >= since if inclusive else c.announced_at > since
     return {Pair(row[0], row[1]) for row in conn.execute(select(c.job, c.fingerprint).where(recent))}
 

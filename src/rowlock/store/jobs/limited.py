@@ -64,7 +64,7 @@ def with_limited(source: Source) -> Source:
 
 def look(conn: Connection, db: Db, source: Source) -> Look:
     """Return whether a line has room, and else when a rate lets the next record start. Reads without a lock."""
-    c = schema.line.c
+    c = schema.wait_list.c
     there = select(c.opens_at).where(c.queue == source.queue).limit(1)
     if not fetch(conn, there):
         return Look(due=False, wait=None)
@@ -217,7 +217,7 @@ class _Claim:
             columns = (*_LINE, "queue", "opens_at")
             known = self._db.dialect.or_update("fingerprint", "opens_at")
             self._conn.execute(
-                text(f"INSERT INTO rowlock_line ({', '.join(columns)}) VALUES (:{', :'.join(columns)}) {known}"),
+                text(f"INSERT INTO rowlock_wait_list ({', '.join(columns)}) VALUES (:{', :'.join(columns)}) {known}"),
                 [
                     dict(zip(columns, (*line, self._source.queue, self._db.dialect.to_db(at)), strict=True))
                     for line, at in lines.items()
@@ -229,7 +229,7 @@ class _Claim:
         condition, values = self._db.dialect.in_pair(self._source.queue, line.job, line.fingerprint)
         anyone = f"SELECT 1 FROM rowlock_job {self._db.dialect.due_hint} WHERE {condition} LIMIT 1"
         if not fetch(self._conn, text(anyone), values):
-            self._conn.execute(schema.line.delete().where(schema.line.c.fingerprint == line.fingerprint))
+            self._conn.execute(schema.wait_list.delete().where(schema.wait_list.c.fingerprint == line.fingerprint))
 
 
 _LINE = ("fingerprint", "job", "lock_name", "limit_name")
@@ -247,7 +247,7 @@ class _Lines:
         most, seen = 2 * MOST_LINES, 0
         while True:
             rows = fetch(conn, text(
-                f"SELECT {', '.join(_LINE)} FROM rowlock_line WHERE queue = :queue"
+                f"SELECT {', '.join(_LINE)} FROM rowlock_wait_list WHERE queue = :queue"
                 f" AND opens_at <= {db.dialect.scan_now(db)}"
                 f" AND NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = :queue) ORDER BY opens_at LIMIT {most}"
             ), {"queue": source.queue} | db.now_params())  # fmt: skip

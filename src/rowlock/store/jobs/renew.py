@@ -50,10 +50,10 @@ def standing(conn: Connection, db: Db, pairs: Sequence[tuple[int, str]]) -> set[
 def _running(conn: Connection, db: Db, ids: list[int]) -> list[Any]:
     statement = text(
         f"SELECT id, token FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
-        f" AND {db.dialect.is_still('running')} AND lease > {db.dialect.now(db)}"
+        f" AND {db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.now(db)}"
     )
     return list(conn.execute(statement, db.now_params()).all())
 
 
 def _extend(db: Db) -> str:
-    return f"lease = {db.dialect.plus_ms('{now}', '{lease_ms}')}"
+    return f"lease_expires_at = {db.dialect.plus_ms('{now}', '{lease_ms}')}"

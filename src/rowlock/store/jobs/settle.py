@@ -145,7 +145,7 @@ _WITH_RESULT = _SUCCEEDED._replace(has_result=True)
 @lru_cache(maxsize=256)
 def _assignments(dialect: Dialect, kind: _Kind) -> str:
     """Return the SET clause. `{now}` is the clock after the lock, other names in braces are values of each record."""
-    parts = [f"state = '{kind.state}'", "lease = NULL"]
+    parts = [f"state = '{kind.state}'", "lease_expires_at = NULL"]
     if kind.state is State.SUCCEEDED:
         parts.append("error_category = NULL, error_class = NULL, error_summary = NULL")
     elif kind.tells_error:

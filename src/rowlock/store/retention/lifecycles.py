@@ -38,21 +38,21 @@ SWEPT_STATES = (State.SUCCEEDED, State.CANCELLED)
 _RECORD = Lifecycle("record")
 OWN: Mapping[str, Lifecycle] = {
     "rowlock_job": Lifecycle("transient", retention=Retention(FINISHED_FOR)),
-    "rowlock_program": Lifecycle("transient", ttl=Ttl("announced_at", "30d")),
+    "rowlock_known_job": Lifecycle("transient", ttl=Ttl("announced_at", "30d")),
     "rowlock_audit": Lifecycle("audit", retention=Retention("90d")),
     "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # of records that are gone
-    "rowlock_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # of records that nobody tried again
+    "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # of records that nobody tried again
     "rowlock_result": Lifecycle("transient", ttl=Ttl("expires_at", "1h")),
     "rowlock_progress": Lifecycle("transient", ttl=Ttl("updated_at", "7d")),
     "rowlock_batch": Lifecycle("transient", ttl=Ttl("ended_at", "7d")),
     "rowlock_worker": Lifecycle("transient", ttl=Ttl("seen_at", "1d")),
     "rowlock_history": Lifecycle("transient", ttl=Ttl("at", "7d")),
     "rowlock_attempt": _RECORD,  # deleted with its record
-    "rowlock_member": _RECORD,  # deleted with its record or its batch
+    "rowlock_batch_job": _RECORD,  # deleted with its record or its batch
     "rowlock_limit": _RECORD,
     "rowlock_rate": _RECORD,  # deleted by the next claim that writes one
-    "rowlock_line": _RECORD,  # deleted by the claim that finds it empty
-    "rowlock_cursor": _RECORD,
+    "rowlock_wait_list": _RECORD,  # deleted by the claim that finds it empty
+    "rowlock_schedule": _RECORD,
     "rowlock_meta": _RECORD,
     "rowlock_pause": _RECORD,
     "rowlock_sweep": _RECORD,

@@ -47,8 +47,8 @@ def peek(conn: Connection, db: Db, every: timedelta) -> tuple[float, datetime | 
     # A time too far ahead was written by a clock that was wrong: ignore it.
     if row.next_at is not None and now < row.next_at <= now + every:
         waits.append((row.next_at - now).total_seconds())
-    if row.lease is not None and now < row.lease <= now + 2 * LEASE:
-        waits.append((row.lease - now).total_seconds())
+    if row.lease_expires_at is not None and now < row.lease_expires_at <= now + 2 * LEASE:
+        waits.append((row.lease_expires_at - now).total_seconds())
     return max(waits), row.next_at
 
 
@@ -56,10 +56,13 @@ def take(conn: Connection, db: Db, token: str, every: timedelta, *, early: bool 
     """Take the lease if nobody has it and a sweep is due, else return None. With `early`, it needn't be due."""
     _make(conn)
     now, limit = db.dialect.now(db), db.dialect.plus_ms
-    free = f"(token = :token OR lease IS NULL OR lease <= {now} OR lease > {limit(now, str(2 * _ms(LEASE)))})"
+    free = (
+        f"(token = :token OR lease_expires_at IS NULL OR lease_expires_at <= {now}"
+        f" OR lease_expires_at > {limit(now, str(2 * _ms(LEASE)))})"
+    )
     due = f"(next_at IS NULL OR next_at <= {now} OR next_at > {limit(now, str(_ms(every)))})"
     statement = text(
-        f"UPDATE rowlock_sweep SET token = :token, lease = {limit(now, str(_ms(LEASE)))}"
+        f"UPDATE rowlock_sweep SET token = :token, lease_expires_at = {limit(now, str(_ms(LEASE)))}"
         f" WHERE name = '{NAME}' AND {free}{'' if early else f' AND {due}'}"
     )
     with db.transaction(conn):
@@ -73,7 +76,7 @@ def renew(conn: Connection, db: Db, turn: SweepLease) -> None:
     """Renew the lease. Raises `TurnLost` if another sweeper has it."""
     now = db.dialect.now(db)
     statement = text(
-        f"UPDATE rowlock_sweep SET lease = {db.dialect.plus_ms(now, str(_ms(LEASE)))}"
+        f"UPDATE rowlock_sweep SET lease_expires_at = {db.dialect.plus_ms(now, str(_ms(LEASE)))}"
         f" WHERE name = '{NAME}' AND token = :token"
     )
     params = {"token": turn.token} | db.now_params()
@@ -85,7 +88,7 @@ def give_back(conn: Connection, db: Db, turn: SweepLease, pause: timedelta, posi
     """Give the lease back. The next sweep is due after `pause`, and goes on at `position`."""
     now = db.dialect.now(db)
     statement = text(
-        f"UPDATE rowlock_sweep SET token = NULL, lease = NULL, position = :position,"
+        f"UPDATE rowlock_sweep SET token = NULL, lease_expires_at = NULL, position = :position,"
         f" next_at = {db.dialect.plus_ms(now, str(_ms(pause)))} WHERE name = '{NAME}' AND token = :token"
     )
     stored = msgspec.json.encode(position).decode() if position else None

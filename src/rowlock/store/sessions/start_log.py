@@ -23,7 +23,7 @@ def record_starts(conn: Connection, db: Db, source: str, ids: Sequence[Any]) -> 
     """Write that these records start now. Return how often each was started before without an end."""
     places = {id_: _place(source, id_) for id_ in ids}
     rows = [
-        {"place": place, "source": source[:SHOWN], "record": str(id_)[:SHOWN]}
+        {"place": place, "source": source[:SHOWN], "row_id": str(id_)[:SHOWN]}
         for id_, place in sorted(places.items(), key=lambda each: each[1])
     ]
     before = db.dialect.note_starts(conn, db, rows)
@@ -33,14 +33,14 @@ def record_starts(conn: Connection, db: Db, source: str, ids: Sequence[Any]) -> 
 def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
     """Delete the notes of records that are done, in the transaction that settles them."""
     if ids:
-        _run(conn, "DELETE FROM rowlock_start WHERE place IN ({places})", source, ids)
+        _run(conn, "DELETE FROM rowlock_row_start WHERE place IN ({places})", source, ids)
 
 
 def undo_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
     """Take back one start of each record, because it ended. Earlier starts still count."""
-    first = "DELETE FROM rowlock_start WHERE place IN ({places}) AND starts <= 1"
+    first = "DELETE FROM rowlock_row_start WHERE place IN ({places}) AND starts <= 1"
     if ids and _run(conn, first, source, ids) < len(ids):
-        _run(conn, "UPDATE rowlock_start SET starts = starts - 1 WHERE place IN ({places})", source, ids)
+        _run(conn, "UPDATE rowlock_row_start SET starts = starts - 1 WHERE place IN ({places})", source, ids)
 
 
 def crashes(conn: Connection, source: str, attempts: Mapping[Any, int]) -> dict[Any, int]:
@@ -51,7 +51,7 @@ def crashes(conn: Connection, source: str, attempts: Mapping[Any, int]) -> dict[
     places = {_place(source, id_): id_ for id_ in before}
     values = {f"place{n}": place for n, place in enumerate(sorted(places))}
     named = ", ".join(f":{name}" for name in values)
-    found = conn.execute(text(f"SELECT place, starts FROM rowlock_start WHERE place IN ({named})"), values)
+    found = conn.execute(text(f"SELECT place, starts FROM rowlock_row_start WHERE place IN ({named})"), values)
     ended = {places[row[0]]: row[1] for row in found}
     return {id_: tried - ended.get(id_, 0) for id_, tried in before.items() if tried > ended.get(id_, 0)}
 

@@ -88,7 +88,7 @@ def take(in_ids: str, now: str) -> str:
     """Make locked rows running. A row's token is the claim's nonce and its id, so one statement serves all."""
     return (
         f"UPDATE rowlock_job {ID_HINT} SET state = 'running', attempt = attempt + 1,"
-        f" token = CONCAT(:nonce, LOWER(HEX(id))), lease = {now} + INTERVAL :lease_ms * 1000 MICROSECOND,"
+        f" token = CONCAT(:nonce, LOWER(HEX(id))), lease_expires_at = {now} + INTERVAL :lease_ms * 1000 MICROSECOND,"
         f" claimed_by = :claimed_by, claimed_at = {now} WHERE id {in_ids}"
     )
 
@@ -132,12 +132,15 @@ def fenced_update(assignments: str, records: Records, in_ids: str, now: str, par
         return f"CASE id {' '.join(cases)} END"
 
     changes = re.sub(r"\{(\w+)\}", value, assignments)
-    return f"UPDATE rowlock_job t {ID_HINT} SET {changes} WHERE id {in_ids} AND state = 'running' AND lease > {now}"
+    return (
+        f"UPDATE rowlock_job t {ID_HINT} SET {changes} WHERE id {in_ids}"
+        f" AND state = 'running' AND lease_expires_at > {now}"
+    )
 
 
 def expired_among(in_ids: str, now: str) -> str:
     """Find the rows whose lease has ended."""
-    return f"SELECT id FROM rowlock_job {ID_HINT} WHERE id {in_ids} AND state = 'running' AND lease <= {now}"
+    return f"SELECT id FROM rowlock_job {ID_HINT} WHERE id {in_ids} AND state = 'running' AND lease_expires_at <= {now}"
 
 
 def all_held(in_ids: str, pairs: str, records: int, now: str) -> str:
@@ -147,7 +150,8 @@ def all_held(in_ids: str, pairs: str, records: int, now: str) -> str:
     """
     return (
         f" AND (id, token) IN ({pairs}) AND (SELECT held.n FROM (SELECT COUNT(*) AS n FROM rowlock_job {ID_HINT}"
-        f" WHERE id {in_ids} AND (id, token) IN ({pairs}) AND state = 'running' AND lease > {now}) AS held) = {records}"
+        f" WHERE id {in_ids} AND (id, token) IN ({pairs})"
+        f" AND state = 'running' AND lease_expires_at > {now}) AS held) = {records}"
     )
 
 
@@ -155,7 +159,7 @@ def changed_of(in_ids: str, pairs: str, now: str) -> str:
     """Find the rows of these pairs that an update of them has just ended or renewed."""
     return (
         f"SELECT id FROM rowlock_job {ID_HINT} WHERE id {in_ids}"
-        f" AND (id, token) IN ({pairs}) AND (state <> 'running' OR lease > {now})"
+        f" AND (id, token) IN ({pairs}) AND (state <> 'running' OR lease_expires_at > {now})"
     )
 
 

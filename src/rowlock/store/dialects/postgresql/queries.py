@@ -156,7 +156,7 @@ def _take(now: str, suspect: str) -> str:
     return f"""UPDATE rowlock_job AS t
    SET state = 'running', attempt = t.attempt + 1,
        token = replace(CAST(gen_random_uuid() AS text), '-', ''),
-       lease = {now} + (CAST(:leases AS bigint[]))[array_position(CAST(:jobs AS text[]), t.job)]
+       lease_expires_at = {now} + (CAST(:leases AS bigint[]))[array_position(CAST(:jobs AS text[]), t.job)]
          * interval '1 millisecond',
        claimed_by = :claimed_by, claimed_at = {now}
  WHERE t.id = ANY(ARRAY(SELECT id FROM held))
@@ -210,13 +210,13 @@ def fenced_update(assignments: str, now: str, varying: tuple[str, ...], wait: bo
 WITH pair AS MATERIALIZED (
   SELECT p.id, p.token FROM unnest(CAST(:ids AS bigint[]), CAST(:tokens AS text[])) AS p(id, token)),
 held AS MATERIALIZED (
-  SELECT t.id, t.token, t.lease FROM rowlock_job t
+  SELECT t.id, t.token, t.lease_expires_at FROM rowlock_job t
    WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'running'
    ORDER BY t.id FOR UPDATE{"" if wait else " SKIP LOCKED"}),
 clock AS MATERIALIZED (SELECT {now} AS now, count(*) AS locked FROM held)
 UPDATE rowlock_job AS t SET {changes}
  WHERE t.id = ANY(ARRAY(SELECT h.id FROM held h JOIN pair p ON p.id = h.id AND p.token = h.token
-                         WHERE h.lease > (SELECT now FROM clock)))
+                         WHERE h.lease_expires_at > (SELECT now FROM clock)))
 RETURNING t.id"""
 
 

@@ -19,6 +19,7 @@ from sqlalchemy.engine import URL, Connection
 from rowlock.errors import MissingDriver, UnsupportedDatabase
 from rowlock.store.dialects import claim_order
 from rowlock.store.dialects.base import Dialect
+from rowlock.store.dialects.ddl import Ddl, SQLiteDdl
 from rowlock.store.dialects.sqlite import file
 from rowlock.store.dialects.sqlite import invalid_text as texts
 from rowlock.store.dialects.sqlite import queries as sql
@@ -54,6 +55,7 @@ class SQLite(Dialect):
     name: ClassVar[str] = "sqlite"
     label: ClassVar[str] = "SQLite"
     max_batch: ClassVar[int] = 500
+    definitions: ClassVar[Ddl] = SQLiteDdl()
     transactional_ddl: ClassVar[bool] = True
     one_writer: ClassVar[bool] = True
     begin: ClassVar[str] = "BEGIN IMMEDIATE"

@@ -89,7 +89,7 @@ def _take(room: int) -> str:
     """Make due rows running. A row's token is the claim's nonce and its id."""
     return f"""
 UPDATE rowlock_job
-   SET state = 'running', attempt = attempt + 1, token = ? || printf('%x', id), lease = ?, claimed_by = ?,
+   SET state = 'running', attempt = attempt + 1, token = ? || printf('%x', id), lease_expires_at = ?, claimed_by = ?,
        claimed_at = ?
  WHERE id IN ({",".join("?" * room)})"""
 
@@ -98,7 +98,7 @@ UPDATE rowlock_job
 def _owned(room: int) -> str:
     """Return the condition that a row is held by its pair of id and token, with an unexpired lease."""
     ids, pairs = ",".join("?" * room), ",".join(["(?,?)"] * room)
-    return f"id IN ({ids}) AND (id, token) IN (VALUES {pairs}) AND state = 'running' AND lease > ?"
+    return f"id IN ({ids}) AND (id, token) IN (VALUES {pairs}) AND state = 'running' AND lease_expires_at > ?"
 
 
 def _owners(records: Records, room: int, now: str) -> list[Any]:
@@ -128,7 +128,7 @@ def fenced_each(assignments: str) -> str:
     """Update one record, for values that differ."""
     return (
         f"UPDATE rowlock_job AS t SET {_changes(assignments)}"
-        " WHERE id = :id AND token = :token AND state = 'running' AND lease > :rl_now"
+        " WHERE id = :id AND token = :token AND state = 'running' AND lease_expires_at > :rl_now"
     )
 
 
