@@ -273,7 +273,7 @@ class App:
             return []
         results = yield from enqueue(db, job, requests, caller)
         self._events.enqueued(self._parts.meter, job.name, db.name, requests, results)
-        db.wakeups.enqueued(requests, results, caller)
+        db.wakeups.enqueued(requests, results)
         return results
 
     def _database_of(self, job: Job[Any, Any]) -> Database:

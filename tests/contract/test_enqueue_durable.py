@@ -130,7 +130,6 @@ for read in pipes:
     with open(read) as answer:
         told.append(json.load(answer))
 told.append(story())
-# A second connection, for notifications, may be in the pool: each call takes the next one.
 told[-1]["sessions"] = [app.databases["default"].run(session) for _ in range(5)]
 print(json.dumps(told), flush=True)
 os.kill(os.getpid(), 9)

@@ -6,22 +6,21 @@ import asyncio
 import sqlite3
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from contextlib import asynccontextmanager
 from typing import Any
 
 import psycopg
 import pytest
 import sqlalchemy as sa
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.orm import Session
 
 from rowlock import App, Jobs
-from rowlock.store import schema
+from rowlock.store import notify_throttle, schema
+from rowlock.worker.claim.producer import LeaseClaimer
 from rowlock.worker.maintenance import listener
 from rowlock.worker.process.serve import workers
 from support.databases import Database
-from support.jobtable import failing
 from support.urls import plain
 from support.waiting import BOUND, Signal, wait_until_async
 
@@ -50,7 +49,7 @@ def woken(app: App, engine: sa.Engine) -> Woken:
     return Woken(app, engine)
 
 
-# --- after the commit -------------------------------------------------------------------------------------------------
+# --- in this process --------------------------------------------------------------------------------------------------
 
 
 async def test_an_enqueue_of_its_own_transaction_wakes_at_once(app: App, ping: Any, woken: Woken) -> None:
@@ -70,51 +69,14 @@ def test_one_that_is_no_news_wakes_nobody(ping: Any, woken: Woken) -> None:
     assert woken.seen == [1]
 
 
-def test_a_callers_transaction_wakes_once_when_it_has_committed(ping: Any, woken: Woken, engine: sa.Engine) -> None:
+def test_a_sync_enqueue_starts_no_thread(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: K4
-    registry = scoped_session(sessionmaker(engine))
+    before = set(threading.enumerate())
+    ping.enqueue()
+    ping.enqueue_many([None] * 3)
     with engine.begin() as conn:
-        ping.enqueue(connection=conn)
-        ping.enqueue(connection=conn)
-        assert woken.seen == []
-    assert woken.seen == [2]
-    with engine.connect() as conn:
-        for _ in range(2):  # a connection can have several transactions
-            ping.enqueue(connection=conn)
-            conn.commit()
-    assert woken.seen == [2, 3, 4]
-    with Session(engine) as session:
-        ping.enqueue(connection=session)
-        with session.begin_nested():
-            ping.enqueue(connection=session)
-        assert woken.seen == [2, 3, 4]
-        session.commit()
-        assert woken.seen == [2, 3, 4, 6]
-    with registry.begin():
-        ping.enqueue(connection=registry)
-    registry.remove()
-    assert woken.seen == [2, 3, 4, 6, 7]
-
-
-async def test_a_coroutines_transaction_wakes_when_it_has_committed(
-    app: App, ping: Any, woken: Woken, async_engine: Callable[..., AbstractAsyncContextManager[AsyncEngine]]
-) -> None:
-    # contract: K4
-    async with async_engine() as engine:
-        async with engine.begin() as conn:
-            await ping.aenqueue(connection=conn)
-            assert woken.seen == []
-        assert woken.seen == [1]
-        async with AsyncSession(engine) as session:
-            await ping.aenqueue(connection=session)
-            await session.commit()
-            assert woken.seen == [1, 2]
-        registry = async_scoped_session(async_sessionmaker(engine), scopefunc=lambda: None)
-        await ping.aenqueue(connection=registry)
-        await registry.commit()
-        await registry.remove()
-        assert woken.seen == [1, 2, 3]
-    await app.aclose()
+        ping.enqueue(key="a", connection=conn)
+    assert set(threading.enumerate()) <= before
 
 
 # --- a worker ---------------------------------------------------------------------------------------------------------
@@ -306,47 +268,96 @@ async def test_a_connection_that_listens_is_replaced_in_time(
         await wait_until_async(lambda: len(after := listening(engine)) == 1 and after != before)
 
 
-@POSTGRESQL
-async def test_a_notification_that_fails_harms_nobody(program: Callable[..., Program]) -> None:
+async def test_a_woken_worker_polls_until_the_commit(
+    program: Callable[..., Program], engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: K4
-    here, there = program(), program()
-    async with there.resting_worker():
-        with failing(sa.Engine, lambda sent: "pg_notify" in sent, lambda: OSError("no way"), 1) as failed:
-            assert here.note.enqueue(1).created
-            await wait_until_async(lambda: failed)
-        assert here.note.enqueue(2).created  # and its notification lets the worker find both
-        await there.until_ran(1, 2)
+    own, polled, peek = program(notify=False), Signal("a poll before the commit"), LeaseClaimer.peek
+
+    async def noted(self: LeaseClaimer) -> Any:
+        seen = await peek(self)
+        polled.set()
+        return seen
+
+    async with own.resting_worker():
+        monkeypatch.setattr(LeaseClaimer, "peek", noted)
+        with engine.begin() as conn:
+            own.note.enqueue(1, connection=conn)
+            await polled.wait_async()
+        await own.until_ran(1)
+
+
+@pytest.fixture
+def heard(database: Database) -> Iterator[Callable[[], list[str]]]:
+    """Returns the notifications that were committed since the last call."""
+    with psycopg.connect(plain(sa.make_url(database.url)), autocommit=True) as conn:
+        payloads: list[str] = []
+        conn.add_notify_handler(lambda each: payloads.append(each.payload))
+        conn.execute("LISTEN rowlock")
+
+        def since() -> list[str]:
+            payloads.clear()
+            conn.execute("NOTIFY rowlock, 'the end'")
+            assert payloads[-1] == "the end"
+            return payloads[:-1]
+
+        yield since
 
 
 @POSTGRESQL
-def test_no_transaction_waits_for_a_notification(program: Callable[..., Program], engine: sa.Engine) -> None:
+async def test_the_insert_notifies_with_the_callers_commit(
+    app: App, ping: Any, engine: sa.Engine, async_engine: Any, heard: Callable[[], list[str]]
+) -> None:
+    # contract: K4
+    sent: list[str] = []
+    sa.event.listen(engine, "before_cursor_execute", lambda _conn, _cursor, statement, *_: sent.append(statement))
+    with engine.connect() as conn:
+        with conn.begin() as still_referenced:
+            ping.enqueue(connection=conn)
+            assert heard() == []
+        assert heard() == ["default"]
+        assert not still_referenced.is_active
+        assert ["INSERT" in statement for statement in sent if "pg_notify" in statement] == [True]
+        ping.enqueue(queue="other", connection=conn)
+        conn.rollback()
+        assert heard() == []
+    async with async_engine() as other, other.begin() as conn:
+        await ping.aenqueue(queue="async", connection=conn)
+    assert heard() == ["async"]
+    await app.aclose()
+
+
+@POSTGRESQL
+def test_notifications_are_throttled_for_each_queue(
+    app: App, ping: Any, engine: sa.Engine, heard: Callable[[], list[str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: K4
     # case: C28
-    here, stuck, released = program(), Signal("a notification is under way"), Signal("released")
-    sent: list[str] = []
+    def notifies(ms: int, **options: Any) -> bool:
+        monkeypatch.setattr(notify_throttle, "monotonic", lambda: ms / 1000)
+        ping.enqueue(**options)
+        return bool(heard())
 
-    def hold(_conn: Any, _cursor: Any, statement: str, *_: Any) -> None:
-        if "pg_notify" in statement:
-            sent.append(statement)
-            stuck.set()
-            released.wait()
+    assert all(notifies(ms) for ms in range(0, 100, 20))
+    assert [ms for ms in range(100, 320, 7) if notifies(ms)] == [100, 205, 310]
+    assert notifies(320, queue="other")
+    assert not notifies(1000, delay=60)
+    with engine.connect() as never_committed:
+        assert not notifies(1000, connection=never_committed)
+        assert notifies(1000)
 
-    sa.event.listen(sa.Engine, "before_cursor_execute", hold)
-    try:
-        here.note.enqueue(1)
-        stuck.wait()
-        here.note.enqueue(2)
-        with Session(engine) as session:
-            here.note.enqueue(3, connection=session)
-            session.commit()
-        assert len(here.app.records.list(state="pending").items) == 3
-        assert len(sent) == 1
-        released.set()
-        here.app.close()
-        assert len(sent) == 2  # two became one
-    finally:
-        released.set()
-        sa.event.remove(sa.Engine, "before_cursor_execute", hold)
+
+@POSTGRESQL
+def test_two_phase_transactions_and_silent_programs_never_notify(
+    program: Callable[..., Program], engine: sa.Engine, heard: Callable[[], list[str]]
+) -> None:
+    # contract: K4
+    here = program()
+    program(notify=False).note.enqueue(1)
+    with engine.connect() as conn, conn.begin_twophase(), conn.begin_nested():
+        here.note.enqueue(2, connection=conn)
+    assert len(here.app.records.list().items) == 2
+    assert heard() == []
 
 
 @POSTGRESQL
@@ -357,4 +368,3 @@ async def test_the_setting_turns_notifications_off(program: Callable[..., Progra
         silent.note.enqueue(1)
         await silent.until_ran(1)
         assert listening(engine) == []
-        assert "rowlock-notifier" not in {thread.name for thread in threading.enumerate()}

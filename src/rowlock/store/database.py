@@ -12,7 +12,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import AsyncGenerator, Callable, Collection, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -61,7 +61,7 @@ class Database(Db):
         """The random id of this database's schema, once it was read."""
         self.for_handlers = 0
         """The connections of `pool` that are reserved for handlers' transactions in a worker of this process."""
-        self._may_notify = notify
+        self.notify = notify
         self._lock = threading.Lock()
         self._forget()
 
@@ -77,11 +77,6 @@ class Database(Db):
     def writes_alone(self) -> bool:
         """Whether nobody writes beside a handler's transaction, so that no lease is renewed meanwhile."""
         return self.dialect.one_writer
-
-    @property
-    def has_signals(self) -> bool:
-        """Whether programs tell each other of new records here. Through a transaction pooler, nobody could listen."""
-        return self._may_notify and self.dialect.has_signals and not self.pooler
 
     def undriven(self) -> str | None:
         """Say which driver a worker lacks here, or return None."""
@@ -232,7 +227,6 @@ class Database(Db):
 
     def close(self) -> None:
         """Close every connection of this process that needs no event loop. The next use opens new ones."""
-        self.wakeups.close()
         with self._lock:
             self._after_fork()
             engine, self._engine = self._engine, None
@@ -249,9 +243,6 @@ class Database(Db):
         if engine is not None:
             await engine.dispose()
         self.close()
-
-    def _notify(self, queues: Collection[str]) -> None:
-        self.run(lambda conn, _: conn.exec_driver_sql(self.dialect.notification, (list(queues),)))
 
     def _most(self) -> int | None:
         """Return the most connections of each engine, without those that handlers have for themselves."""
@@ -276,5 +267,5 @@ class Database(Db):
             weakref.WeakKeyDictionary()
         )
         self._writer: WriterThread | None = None
-        self.wakeups = Wakeups(lambda: self.has_signals and bool(self.dialect.notification), self._notify)
+        self.wakeups = Wakeups()
         self.trusted_from = 0.0

@@ -13,6 +13,7 @@ from sqlalchemy.engine import URL, Connection
 
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
+from rowlock.store.notify_throttle import NotifyThrottle
 from rowlock.store.types import SYSTEM, Clock
 
 
@@ -46,6 +47,14 @@ class Db:
         """Until then (monotonic), no claim waits for its turn, because one has waited in vain."""
         self.trusted_from = 0.0
         """Connections that were made before this moment (monotonic) are closed, not used: one of their time failed."""
+        self.notify = False
+        """The setting `database.<name>.notify`."""
+        self.notify_throttle = NotifyThrottle()
+
+    @property
+    def has_signals(self) -> bool:
+        """Whether processes tell each other of new jobs here. Through a transaction pooler, nobody could listen."""
+        return self.notify and self.dialect.has_signals and not self.pooler
 
     @contextmanager
     def transaction(self, conn: Connection) -> Generator[None]:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 from sqlalchemy.engine import URL, Connection
 
 from rowlock.model.settlement import Category, State
+from rowlock.store.notify_throttle import NotifyThrottle
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +42,12 @@ class DbLike(Protocol):
     pooler: bool
     hints: dict[Hashable, tuple[int, ...]]
     starts: dict[str, Any]
+    notify_throttle: NotifyThrottle
+
+    @property
+    def has_signals(self) -> bool:
+        """Whether processes tell each other of new jobs."""
+        ...
 
     def now_params(self) -> dict[str, Any]:
         """Return the parameters that a bound clock adds to each statement."""

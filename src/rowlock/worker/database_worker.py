@@ -247,7 +247,7 @@ class DatabaseWorker:
             if queues is None:
                 producer.wake()
             elif producer.slots.queue in queues:
-                producer.call()
+                producer.enqueued()
 
     def _room(self) -> None:
         for producer in self.producers:

@@ -122,9 +122,6 @@ class Dialect(ABC):
     has_signals: ClassVar[bool] = False
     """Whether a worker can hear that other processes have enqueued. Elsewhere it finds out by looking."""
 
-    notification: ClassVar[str] = ""
-    """The statement that names queues to the workers that listen. Empty if they hear of each commit by themselves."""
-
     def signals(self, connection: Any) -> Signals:
         """Begin to listen on a connection of the driver's that is for nothing else."""
         raise NotImplementedError

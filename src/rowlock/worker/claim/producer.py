@@ -95,6 +95,11 @@ class Producer(Service):
         self._is_sure = True
         self.wake()
 
+    def enqueued(self) -> None:
+        """Claim now, and poll again shortly: the job may not be committed yet, and the next may come unannounced."""
+        self._worked_at = monotonic()
+        self.call()
+
     def room(self) -> None:
         """Go on, because a slot has become free, or settlements were written."""
         if self._excludes:

@@ -271,6 +271,11 @@ SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["k
  ORDER BY r.n{_CONFLICT}"""
 
 
+AND_NOTIFY = """,
+  (SELECT count(pg_notify('rowlock', name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name)"""
+"""One more column for an insert's RETURNING. It runs once if a row was inserted, and is delivered at the commit."""
+
+
 def _limited(value: Mapping[str, str]) -> tuple[str, str]:
     """Return the columns that only records with a lock or a limit have, and their values."""
     return ", lock_name, limit_name", f", {value['lock_name']}, {value['limit_name']}"

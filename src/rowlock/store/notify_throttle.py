@@ -1,0 +1,46 @@
+"""Limits how often the inserts of one process notify workers.
+
+PostgreSQL commits notifying transactions one at a time, on the whole server. A worker that was just woken polls again
+within milliseconds, so it also finds the jobs whose notification was left out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
+from time import monotonic
+
+GAP_S = 0.01
+"""An insert that follows a notification more closely than this begins a burst."""
+BURST_GAP_S = 0.1
+"""The time between two notifications in a burst."""
+MAX_QUEUES = 1_000
+
+
+class NotifyThrottle:
+    """The last notification of each queue. It needs no lock: a race costs one notification more or less."""
+
+    def __init__(self) -> None:
+        self._last: dict[tuple[str, bool], tuple[float, float]] = {}
+        """When it was sent, and the gap that must follow it."""
+
+    @contextmanager
+    def inserting(self, queues: Iterable[str], *, autocommit: bool) -> Generator[list[str]]:
+        """Yield those of `queues` that the insert in the block should notify.
+
+        Inserts in `autocommit` are throttled separately. An open transaction must not silence them, because its own
+        notification can come much later, or never.
+        """
+        if len(self._last) > MAX_QUEUES:
+            self._last.clear()
+        now, allowed = monotonic(), list[str]()
+        for queue in queues:
+            sent_at, gap_s = self._last.get((queue, autocommit), (now, 0.0))
+            if now - sent_at >= gap_s:
+                allowed.append(queue)
+                sent_at = now
+            self._last[queue, autocommit] = (sent_at, BURST_GAP_S)
+        yield allowed
+        # The gap begins after the insert. Otherwise every insert would notify as soon as commits become slow.
+        for queue in allowed:
+            self._last[queue, autocommit] = (monotonic(), GAP_S)
