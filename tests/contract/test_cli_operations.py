@@ -66,6 +66,16 @@ class Terminal(io.StringIO):
         return True
 
 
+def test_a_confirmation_covers_only_the_jobs_that_it_counted(
+    cli: Cli, table: JobTable, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: O4
+    table.add(3)
+    monkeypatch.setattr("sys.stdin", Terminal())
+    monkeypatch.setattr("typer.confirm", lambda *_, **__: table.add(2))
+    cli("records", "cancel", "--state", "pending")
+    assert table.states() == ["cancelled"] * 3 + ["pending"] * 2
+
+
 @pytest.mark.parametrize(("command", "done"), [("replay", "replayed"), ("purge", "purged")])
 def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> None:  # contract: O2, O6
     first = table.dead(3, queue="a", fingerprint=NO_INPUT.fingerprint)

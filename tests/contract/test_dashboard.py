@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import pytest
 from sqlalchemy import func, select
 from starlette.exceptions import HTTPException
 
-from rowlock import App, Backoff, BatchEnded, DeclarationError, Jobs
+from rowlock import App, Backoff, BatchEnded, Context, DeclarationError, Jobs
 from rowlock.model.limits import read_limit
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
@@ -19,6 +21,7 @@ from rowlock.store.history import add, history
 from rowlock.store.workers import write_alive
 from rowlock.web import pages
 from rowlock.web.dashboard import dashboard
+from rowlock.web.guards import TokenGuard
 from support.databases import Database
 from support.jobtable import JobTable
 from support.visitor import ADA, EVE, Visitor, by_name
@@ -304,16 +307,59 @@ def test_it_is_closed_until_somebody_says_who_may_open_it(shop: App) -> None:  #
         shop.dashboard()
 
 
-def test_without_a_password_it_is_for_this_machine(shop: App) -> None:  # contract: D3
-    here = Visitor(dashboard(shop, local=True), None)
-    for host in ("localhost:8001", "127.0.0.1:8001", "[::1]:8001"):
-        assert here.get("/", host=host).status_code == 200
-    refused = here.post("/queues", headers={"origin": "https://jobs.example", "host": "localhost"})
-    assert "Set web.password" in refused.text
-    for headers in ({"host": "evil.example"}, {"host": "localhost", "x-forwarded-for": "203.0.113.9"}, {"host": ""}):
-        response = here.get("/", **headers)
-        assert response.status_code == 403
-        assert "Set web.password" in response.text
+def test_without_a_password_it_needs_the_token(shop: App, table: JobTable) -> None:  # contract: D3
+    [dead] = letters(shop, table)
+    guard = TokenGuard()
+    visitor = Visitor(dashboard(shop, guard), None)
+    for path in (*PAGES, "/?token=", "/?token=é", f"/?token={TokenGuard().token}"):
+        assert visitor.get(path, host="127.0.0.1:8001").status_code == 403  # a plain proxy sends this Host
+    assert visitor.post("/change", action="purge", id=dead).status_code == 403
+    assert visitor.get(f"/?token={guard.token}").headers["location"] == "/"
+    assert visitor.post("/change", action="purge", id=dead).status_code == 303
+
+
+@pytest.mark.databases("sqlite", reason="D3: about requests")
+def test_anything_but_an_access_refuses(shop: App) -> None:  # contract: D3
+    for answer in (False, True, "ann", 0, object()):
+        visitor = Visitor(shop.dashboard(authorize=lambda _, answer=answer: answer))
+        assert visitor.get("/jobs").status_code == 403
+        assert visitor.post("/queues", action="pause", name="default").status_code == 403
+
+
+def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..., App]) -> None:  # contract: D3
+    app, marker, release = app_factory(errors="full"), "ann-4111", threading.Event()
+    app.queue("default", workers=4)
+    app.limit("cards", at_once=1, per="{card}")
+
+    @app.job(max_attempts=1, timeout=30, name="dies")
+    def dies(card: str) -> None:
+        int(card)
+
+    @app.job(max_attempts=2, timeout=30, name="retries", backoff=Backoff(200, 200))
+    def retries(card: str) -> None:
+        int(card)
+
+    def hold(card: str, ctx: Context) -> None:
+        ctx.progress(1, 2, note=card)
+        release.wait(30)
+
+    with_lock = app.job(max_attempts=1, timeout=30, name="with_lock", lock="card:{card}")(hold)
+    with_limit = app.job(max_attempts=1, timeout=30, name="with_limit", limit="cards")(hold)
+    jobs = (dies, retries, with_lock, with_limit, with_lock, with_limit)
+    ids = [job.enqueue(marker, headers={"card": marker}).id for job in jobs]
+    ada, eve = (Visitor(app.dashboard(authorize=by_name), name) for name in (ADA, EVE))
+    reasons = ["dead", "not_due", "held", "held", "locked", "limited"]
+    with app.worker_thread():
+        try:
+            wait_until(lambda: [app.records.explain(id).reason for id in ids] == reasons)
+            wait_until(lambda: app.records.get(ids[2]).progress)
+            paths = ["/", "/failures", *(f"/jobs/{id}" for id in ids)]
+            assert [path for path in paths if marker not in ada.text(path)] == []
+            for path in {*paths, *PAGES}:
+                response = eve.get(path)
+                assert (response.status_code, marker in response.text) == (200, False), path
+        finally:
+            release.set()
 
 
 def locked(app_factory: Callable[..., App], database_url: str, password: str = PASSWORD) -> Visitor:
@@ -390,6 +436,22 @@ def test_all_that_match_are_counted_before_they_change(shop: App, ada: Visitor, 
     assert (entry.action, entry.count, entry.by) == ("replay", 3, ADA)
 
 
+@pytest.mark.parametrize(("action", "state"), [("cancel", "pending"), ("replay", "dead"), ("purge", "dead")])
+def test_an_action_touches_only_what_matched_at_its_preview_and_still_does(
+    shop: App, ada: Visitor, table: JobTable, action: str, state: str
+) -> None:  # contract: D2
+    add = table.add if state == "pending" else partial(letters, shop, table)
+    [matches_later] = add(1, queue="other")
+    no_longer_matches, *_ = add(203, queue="mail")
+    preview = ada.get(f"/change?action={action}&state={state}&queue=mail").text
+    table.change(matches_later, queue="mail")
+    table.change(no_longer_matches, queue="other")
+    newer = add(2, queue="mail")
+    fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', preview))
+    assert "1 record had changed since the preview" in ada.told(ada.post("/change", **fields))
+    assert [row.id for row in table.rows() if row.state == state] == [matches_later, no_longer_matches, *newer]
+
+
 def test_a_preview_of_many_records_counts_those_that_match(
     shop: App, ada: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: D2, D4
@@ -418,6 +480,7 @@ def test_chosen_records_change_and_the_rest_says_why_not(shop: App, ada: Visitor
 def test_nothing_changes_without_a_choice(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D2
     letters(shop, table)
     assert ada.post("/change", action="purge").status_code == 400
+    assert ada.post("/change", action="purge", state="dead").status_code == 400
     assert ada.post("/change", action="purge", state="dead", id="x").status_code == 400
     assert ada.get("/change?action=purge&state=dead&chosen=yes").status_code == 400
     assert table.states() == ["dead"]

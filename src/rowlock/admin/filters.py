@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import timedelta
 from typing import TypedDict
 
@@ -42,6 +43,8 @@ class ActionOptions(TypedDict, total=False):
 class ChangeOptions(RecordFilter, ActionOptions, total=False):
     """The options of all changes of records."""
 
+    ids: Collection[int] | None
+    """Change only jobs with these ids. Pass the `ids` of a dry run to change nothing that it didn't count."""
     limit: int | None
     """The most records to change, the oldest first. The default is all."""
     dry_run: bool
@@ -99,6 +102,15 @@ def checked_id(id: int) -> int:
     if type(id) is not int:
         raise FilterTypeError(f"id is {shown(id)}, not an int; give the id that the enqueue returned")
     return id
+
+
+def checked_ids(ids: Collection[int] | None) -> tuple[int, ...] | None:
+    """Check a choice of ids, and return them in order."""
+    if ids is None:
+        return None
+    if not isinstance(ids, Collection):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
+        raise FilterTypeError(f"ids is {shown(ids)}; give a list of job ids")
+    return tuple(sorted({check_int(id, what="an id", low=0, high=MAX_ID, refuse=_REFUSE) for id in ids}))
 
 
 def checked_limit(limit: int) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any, Unpack, overload
 
 from rowlock.admin.filters import (
@@ -12,6 +13,7 @@ from rowlock.admin.filters import (
     checked_by,
     checked_filter,
     checked_id,
+    checked_ids,
     checked_limit,
     checked_most,
 )
@@ -123,15 +125,18 @@ class Records:
         """`failures` from a coroutine."""
         return tuple(await self._database(database).aread(failures))
 
-    def explain(self, id: int, *, database: str | None = None) -> Explanation:
-        """Say why a record isn't running, or how it ended: a fixed word, a sentence, and the facts. Raises NotFound."""
-        db = self._database(database)
-        return db.run(explain, checked_id(id), *self._known(db))
+    def explain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
+        """Say why a record isn't running, or how it ended: a fixed word, a sentence, and the facts.
 
-    async def aexplain(self, id: int, *, database: str | None = None) -> Explanation:
+        `error_text=False` hides the text of the last error, which can contain arguments. Raises NotFound.
+        """
+        db = self._database(database)
+        return db.run(explain, checked_id(id), *self._known(db), error_text=error_text)
+
+    async def aexplain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
         """`explain` from a coroutine."""
         db = self._database(database)
-        return await db.aread(explain, checked_id(id), *self._known(db))
+        return await db.aread(explain, checked_id(id), *self._known(db), error_text=error_text)
 
     def attempts(self, id: int, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
         """Return the last attempts of a record that didn't succeed, newest first. `limit` is 1..1,000."""
@@ -229,6 +234,7 @@ class Records:
         action: Action,
         id: int | None,
         *,
+        ids: Collection[int] | None = None,
         limit: int | None = None,
         dry_run: bool = False,
         by: str | None = None,
@@ -236,7 +242,7 @@ class Records:
         **filter: Unpack[RecordFilter],
     ) -> tuple[Database, Operation[Any]]:
         """Check the options that all changes share. Returns the operation, and the database that it is for."""
-        db, wanted = self._database(database), checked_filter(**filter)
+        db, wanted = self._database(database), replace(checked_filter(**filter), ids=checked_ids(ids))
         by, limit = checked_by(by), checked_most(limit)
         if id is not None and (wanted != Filter() or limit is not None):
             raise FilterError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")

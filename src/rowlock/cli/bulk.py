@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
@@ -64,12 +66,15 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
         with closing(application(app)) as program:
             method: Callable[..., Any] = getattr(program.records, verb)
 
-            def run(dry_run: bool) -> Any:
-                return method(id, dry_run=dry_run, limit=limit, by=by, database=database, **filter)
-
-            if id is None and not yes and not dry_run and (found := run(True).count):
-                _ask(verb, done, found)
-            result = run(dry_run)
+            run = partial(method, id, limit=limit, by=by, database=database, **filter)
+            if id is None and not yes and not dry_run:
+                result = run(dry_run=True)
+                if result.count:
+                    _ask(verb, done, result.count)
+                    changed = run(ids=result.ids)  # more jobs may match by the time of the answer
+                    result = replace(changed, conflicts=changed.conflicts + result.conflicts)
+            else:
+                result = run(dry_run=dry_run)
             if id is None and not result.count:
                 note_unknown(program, job)
         if id is not None and verb == "cancel":

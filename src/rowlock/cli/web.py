@@ -13,8 +13,8 @@ from rowlock.cli.options import Application
 def web(app: Application = None) -> None:
     """Serve the dashboard, until SIGTERM or SIGINT: what waits, what runs, what failed and why.
 
-    Without settings, it listens on http://127.0.0.1:8001 and is open to this machine only. web.host, web.port and
-    web.password in the settings open it to others. Needs `pip install 'rowlock\\[web]'`.
+    Without settings, it listens on 127.0.0.1:8001 and prints an address with a random token, which you need to get in.
+    web.host, web.port and web.password in the settings open it to others. Needs `pip install 'rowlock\\[web]'`.
 
     \b
     Examples:

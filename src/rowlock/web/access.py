@@ -12,7 +12,8 @@ class Access:
     """What somebody may do in the dashboard. Everybody who has one may read all pages.
 
     Arguments: `name` is kept in the audit with each action, and has at most 255 bytes. With `act`, they may replay,
-    delete, cancel, pause and run. With `payloads`, they may see the inputs and results of records.
+    delete, cancel, pause and run. With `payloads`, they may see arguments and results, and all that can contain
+    them: lock and limit names, headers, error texts and progress notes. Keys are visible to everybody.
     """
 
     name: str
@@ -21,4 +22,7 @@ class Access:
 
 
 Authorize: TypeAlias = Callable[[Any], Access | Awaitable[Access | None] | None]
-"""Decide about a request (`starlette.requests.Request`). None refuses it. A plain function runs on a thread."""
+"""Decide about a request (`starlette.requests.Request`). Anything but an `Access` refuses it.
+
+A plain function runs on a thread.
+"""

@@ -23,11 +23,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from rowlock.errors import DatabaseError, DeclarationError, NotFound, NotMigrated, RowlockError, SettingsError
 from rowlock.web import pages, words
 from rowlock.web.access import Access, Authorize
-from rowlock.web.guards import LOGIN, LOGIN_S, PasswordGuard, check_sender, on_this_machine
+from rowlock.web.guards import LOGIN, LOGIN_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import Page, Views
 from rowlock.worker.application import Program
 
-FORM_BYTES = 100_000
+FORM_BYTES = 250_000  # enough for the ids of the largest preview
 _HERE = Path(__file__).parent
 _HEADERS = {
     "Content-Security-Policy": (
@@ -42,16 +42,11 @@ _HEADERS = {
 Show = Callable[[Page], Response]
 
 
-def dashboard(program: Program, authorize: Authorize | None = None, *, local: bool = False) -> Starlette:
-    """Return the dashboard of a program. Raises DeclarationError if nothing says who may open it.
-
-    `local` says that it listens on loopback itself, and needs no password.
-    """
+def dashboard(program: Program, authorize: Authorize | None = None) -> Starlette:
+    """Return the dashboard of a program. Raises DeclarationError if nothing says who may open it."""
     password = program.settings.web.password
     if authorize is None and password is not None:
         authorize = PasswordGuard(password)
-    if authorize is None and local:
-        authorize = on_this_machine
     if authorize is None:
         raise DeclarationError(
             "the dashboard is closed until you say who may open it: give app.dashboard(authorize=…), or set "
@@ -106,6 +101,9 @@ class _Dashboard:
 
     def _endpoint(self, show: Show, do: Show | None) -> Callable[[Request], Awaitable[Response]]:
         async def answer(request: Request) -> Response:
+            guard = self._authorize
+            if isinstance(guard, TokenGuard) and guard.accepts(request.query_params.get("token", "")):
+                return self._store_token(request, guard)
             access = await self._access(request)
             if access is None:
                 return self._refuse(request)
@@ -120,9 +118,24 @@ class _Dashboard:
 
     async def _access(self, request: Request) -> Access | None:
         found = await run_in_threadpool(self._authorize, request)
-        return await found if inspect.isawaitable(found) else found
+        if inspect.isawaitable(found):
+            found = await found
+        return found if isinstance(found, Access) else None  # `user.is_staff and Access(…)` can be False
+
+    def _store_token(self, request: Request, guard: TokenGuard) -> Response:
+        """Move the token from the address into a cookie, so that it isn't in links that people copy."""
+        page = Page(self._views, request)
+        response = RedirectResponse(page.url(), 303)
+        page.set_cookie(response, guard.cookie, guard.token, None)
+        return response
 
     def _refuse(self, request: Request) -> Response:
+        if isinstance(self._authorize, TokenGuard):
+            raise HTTPException(
+                403,
+                "Open the address that `rowlock web` printed at its start. It contains a token. "
+                "Set web.password in the settings to open the dashboard to others.",
+            )
         if not isinstance(self._authorize, PasswordGuard):
             raise HTTPException(403, "You may not open this dashboard. Its program decides who may.")
         if "hx-request" in request.headers:  # the login has ended; the browser loads the page anew

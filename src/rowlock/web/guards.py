@@ -1,4 +1,4 @@
-"""Who may open the dashboard, if the program doesn't decide that itself: people with the password, or on this machine.
+"""Who may open the dashboard, if the program doesn't decide that itself: people with the password or the token.
 
 And the check that a form was sent from one of the dashboard's own pages.
 """
@@ -30,7 +30,6 @@ LOGIN_S = 7 * 86_400
 WRONG = 10
 """The most wrong passwords in a minute, all visitors together."""
 LOGIN, TOKEN = "rowlock_login", "rowlock_token"
-_FORWARDING = ("forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip")
 
 
 class PasswordGuard:
@@ -78,22 +77,30 @@ class PasswordGuard:
         return hmac.new(self._key, said.encode(), hashlib.sha256).hexdigest().encode()
 
 
-def on_this_machine(request: Request) -> Access:
-    """Accept requests from this machine. `rowlock web` uses this if it listens on loopback and has no password.
+class TokenGuard:
+    """A random token, which `rowlock web` prints in its address if there is no password.
 
-    A reverse proxy on this machine would open the dashboard to the world, and so would a foreign name that leads to
-    127.0.0.1. Both show in the request: no browser speaks HTTP/1.0, but some proxies do. Raises HTTPException.
+    Listening on loopback isn't enough: other users of the machine can connect, and a request through a reverse proxy
+    can look exactly like a local one.
     """
-    proxied = request.scope.get("http_version") == "1.0" or any(name in request.headers for name in _FORWARDING)
-    asked = [f"//{request.headers.get('host', '')}", request.headers.get("origin", "//localhost")]
-    if proxied or not all(is_loopback(urlsplit(address).hostname or "") for address in asked):
-        why = "This one came through a proxy." if proxied else "This one was sent to another name."
-        raise HTTPException(
-            403,
-            f"Without a password, the dashboard accepts only requests from this machine, to localhost. {why} "
-            "Set web.password in the settings to open it to others.",
-        )
-    return Access(getpass.getuser(), act=True, payloads=True)
+
+    def __init__(self) -> None:
+        self.token = secrets.token_urlsafe(32)
+        # Browsers share cookies between ports, so two dashboards on one host need different names.
+        self.cookie = f"{LOGIN}_{secrets.token_hex(4)}"
+        try:
+            name = getpass.getuser()
+        except (KeyError, OSError):  # containers can run as a user without a name
+            name = "local"
+        self._access = Access(name, act=True, payloads=True)
+
+    def __call__(self, request: Request) -> Access | None:
+        """Return full access if the request has the token as a cookie."""
+        return self._access if self.accepts(request.cookies.get(self.cookie, "")) else None
+
+    def accepts(self, token: str) -> bool:
+        """Return whether this is the token."""
+        return hmac.compare_digest(token.encode(), self.token.encode())
 
 
 def is_loopback(host: str) -> bool:

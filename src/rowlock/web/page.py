@@ -30,6 +30,12 @@ SAID = "rowlock_said"
 FAILED = (State.DEAD, State.BLOCKED)
 
 
+def _as_ids(strings: list[str]) -> list[int]:
+    if not all(id.isascii() and id.isdigit() and len(id) < 20 for id in strings):
+        raise HTTPException(400, "One of the ids isn't a number.")
+    return [int(id) for id in strings]
+
+
 class Views:
     """What all pages share."""
 
@@ -70,9 +76,11 @@ class Page:
         found = self._form.get("id") or self._request.query_params.getlist("id")
         if self.asked("chosen") and not found:
             raise HTTPException(400, "Choose the records first.")
-        if not all(id.isascii() and id.isdigit() for id in found):  # they must not stand for all that match
-            raise HTTPException(400, "One of the ids isn't a number.")
-        return [int(id) for id in found]
+        return _as_ids(found)
+
+    def previewed_ids(self) -> list[int]:
+        """Return the ids of the jobs that the preview counted. Raises HTTPException."""
+        return _as_ids((self.asked("previewed") or "").split())
 
     # --- addresses ----------------------------------------------------------------------------------------
 

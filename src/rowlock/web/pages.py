@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import Any, cast
@@ -20,11 +20,13 @@ from rowlock.model.cron.cron import Cron
 from rowlock.model.settlement import State
 from rowlock.store import batches as batch_store
 from rowlock.store.admin.bulk import Done
+from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.records import Record, below_newest, list_, matching
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.history import history
 from rowlock.web.chart import bars
 from rowlock.web.page import FAILED, Page
+from rowlock.web.redaction import visible_attempt, visible_explanation, visible_failure, visible_record
 from rowlock.web.words import explained, headers, readable, records
 
 LIVE = (State.PENDING, State.RUNNING, *FAILED)
@@ -109,14 +111,18 @@ def overview(page: Page) -> Response:
         workers=workers,
         # Workers of the version before don't say that they are there, but they leave nothing due for long.
         deserted=not workers and oldest is not None and datetime.now(UTC) - oldest > DESERTED,
-        failures=page.views.records.failures(database=page.database),
+        failures=_failures(page),
         changed=[info for info in _schedules(page) if info.state is ScheduleState.CHANGED],
     )
 
 
+def _failures(page: Page) -> list[Failure]:
+    return [visible_failure(page.access, each) for each in page.views.records.failures(database=page.database)]
+
+
 def failures(page: Page) -> Response:
     """Show dead and blocked records, grouped by job and error."""
-    return page.draw("failures.html", failures=page.views.records.failures(database=page.database))
+    return page.draw("failures.html", failures=_failures(page))
 
 
 def _filter(page: Page) -> RecordFilter:
@@ -138,7 +144,7 @@ def jobs(page: Page) -> Response:
     page.failed = sum(counts[state][0] for state in FAILED)
     return page.draw(
         "jobs.html",
-        found=found,
+        found=replace(found, items=[visible_record(page.access, each) for each in found.items]),
         searched=SEARCHED if floor and not found.next else None,
         counts=counts,
         filter=filter,
@@ -182,8 +188,10 @@ def _steps(record: Record, failed: tuple[FailedAttempt, ...]) -> list[Step]:
 def job(page: Page) -> Response:
     """Show one record: what happened, what happens next, and its attempts."""
     id, records = int(page.path["id"]), page.views.records
-    record = records.get(id, database=page.database)
-    said, more = explained(records.explain(id, database=page.database), record)
+    record = visible_record(page.access, records.get(id, database=page.database))
+    why = records.explain(id, error_text=page.access.payloads, database=page.database)
+    said, more = explained(visible_explanation(page.access, why), record)
+    attempts = records.attempts(id, limit=100, database=page.database)
     stored: dict[str, str] = {}
     if page.asked("show") and not page.access.payloads:
         raise HTTPException(403, f"{page.access.name} may not see inputs and results.")
@@ -196,7 +204,7 @@ def job(page: Page) -> Response:
         record=record,
         said=said,
         more=more,
-        steps=_steps(record, records.attempts(id, limit=100, database=page.database)),
+        steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         stored=stored,
         limit=timedelta(milliseconds=record.timeout_ms),
         headers=headers(record),
@@ -267,24 +275,31 @@ def preview(page: Page) -> Response:
     if not page.access.act:
         raise HTTPException(403, f"{page.access.name} may read the dashboard, but not change anything.")
     action, ids, filter = _action(page), page.asked_ids(), _filter(page)
-    if ids:
-        count = len(ids)
-    else:
+    found = ids
+    if not ids:
         wanted = checked_filter(**filter)
-        count = 0 if wanted.state is None else page.db.run(matching, wanted, wanted.state, MOST + 1)
-        if count <= TRIED:
+        found = [] if wanted.state is None else page.db.run(matching, wanted, wanted.state, MOST + 1)
+        if len(found) <= TRIED:
             dry: Done = _method(page, action)(dry_run=True, limit=MOST + 1, database=page.database, **filter)
-            count = dry.count
-    return page.draw("change.html", action=action, ids=ids, filter=filter, count=count, most=MOST)
+            found = dry.ids
+    previewed = " ".join(map(str, found[:MOST]))
+    return page.draw(
+        "change.html", action=action, ids=ids, previewed=previewed, filter=filter, count=len(found), most=MOST
+    )
 
 
 def change(page: Page) -> Response:
-    """Change the chosen records, or all that match the filter."""
+    """Change the jobs that the preview counted and that still match its filter, or single ones."""
     action, ids, filter = _action(page), page.asked_ids(), _filter(page)
     method = _method(page, action)
+    if previewed := page.previewed_ids():
+        done: Done = method(ids=previewed, by=page.by, database=page.database, **filter)
+        said = _told(action, done)
+        if skipped := len(previewed) - done.count - done.conflicts:
+            said += f" {records(skipped)} had changed since the preview, or can't be changed this way."
+        return page.back("/jobs", said, **filter)
     if not ids:
-        done: Done = method(limit=MOST, by=page.by, database=page.database, **filter)
-        return page.back("/jobs", _told(action, done), **filter)
+        raise HTTPException(400, "Choose the jobs first.")
     count = conflicts = unknown = 0
     left: list[str] = []
     for id in ids:

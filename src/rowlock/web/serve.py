@@ -16,7 +16,7 @@ def serve(program: Program) -> None:
         import uvicorn
 
         from rowlock.web.dashboard import dashboard
-        from rowlock.web.guards import is_loopback
+        from rowlock.web.guards import TokenGuard, is_loopback
     except ImportError as error:
         raise StartRefused(
             f"the dashboard needs {error.name}, which isn't installed; pip install 'rowlock[web]'"
@@ -36,7 +36,9 @@ def serve(program: Program) -> None:
         ) from error
     with closing(listening):
         shown = f"[{host}]" if ":" in host else host
-        sys.stderr.write(f"ready: http://{shown}:{listening.getsockname()[1]}/\n")
+        guard = TokenGuard() if password is None else None
+        query = f"?token={guard.token}" if guard else ""
+        sys.stderr.write(f"ready: http://{shown}:{listening.getsockname()[1]}/{query}\n")
         sys.stderr.flush()
-        config = uvicorn.Config(dashboard(program, local=True), log_config=None, access_log=False, lifespan="off")
+        config = uvicorn.Config(dashboard(program, guard), log_config=None, access_log=False, lifespan="off")
         uvicorn.Server(config).run(sockets=[listening])

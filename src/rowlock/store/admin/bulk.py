@@ -7,8 +7,9 @@ came, and the next one does the rest. Records that another transaction has locke
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -19,7 +20,7 @@ from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin.audit import Action, Told, note_more
-from rowlock.store.admin.by_state import oldest
+from rowlock.store.admin.by_state import among, oldest
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
 from rowlock.store.admin.requeue import UNSEEN, Holders, Requeued, Row, held_outside
 from rowlock.store.dialects.base import fetch
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
 BATCH = 200
 """The most records that one transaction changes."""
+AUDITED_IDS = 50
+"""The audit lists the ids of a change up to this many."""
 PAGE = 5_000
 """The most ids that one query finds."""
 Page = tuple[list[int], int | None]
@@ -49,6 +52,8 @@ class Done:
     count: int
     conflicts: int
     unknown: int = 0
+    ids: tuple[int, ...] = field(default=(), compare=False, repr=False)
+    """The jobs that are counted in `count`."""
 
 
 class Change(ABC):
@@ -104,7 +109,7 @@ def one(change: Change, id: int, *, dry_run: bool = False, by: str | None = None
         raise KeyTaken(id, batch.conflicts[id])
     if id not in batch.ids:
         raise InvalidState(f"record {id} is being changed by another transaction; look at it again, then try again")
-    return Done(1, 0, written.unknown)
+    return Done(1, 0, written.unknown, (id,))
 
 
 def many(
@@ -119,7 +124,7 @@ def many(
         batch, entry, unknown = yield from _batch(change, ids, would, entry, told, dry_run=dry_run)
         if dry_run:
             would.update(batch.keys)
-        return Done(len(batch.ids), len(batch.conflicts), unknown), entry
+        return Done(len(batch.ids), len(batch.conflicts), unknown, tuple(batch.ids)), entry
 
     return (yield from in_batches(partial(_page, change, filter), next_batch, limit))
 
@@ -140,20 +145,22 @@ def in_batches(
     `change` gets some ids, and the id of the audit row if there is one already. It returns how many it changed, and the
     id of the audit row.
     """
-    count = conflicts = unknown = 0
+    changed: list[int] = []
+    conflicts = unknown = 0
     after: int | None = 0
     entry: int | None = None
     while after is not None:
         page: Page = yield Step(partial(look, after))
         ids, after = page
         while ids:
-            size = BATCH if limit is None else min(BATCH, limit - count)
+            size = BATCH if limit is None else min(BATCH, limit - len(changed))
             if size <= 0:
-                return Done(count, conflicts, unknown)
+                return Done(len(changed), conflicts, unknown, tuple(changed))
             done, entry = yield from change(ids[:size], entry)
             del ids[:size]
-            count, conflicts, unknown = count + done.count, conflicts + done.conflicts, unknown + done.unknown
-    return Done(count, conflicts, unknown)
+            changed += done.ids
+            conflicts, unknown = conflicts + done.conflicts, unknown + done.unknown
+    return Done(len(changed), conflicts, unknown, tuple(changed))
 
 
 def _batch(
@@ -183,7 +190,9 @@ def _written(
 
 def told_of(filter: Filter) -> dict[str, object]:
     """Return a filter as the audit table shows it."""
-    return {name: value for name, value in asdict(filter).items() if value is not None}
+    ids = filter.ids if filter.ids and len(filter.ids) <= AUDITED_IDS else None
+    given = asdict(replace(filter, ids=None)) | {"ids": ids and " ".join(map(str, ids))}
+    return {name: value for name, value in given.items() if value is not None}
 
 
 def _check(conn: Connection, change: Change, id: int) -> None:
@@ -211,7 +220,14 @@ def oldest_page(
     """Return the oldest ids above `after` that match the filter, in any of `states` if it names none."""
     wanted = [*more, *conditions(conn, db, replace(filter, state=None))]
     found: list[int] = []
-    for state in states if filter.state is None else (filter.state,):
+    states = states if filter.state is None else (filter.state,)
+    if filter.ids is not None:
+        start = bisect_right(filter.ids, after)
+        chosen = filter.ids[start : start + BATCH]
+        if not chosen:
+            return [], None
+        return sorted({id for state in states for id in among(conn, db, state, wanted, chosen)}), chosen[-1]
+    for state in states:
         found += oldest(conn, db, state, wanted, after=after, limit=PAGE)
     ids = sorted(found)[:PAGE]
     return ids, ids[-1] if len(ids) == PAGE else None

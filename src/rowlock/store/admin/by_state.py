@@ -59,6 +59,14 @@ def oldest(
     return ids
 
 
+def among(
+    conn: Connection, db: Db, state: State, wanted: Sequence[ColumnElement[bool]], ids: Sequence[int]
+) -> list[int]:
+    """Return those of `ids` whose jobs are in this state and match."""
+    table, in_state = _by_id(db, state)
+    return _ids(conn, (table, f"id {db.dialect.in_ids(ids)} AND {in_state}"), wanted, _id.asc(), len(ids))
+
+
 def _in_order(db: Db, state: State) -> bool:
     """Whether an index has them in order of id. For succeeded ones, most of the table, it is the primary key."""
     return state is State.SUCCEEDED or (db.dialect.looking.partial and state in LETTERS)

@@ -71,7 +71,8 @@ def cancel_all(
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[Done, int | None]]:
         left = yield from _batch(db, ids, told, entry, dry_run=dry_run)
-        return Done(len(left.cancelled) + len(left.asked), 0), left.entry
+        changed = tuple(sorted(left.cancelled | left.asked))
+        return Done(len(changed), 0, ids=changed), left.entry
 
     return (
         yield from in_batches(lambda after, conn: oldest_page(conn, db, filter, ACTIVE, after, ()), next_batch, limit)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ from rowlock.store.workers import LIVELY, serving
 if TYPE_CHECKING:
     from rowlock.store.db import Db
 
+HIDDEN = "(hidden)"
 MOST_BEFORE = 1_000
 SOON = timedelta(seconds=5)
 """A free worker that knows the job takes its record within this time."""
@@ -73,9 +74,13 @@ class Explanation:
     facts: Mapping[str, object]
 
 
-def explain(conn: Connection, db: Db, id: int, program: Program, unknown_ms: int) -> Explanation:
-    """Explain why record `id` isn't running. Raises `NotFound`."""
+def explain(
+    conn: Connection, db: Db, id: int, program: Program, unknown_ms: int, *, error_text: bool = True
+) -> Explanation:
+    """Explain why record `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
     record = get(conn, db, id)
+    if record.error_summary and not error_text:
+        record = replace(record, error_summary=HIDDEN)
     now = database_now(conn, db)
     asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
     if record.state is State.PENDING and asked is not None:

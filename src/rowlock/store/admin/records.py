@@ -87,6 +87,8 @@ class Filter:
     key: str | None = None
     error: str | None = None
     older_than: timedelta | None = None
+    ids: tuple[int, ...] | None = None
+    """In ascending order. Only bulk changes use it."""
 
 
 def no_record(db: Db, id: int) -> NotFound:
@@ -140,9 +142,9 @@ def list_(
     return Page(_told(conn, rows[:limit]), following)
 
 
-def matching(conn: Connection, db: Db, filter: Filter, state: State, most: int) -> int:
-    """Return how many records of this state match, at most `most`."""
-    return len(oldest(conn, db, state, conditions(conn, db, replace(filter, state=None)), after=0, limit=most))
+def matching(conn: Connection, db: Db, filter: Filter, state: State, limit: int) -> list[int]:
+    """Return the ids of the oldest `limit` jobs of this state that match."""
+    return oldest(conn, db, state, conditions(conn, db, replace(filter, state=None)), after=0, limit=limit)
 
 
 def below_newest(conn: Connection, _db: Db, ids: int) -> int:

@@ -1,0 +1,43 @@
+"""Hide all that can contain a job's arguments from readers without `payloads`, before a template gets it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from rowlock.store.admin.explain import HIDDEN, Explanation, Reason
+from rowlock.store.admin.failures import Failure
+from rowlock.store.admin.records import Record
+from rowlock.store.failed_attempts import FailedAttempt
+from rowlock.web.access import Access
+
+
+def visible_record(access: Access, record: Record) -> Record:
+    """Return the job as this reader may see it."""
+    if access.payloads:
+        return record
+    return replace(
+        record,
+        headers=None,
+        error_summary=None,
+        lock_name=record.lock_name and HIDDEN,
+        limit_name=record.limit_name and HIDDEN,
+        progress=record.progress and replace(record.progress, note=None),
+    )
+
+
+def visible_attempt(access: Access, attempt: FailedAttempt) -> FailedAttempt:
+    """Return the failed attempt as this reader may see it."""
+    return attempt if access.payloads else replace(attempt, error_text=attempt.error_text and HIDDEN)
+
+
+def visible_failure(access: Access, failure: Failure) -> Failure:
+    """Return the failure group as this reader may see it."""
+    return replace(failure, latest=visible_record(access, failure.latest))
+
+
+def visible_explanation(access: Access, why: Explanation) -> Explanation:
+    """Return the explanation without the name of a lock or limit, unless this reader may see it."""
+    if access.payloads or why.reason not in {Reason.LOCKED, Reason.LIMITED}:
+        return why
+    what = f"lock, which job {why.facts['holder']} has now" if why.reason is Reason.LOCKED else "limit"
+    return replace(why, sentence=f"it is due, and waits for its {what}", facts={})
