@@ -88,8 +88,10 @@ def server(dialect: str) -> servers.Server:
 
 
 @pytest.fixture
-def database(dialect: str, tmp_path: Path) -> Iterator[Database]:
+def database(dialect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Database]:
     """The test's own empty database, with what the suite asks it (`sessions()`, `waiting()`)."""
+    if dialect in {"mariadb", "mysql"}:  # PyMySQL would parse the system's CA bundle for each connection: 30 ms
+        monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     made = SQLite(tmp_path / "test.db") if dialect == "sqlite" else make_database(server(dialect), dialect)
     yield made
     made.clear()

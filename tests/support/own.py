@@ -317,7 +317,6 @@ class OwnMySQL(OwnServer):
             "--performance-schema=OFF",  # as on many hosted servers
             "--innodb-flush-log-at-trx-commit=2",
             "--innodb-doublewrite=OFF",
-            "--innodb-file-per-table=OFF",  # faster DDL
             "--loose-innodb-log-writer-threads=OFF",  # they spin
         ]
 

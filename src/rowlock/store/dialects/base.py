@@ -393,8 +393,9 @@ class Dialect(ABC):
 
     # --- sessions -------------------------------------------------------------------------------------------
 
-    session_id: ClassVar[str] = "0"
-    """SQL for the name of the session that a statement runs in: no other one ever has it."""
+    def session_id(self, conn: Connection) -> Any:
+        """Return an identifier of the connection's session that no other session ever has."""
+        return 0
 
     def driver_autocommits(self, raw: Any) -> bool:
         """Return whether a driver's connection is in autocommit mode. Doesn't ask the server."""

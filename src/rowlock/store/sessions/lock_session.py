@@ -62,7 +62,7 @@ class LockSession(HandlerTransaction):
         self.number = self.sync.info[NUMBER]
 
     def _asked(self) -> Any:
-        return self.sync.execute(text(f"SELECT {self.db.dialect.session_id}")).scalar_one()
+        return self.db.dialect.session_id(self.sync)
 
     def take(self, limit: int, past: Skip) -> list[Claimed]:
         """Claim at most `limit` due records, and hold them."""
