@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from rowlock import App
+from rowlock.testing import servers
 from rowlock.testing.plugin import load
+from support.databases import Database
 from support.servers import NAMED
 from support.zygote import run_python
 
@@ -215,3 +217,11 @@ def test_a_server_gives_each_case_a_database_of_its_own(project: Project, databa
         **{named: database_url},
     )
     assert "3 passed" in printed
+
+
+@pytest.mark.databases("mariadb", reason="X5: it listens where MySQL would")
+def test_a_local_mariadb_is_not_taken_for_mysql(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: X5
+    monkeypatch.setattr(servers, "_local", lambda kind: [database.parsed.set(drivername=kind)])
+    assert servers._find.__wrapped__("mariadb", None) == database.parsed
+    assert "it is a MariaDB server" in str(servers._find.__wrapped__("mysql", None))

@@ -61,7 +61,7 @@ def _find(kind: str, named: str | None) -> URL | str:
         return url if refusal is None else f"{VARIABLES[kind]} names {url!r}, which does not answer: {refusal}"
     tried: list[str] = []
     for url in _local(kind):
-        if (refusal := _refusal(url)) is None:
+        if (refusal := _refusal(url, real_mysql=kind == "mysql")) is None:
             return url
         tried.append(f"{url!r}: {refusal}")
     return f"no {kind} server: start one, or name one in {VARIABLES[kind]}; tried {'; '.join(tried)}"
@@ -90,11 +90,12 @@ def _run(server: URL, statement: str) -> None:
         conn.execute(text(statement))
 
 
-def _refusal(url: URL) -> str | None:
+def _refusal(url: URL, *, real_mysql: bool = False) -> str | None:
     """Say why this server can't be used. None if it can."""
     try:
         with _engine(url).connect() as conn:
-            conn.execute(text("SELECT 1"))
+            version = str(conn.scalar(text("SELECT version()")))
     except (SQLAlchemyError, OSError, MissingDriver) as error:
         return str(getattr(error, "orig", error)).strip().partition("\n")[0]
-    return None
+    # Both listen at the same addresses, and a test that passes on MariaDB proves nothing about MySQL.
+    return "it is a MariaDB server" if real_mysql and "MariaDB" in version else None
