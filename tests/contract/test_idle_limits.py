@@ -27,6 +27,7 @@ LONG = {"postgresql": "3hUTC10", "mariadb": "10800 10800 10800", "mysql": "10800
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: a file has no sessions")
+@pytest.mark.core
 async def test_a_limit_for_idle_sessions_ends_no_hold(database: Database, dialect: str) -> None:
     # contract: C1, C6, L3, L8
     db = Store("default", make_url(database.url).update_query_dict(LIMITED[dialect]))

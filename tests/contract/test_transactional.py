@@ -658,6 +658,8 @@ async def test_its_timeout_starts_when_it_has_the_file(
     ("where", "is_async"),
     [("SAVEPOINT rowlock_", True), ("RELEASE SAVEPOINT rowlock_", True), ("COMMIT", True), ("COMMIT", False)],
 )
+@pytest.mark.core
+@pytest.mark.rest
 async def test_an_answer_that_the_network_swallows_does_not_keep_the_slot(
     app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]], where: str,
     is_async: bool,
@@ -694,6 +696,8 @@ async def test_an_answer_that_the_network_swallows_does_not_keep_the_slot(
 
 @KINDS
 @pytest.mark.parametrize("arrived", [True, False], ids=["committed", "not committed"])
+@pytest.mark.core
+@pytest.mark.rest
 async def test_a_commit_that_was_not_answered(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, arrived: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

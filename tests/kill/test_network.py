@@ -18,6 +18,7 @@ LOST = ["reset", pytest.param("blackhole", marks=pytest.mark.slow)]  # whose ans
 
 
 # contract: L1, L6
+@pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
 def test_a_settlement_whose_answer_is_lost_recognises_its_own_effect(
     kill_kit, database: Database, engine: sa.Engine, then: str
@@ -44,8 +45,10 @@ def test_a_settlement_whose_answer_is_lost_recognises_its_own_effect(
     with Proxy(database.parsed) as proxy:
         worker = kit.start(url=proxy.url)
         kit.wait_for("middle", 3)
-        # The next statement that says this token settles: it is not renewed for a third of its lease.
-        proxy.after(table.one("succeeds").token.encode(), then)
+        if database.dialect == "mysql":  # a settlement is a transaction there, and sends no token
+            proxy.after(b"SET state = 'succeeded'", then, commit=True)
+        else:  # the next statement with this token settles: it is not renewed for a third of its lease
+            proxy.after(table.one("succeeds").token.encode(), then)
         kit.release("middle")
         proxy.cut.wait()
         kit.wait_for("settled", 3)
@@ -62,6 +65,7 @@ def test_a_settlement_whose_answer_is_lost_recognises_its_own_effect(
 
 
 # contract: C4, L7, K2
+@pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
 def test_a_claim_whose_answer_is_lost_costs_an_attempt_and_no_record(
     kill_kit, database: Database, engine: sa.Engine, then: str
@@ -78,7 +82,8 @@ def test_a_claim_whose_answer_is_lost_costs_an_attempt_and_no_record(
     with Proxy(database.parsed) as proxy:
         worker = kit.start(url=proxy.url).ready()
         wait_until(kit.module.app.workers.list)  # the worker has said its name
-        proxy.after(f"{socket.gethostname()}:{worker.pid}".encode(), then)  # what a claim says
+        claimed_by = f"{socket.gethostname()}:{worker.pid}".encode()
+        proxy.after(claimed_by, then, commit=database.dialect == "mysql")  # elsewhere a claim is one statement
         work.enqueue_many([None] * 3)
         proxy.cut.wait()
         assert table.states() == {"running": 3}  # by a claim that nobody knows of

@@ -32,6 +32,7 @@ class _Link:
     def __init__(self, client: asyncio.StreamWriter, server: asyncio.StreamWriter) -> None:
         self.client, self.server = client, server
         self.cut: str | None = None
+        self.cut_at_commit: str | None = None
 
     def reset(self) -> None:
         for writer in (self.client, self.server):
@@ -64,7 +65,7 @@ class Proxy:
         self._target = make_url(target)
         self._mode: Mode = "pass"
         self._seconds = 0.0
-        self._armed: tuple[re.Pattern[bytes], str] | None = None
+        self._armed: tuple[re.Pattern[bytes], str, bool] | None = None
         self._links: set[_Link] = set()
         self._server: asyncio.Server | None = None
         self.port = 0
@@ -94,15 +95,16 @@ class Proxy:
         """From now on, also for open connections. `seconds` is the delay of each chunk in mode `delay`."""
         self._do(lambda: self._set(mode, seconds))
 
-    def after(self, pattern: bytes, then: Literal["blackhole", "reset"] = "blackhole") -> None:
+    def after(self, pattern: bytes, then: Literal["blackhole", "reset"] = "blackhole", *, commit: bool = False) -> None:
         """Cut the one connection that next sends `pattern`, once the server has answered to it; the answer is lost.
 
+        With `commit`, the lost answer is the one to that connection's next COMMIT instead.
         A COMMIT is told from the AUTOCOMMIT that PyMySQL sends when it connects.
 
         Only what is sent as text can be found: BEGIN, COMMIT, ROLLBACK, and statements that are not prepared.
         """
         self.cut.clear()
-        self._armed = (re.compile(rb"(?<!AUTO)" + re.escape(pattern)), then)
+        self._armed = (re.compile(rb"(?<!AUTO)" + re.escape(pattern)), then, commit)
 
     def _do(self, action: Callable[[], Awaitable[T]]) -> T:
         async def run() -> T:
@@ -167,7 +169,10 @@ class Proxy:
     async def _up(self, link: _Link, reader: asyncio.StreamReader) -> None:
         async for data in self._chunks(reader):
             if self._armed and self._armed[0].search(data):
-                (_, link.cut), self._armed = self._armed, None
+                (_, then, commit), self._armed = self._armed, None
+                link.cut, link.cut_at_commit = (None, then) if commit else (then, None)
+            if link.cut_at_commit and b"COMMIT" in data:
+                link.cut = link.cut_at_commit
             link.server.write(data)
         if not self._dark(link):
             link.server.close()
