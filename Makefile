@@ -1,6 +1,8 @@
 # Every target sets up its own .venv first; a fresh clone needs only make and Python 3.11 or newer.
-#   make test       most on SQLite, and who owns a record on PostgreSQL and MariaDB, too; under three minutes
+#   make test       most on SQLite, and who owns a record on the servers, too; under three minutes
 #   make test-all   everything on every database, and real workers that are killed
+#   make test-mysql   everything but the slowest on MySQL
+#   make test-matrix  the oldest and newest Python, PostgreSQL, MySQL and dependencies; needs micromamba
 #   WORKERS=4       how many processes share the tests, a file each; 0 is one, for a debugger
 #   make check      formatting, lint, types, layers       make fmt        put the formatting right
 #   make demo       the newsroom; another folder of Markdown with INPUT=path
@@ -16,7 +18,7 @@ STAMP := $(VENV)/.installed
 # Images for containers often forbid to write bytecode. Then every process that a test starts compiles Rowlock anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv test test-rest test-kill test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
+.PHONY: help venv test test-rest test-kill test-lowest test-mysql test-matrix test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
 .DEFAULT_GOAL := help
 
 help:
@@ -31,12 +33,21 @@ $(STAMP): pyproject.toml .ci/venv
 test: $(STAMP)
 	$(PYTEST) -m "not slow and not rest" $(ARGS)
 
-# What CI runs besides: all the rest but the slowest, in two parts.
+# What CI runs besides: all the rest but the slowest, in two parts, and `core` with the lowest allowed dependencies.
 test-rest: $(STAMP)
-	$(PYTEST) -m "rest and not slow" --ignore tests/kill $(ARGS)
+	$(PYTEST) -m "rest and not slow and not mysql_twin" --ignore tests/kill $(ARGS)
 
 test-kill: $(STAMP)
-	$(PYTEST) -m "not slow" tests/kill $(ARGS)
+	$(PYTEST) -m "not slow and not mysql_twin" tests/kill $(ARGS)
+
+test-lowest: $(STAMP)
+	LEGS=lowest WORKERS=$(WORKERS) .ci/matrix -m "core and not slow" $(ARGS)
+
+test-mysql: $(STAMP)
+	CI=true $(PYTEST) -m "mysql and not slow" $(ARGS)
+
+test-matrix: $(STAMP)
+	LEGS="$(LEGS)" WORKERS=$(WORKERS) .ci/matrix $(ARGS)
 
 test-all: $(STAMP)
 	$(PYTEST) $(ARGS)

@@ -44,16 +44,18 @@ _told: dict[str, str] = {}
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark as `rest` what `make test` leaves to `make test-all`.
+    """Mark each test with its database, and as `rest` what `make test` leaves to `make test-all`.
 
     That is what is in tests/kill, tests/races and tests/plans, and on the servers all that isn't marked as `core`.
     """
+    dialects = {item: item.callspec.params.get("dialect") for item in items if hasattr(item, "callspec")}
+    on_mariadb = {item.function for item, dialect in dialects.items() if dialect == "mariadb"}
     for item in items:
-        dialect = (
-            item.callspec.params.get("dialect")
-            if isinstance(item, pytest.Function) and hasattr(item, "callspec")
-            else None
-        )
+        dialect = dialects.get(item)
+        if dialect in DIALECTS:
+            item.add_marker(dialect)
+        if dialect == "mysql" and item.function in on_mariadb and not item.get_closest_marker("core"):
+            item.add_marker("mysql_twin")
         on_server = dialect in SERVERS and not item.get_closest_marker("core")
         if on_server or {"kill", "races", "plans"} & set(item.path.parts):
             item.add_marker("rest")
@@ -253,6 +255,15 @@ def nothing_left_behind(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
         pytest.fail("left behind: " + "; ".join(found), pytrace=False)
 
 
+@pytest.fixture(autouse=True)
+def no_mysql_warnings(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail a test in which MySQL warns about a statement. asyncmy logs each warning, so they would fill users' logs."""
+    caplog = request.getfixturevalue("caplog") if request.node.get_closest_marker("mysql") else None
+    yield
+    if caplog and (found := {line.getMessage() for line in caplog.get_records("call") if line.name == "asyncmy"}):
+        pytest.fail(f"MySQL warned: {sorted(found)}", pytrace=False)
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """A test that is a coroutine function runs on a loop of its own."""
@@ -276,7 +287,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         if isinstance(found, servers.NoServer):
             _told[dialect] = f"NOT TESTED on {dialect}: {found}"
         else:
-            _told[dialect] = f"tested on {dialect}: {found.origin} ({found.url!r})"
+            _told[dialect] = f"tested on {dialect} {found.version}: {found.origin} ({found.url!r})"
             found.close()
     if (output := getattr(session.config, "workeroutput", None)) is not None:
         output["servers"] = _told

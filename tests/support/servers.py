@@ -45,6 +45,10 @@ class Server:
             sync_url(self.url), isolation_level="AUTOCOMMIT", pool_size=1, max_overflow=2, pool_pre_ping=True
         )
 
+    @property
+    def version(self) -> str:
+        return ".".join(map(str, self.engine.dialect.server_version_info or "?"))
+
     def run(self, sql: str, **values: object) -> list[sa.Row]:
         """One statement on a connection of the suite's own, outside of the tests' databases."""
         with self.engine.connect() as connection:
@@ -83,6 +87,8 @@ def _named(dialect: str, url: URL) -> Server:
 
 
 def _local_urls(dialect: str) -> Iterator[URL]:
+    if dialect in own.BINARIES and os.environ.get(own.BINARIES[dialect]):  # that version is to be tested
+        return
     if dialect == "postgresql":
         for user in dict.fromkeys(("postgres", getpass.getuser())):
             for database in ("test", "postgres"):

@@ -8,11 +8,13 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, get_args
 
 import pytest
+import sqlalchemy as sa
 
 from rowlock import Action, DeclarationError, Jobs
 from rowlock.cli import output, records
@@ -345,7 +347,14 @@ def test_check_names_the_line_of_the_users_own_code(cli: Cli, folder: Path, line
         "from rowlock import App\nfrom sqlalchemy import create_engine\napp = App('sqlite:///a.db')\n"
         f"@app.job(max_attempts=3, timeout=5, name='a')\ndef a() -> None: ...\n{line}\n"
     )
-    done = cli("check", "mine:app")
+    with ExitStack() as stack:  # a module whose import fails can't close its connections
+
+        def close_later(_connection: object, record: Any) -> None:
+            stack.callback(record.close)
+
+        sa.event.listen(sa.Pool, "connect", close_later)
+        stack.callback(sa.event.remove, sa.Pool, "connect", close_later)
+        done = cli("check", "mine:app")
     assert done.code == 1
     assert done.out.startswith(f"mine.py:6: {says}"), done.out
 

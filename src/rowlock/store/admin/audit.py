@@ -6,6 +6,7 @@ one adds its count. So the row always says how much has been committed.
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -15,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sqlalchemy import Row, select
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.util import await_only
-from sqlalchemy.util.concurrency import in_greenlet
 
 from rowlock.store import schema
 from rowlock.store.db import database_now
@@ -130,9 +131,18 @@ def _at_home(conn: Connection, db: Database, write: Callable[[Connection, Databa
     home = db.telemetry
     if home is None:
         return write(conn, db)
-    if in_greenlet():  # called by a coroutine; its event loop must not block
+    if _called_by_coroutine():  # its event loop must not block
         return await_only(home.arun(write))
     return home.run(write)
+
+
+def _called_by_coroutine() -> bool:
+    """Return whether `await_only` works here. Early SQLAlchemy 2.0 has no `in_greenlet`."""
+    try:
+        await_only(asyncio.sleep(0))
+    except MissingGreenlet:
+        return False
+    return True
 
 
 def list_(
