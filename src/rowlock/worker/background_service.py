@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, LONGEST_PAUSE_S, Pauses
+from rowlock.worker.monitoring.shortage import shortage_of
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -64,7 +65,10 @@ class Service(ABC):
                 self.guard.answered = self._woken = False
                 try:
                     pause_s = await self.work()
-                except DATABASE_FAILURES as error:
+                except Exception as error:
+                    # A new connection can need a thread: to resolve a host name, or for SQLite.
+                    if not isinstance(error, DATABASE_FAILURES) and shortage_of(error) is None:
+                        raise
                     pause_s = min(self.guard.failed(error), self.longest_backoff_s)
                 else:
                     # A round that asked the database nothing doesn't show that an outage is over.

@@ -77,7 +77,7 @@ class DatabaseWorker:
         self._scheduler: Scheduler | None = None
         self._historian: Historian | None = None
         modules = sorted({job.module for job in registry.jobs if job.in_process})
-        self._processes = ProcessPool(resources.threads, [app.module, *modules]) if modules and app.module else None
+        self._processes = ProcessPool(resources, [app.module, *modules]) if modules and app.module else None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
@@ -207,6 +207,14 @@ class DatabaseWorker:
             if isinstance(service, Closer | Rescuer | Announcer | ExhaustedRows):
                 await service.work()
 
+    async def finish(self) -> None:
+        """Stop claiming, and wait until every claimed record has its outcome."""
+        for producer in self.producers:
+            producer.stop()
+        await asyncio.wait([self._tasks[producer] for producer in self.producers])
+        for slots in self.slots:
+            await slots.until(lambda slots=slots: slots.open <= 0)
+
     def drain(self) -> list[asyncio.Task[None]]:
         """Look for nothing more. Return the claims that are under way."""
         for service in self._looking:
@@ -229,7 +237,7 @@ class DatabaseWorker:
             slots.alarm.stop()
         await end_all(self._tasks.values())
         if self._processes is not None:
-            self._processes.close()
+            await self._processes.aclose()
         await self._listener.aclose()
         for settler in self._settlers:
             await settler.close()

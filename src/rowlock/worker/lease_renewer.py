@@ -167,7 +167,11 @@ class LeaseRenewer:
 
     def start(self) -> None:
         """Start the thread."""
-        self._thread.start()
+        try:
+            self._thread.start()
+        except RuntimeError:
+            self._loop.close()
+            raise
 
     def stop(self) -> None:
         """Ask the thread to end, without waiting for it."""

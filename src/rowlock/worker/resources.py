@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import threading
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from rowlock.worker.crash_isolation import CrashIsolation
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.metrics import Tally
+from rowlock.worker.monitoring.shortage import Shortage
 from rowlock.worker.threads import Threads
 
 
@@ -25,10 +27,15 @@ class WorkerResources:
         state: Any = None,
     ) -> None:  # fmt: skip
         self.loop = loop
+        self.pid = os.getpid()
         self.thread = threading.get_ident()
         self.threads = threads
         self.events = events
         self.health = health
+        self.shortage = Shortage(health)
+        threads.on_shortage = self.shortage.report
+        self.max_memory_mb: int | None = None
+        """The size at which a handler process is replaced."""
         self.tally = tally or Tally()
         self.jitter = jitter
         self.on_stuck = on_stuck

@@ -16,6 +16,9 @@ from typing import Any, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 
+RETRY_S = 0.5
+"""The pause after the system has refused a new thread or process."""
+
 
 class Work(Protocol):
     """What a thread runs, and what the loop does afterwards."""
@@ -44,7 +47,8 @@ class ThreadCall(Generic[T]):
         self._error: BaseException | None = None
 
     def __await__(self) -> Generator[Any, None, T]:
-        self._threads.submit(self)
+        while not self._threads.submit(self):
+            yield from asyncio.sleep(RETRY_S).__await__()
         try:
             return (yield from self._future)
         except asyncio.CancelledError:
@@ -81,15 +85,29 @@ class Threads:
         self._threads: list[threading.Thread] = []
         self._done: deque[Work] = deque()
         self._told = False
+        self.on_shortage: Callable[[BaseException], None] = lambda _: None
+        """Called when the system refuses a new thread."""
 
-    def submit(self, work: Work) -> None:
-        """Hand `work` to an idle thread, or to a new one. Call this only on the loop's thread."""
-        self._queue.put(work)
-        # If all threads exist, one will take this work soon. It reports that it is idle after it has given its result.
+    def submit(self, work: Work) -> bool:
+        """Hand `work` to an idle thread, or to a new one. Call this only on the loop's thread.
+
+        Return False if the system refuses the new thread. Then `work` doesn't run.
+        """
+        # If all threads exist, the first one that becomes idle takes this work.
         if not self._idle.acquire(blocking=False) and len(self._threads) < self._most:
-            thread = threading.Thread(target=self._serve, name=f"rowlock-job-{len(self._threads) + 1}", daemon=True)
-            self._threads.append(thread)
-            thread.start()
+            try:
+                self.grow()
+            except (RuntimeError, MemoryError) as error:
+                self.on_shortage(error)
+                return False
+        self._queue.put(work)
+        return True
+
+    def grow(self) -> None:
+        """Start one more thread. Raises RuntimeError if the system refuses it."""
+        thread = threading.Thread(target=self._serve, name=f"rowlock-job-{len(self._threads) + 1}", daemon=True)
+        thread.start()
+        self._threads.append(thread)
 
     def call(self, callback: Callable[[], object]) -> None:
         """Run `callback` on the loop, from any thread. Do nothing if the loop is closed."""
@@ -112,13 +130,13 @@ class Threads:
         while (work := self._queue.get()) is not None:
             # Each run has its own context, so the next one doesn't see the context variables that this one sets.
             contextvars.copy_context().run(work.in_thread)
+            self._idle.release()  # before the result frees a slot, whose next job would ask for a new thread
             self._done.append(work)
             del work  # an idle thread must not keep a record's input alive
             # One wake-up of the loop takes all results that are there by then.
             if not self._told:
                 self._told = True
                 self.call(self._deliver)
-            self._idle.release()
 
     def _deliver(self) -> None:
         self._told = False  # before emptying: a result that comes after this line asks for the next wake-up

@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection
 from time import monotonic
 from typing import Any
 
+from rowlock.errors import StartRefused
 from rowlock.model.locks import AdvisoryLock
 from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
@@ -68,6 +69,8 @@ class Worker:
         self.failed_by: str | None = None
         """Why the worker can't go on, or None. If this is set, the process has to stop, with exit code 1."""
         self.on_stuck: Callable[[], None] = lambda: None
+        self.max_memory_mb: int | None = None
+        """The size at which a handler process is replaced. Set it before `start`."""
         self._lifespan = Lifespan(app.open_state)
         self._resources: WorkerResources | None = None
         self.pipelines: list[DatabaseWorker] = []
@@ -101,9 +104,19 @@ class Worker:
         self.sole.take()
         await self._build()
         assert self._resources is not None
+        self._resources.max_memory_mb = self.max_memory_mb
         kept = [kept for pipeline in self.pipelines for kept in pipeline.kept]
-        self._renewer = LeaseRenewer(self._resources, kept, on_stuck=self._stuck)
-        self._renewer.start()
+        try:
+            renewer = LeaseRenewer(self._resources, kept, on_stuck=self._stuck)
+            renewer.start()
+        except (OSError, RuntimeError) as error:
+            await self._close(join_s=0.0)
+            self._resources = None
+            raise StartRefused(
+                f"the worker can't start the thread that renews leases ({error}); raise the system's limits for "
+                f"threads and open files"
+            ) from error
+        self._renewer = renewer
         for pipeline in self.pipelines:
             pipeline.start()
         outages = {pipeline.db.name: pipeline.outage for pipeline in self.pipelines}
@@ -114,6 +127,11 @@ class Worker:
         """Claim and start nothing from here on. A signal handler can call this, because it only sets a flag."""
         if self._resources is not None:
             self._resources.draining = True
+
+    async def finish(self) -> None:
+        """Stop claiming, and wait for the running attempts. Only their own timeouts limit them. Call `stop` next."""
+        self.health.status = "draining"
+        await asyncio.gather(*(pipeline.finish() for pipeline in self.pipelines))
 
     async def stop(self, grace: float) -> bool:
         """Let running attempts finish for `grace` seconds. Then cancel them, and give their records back.

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import signal
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.model.context import Context, StopReason
@@ -19,8 +21,10 @@ from rowlock.store.types import SettleResult
 from rowlock.worker.attempts.deadlines import CLOSE_S
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.clock import monotonic
+from rowlock.worker.forks import exit_if_forked
 from rowlock.worker.monitoring import outage
 from rowlock.worker.monitoring.error_log import log, log_failure
+from rowlock.worker.threads import RETRY_S
 
 if TYPE_CHECKING:
     from rowlock.model.settlement import Settlement
@@ -217,6 +221,7 @@ class Attempt:
 
         This runs on the handler's own thread or task, and calls the failure hooks there.
         """
+        exit_if_forked(self.owner.resources.pid, error)
         now = self.ended = monotonic()
         if not self.is_held():
             return None
@@ -236,7 +241,7 @@ class Attempt:
                 self.report_failure(not_an_outcome(value))
             return Returned(value)
         if not is_outcome(error):  # also a CancelledError that Rowlock hasn't sent
-            if self.broke_off(error):
+            if self.broke_off(error) or (self.owner.resources.draining and _child_was_stopped(error)):
                 return GivenBack(started=True)
             self.report_failure(error)
         return Raised(error)
@@ -356,6 +361,14 @@ class Attempt:
         if not self.closed:
             self.closed = True
             self.ask_to_stop(StopReason.LOST)
+
+    def postpone(self) -> None:
+        """Requeue the record after a pause, because the system has no thread or process for its handler.
+
+        The slot stays taken meanwhile. So it backs off, while slots that have a thread go on.
+        """
+        self.end = GivenBack()
+        self._timer = self.owner.resources.loop.call_later(RETRY_S, self.on_loop)
 
     def abandon_unstarted(self) -> None:
         """Give the record back if somebody cancelled the task before its first step."""
@@ -515,6 +528,11 @@ class Attempt:
             "job %r, record %s: the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
             record.job, record.id, record.attempt, monotonic() - self.begun, why,
         )  # fmt: skip
+
+
+def _child_was_stopped(error: BaseException) -> bool:
+    """Return whether a shutdown signal ended the handler's subprocess. systemd and Ctrl+C signal every process."""
+    return isinstance(error, CalledProcessError) and error.returncode in (-signal.SIGTERM, -signal.SIGINT)
 
 
 def _completed(value: Any, error: BaseException | None) -> End | None:

@@ -201,7 +201,8 @@ class Slots:
             attempt.deadline = monotonic() + attempt.record.timeout_ms / 1000
             attempt.watched = True
             self.alarm.set(attempt.deadline)
-            self.resources.threads.submit(run)
+            if not self.resources.threads.submit(run):
+                attempt.postpone()
         self.running[attempt.token] = attempt
 
     def _give_back(self, attempt: Attempt, delay_ms: int | None = None) -> None:

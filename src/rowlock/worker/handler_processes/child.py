@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import importlib
 import logging
 import os
@@ -29,8 +30,9 @@ from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.worker import process_name
 from rowlock.worker.attempts import log_fields
 from rowlock.worker.attempts.stray_tasks import current
-from rowlock.worker.handler_processes.forks import forbid
-from rowlock.worker.handler_processes.messages import Call, Ended, Logged, Progressed, Setup, Stop
+from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Progressed, Setup, Stop
+from rowlock.worker.memory import memory_mb
 
 GUARD_S = 2.0
 """How long the guard has to kill this process after the worker's end."""
@@ -48,6 +50,9 @@ def main(number: int) -> None:
     # What a handler starts must not keep the socket open, or the worker wouldn't hear that this process has died.
     worker.set_inheritable(False)
     forbid(number)
+    # systemd signals every process of a service. The worker decides how long the handler may go on.
+    ignore_signal(signal.SIGTERM)
+    ignore_signal(signal.SIGINT)
     Handlers(worker).serve()
 
 
@@ -58,24 +63,22 @@ class Handlers:
         self._worker = worker
         self._from_worker = worker.makefile("rb")
         self._sending = threading.Lock()
-        self._calls: queue.SimpleQueue[Call] = queue.SimpleQueue()
+        self._calls: queue.SimpleQueue[Call | Flush] = queue.SimpleQueue()
         self._context: Context | None = None
 
     def serve(self) -> None:
         """Import the program, and run what the worker sends."""
         setup: Setup = pickle.load(self._from_worker)  # noqa: S301 - the worker's
-        threading.Thread(target=self._listen, name="rowlock-worker", daemon=True).start()
         self._send(_end_of(lambda: self._set_up(setup)))
-        process = os.getpid()
-        while True:
-            call = self._calls.get()
+        while isinstance(call := self._calls.get(), Call):
             ended = _end_of(lambda call=call: self._run(call))
-            if os.getpid() != process:  # the handler has forked, and this is the fork
-                os._exit(0)
             self._context = None
-            self._send(ended)
+            self._send(ended._replace(memory_mb=memory_mb()))
+        # Python's own exit would first wait for the threads that handlers have left behind.
+        self._send(_end_of(atexit._run_exitfuncs))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
     def _set_up(self, setup: Setup) -> None:
+        threading.Thread(target=self._listen, name="rowlock-worker", daemon=True).start()
         sys.path[:] = setup.path
         for module in setup.modules:
             importlib.import_module(module)
@@ -109,6 +112,8 @@ class Handlers:
                     case Stop(reason):
                         if self._context is not None:
                             self._context._stop(reason)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+                    case Flush() as flush:
+                        self._calls.put(flush)
                     case call:
                         self._context = ProcessContext(**call.context)  # here, or it could miss a `Stop`
                         self._calls.put(call)
@@ -166,9 +171,11 @@ def _job(name: str) -> tuple[Job[Any, Any], int]:
 
 
 def _end_of(function: Callable[[], None]) -> Ended:
+    pid = os.getpid()
     try:
         function()
     except BaseException as error:  # noqa: BLE001 - also a SystemExit only fails the attempt
+        exit_if_forked(pid, error)
         cls, pickled = type(error), b""
         with suppress(Exception):  # one with arguments of its own can often not be read again
             sent = pickle.dumps(error)
@@ -178,4 +185,5 @@ def _end_of(function: Callable[[], None]) -> Ended:
         if is_outcome(error):
             return Ended(said, pickled)
         return Ended(said, pickled, place(error), "".join(traceback.format_exception(error)))
+    exit_if_forked(pid, None)
     return Ended()

@@ -16,9 +16,10 @@ from pathlib import Path
 
 def kill_with_all(pid: int) -> None:
     """Kill a process, its group, and the processes below it that lead groups of their own."""
-    for each in _below(pid):
-        with suppress(OSError):
-            os.kill(each, signal.SIGKILL)
+    with suppress(OSError):  # no file descriptor is free to read /proc
+        for each in _below(pid):
+            with suppress(OSError):
+                os.kill(each, signal.SIGKILL)
     with suppress(OSError):  # it has ended already
         os.killpg(pid, signal.SIGKILL)
 
@@ -65,6 +66,8 @@ class Guard:
 
 
 def _wait() -> None:
+    for number in (signal.SIGTERM, signal.SIGINT):  # systemd signals every process of a service
+        signal.signal(number, signal.SIG_IGN)
     last = ""
     for last in sys.stdin:  # noqa: B007 - the last line counts; after it, the worker is gone
         pass

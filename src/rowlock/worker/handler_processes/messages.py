@@ -36,6 +36,10 @@ class Stop(NamedTuple):
     reason: StopReason | None
 
 
+class Flush(NamedTuple):
+    """Run the `atexit` functions, because the process is about to be killed. The answer is an `Ended`."""
+
+
 class Progressed(NamedTuple):
     """The handler has said how far it is."""
 
@@ -57,3 +61,5 @@ class Ended(NamedTuple):
     """The exception itself. Empty if it can't be sent."""
     place: str | None = None
     traceback: str = ""
+    memory_mb: float = 0.0
+    """The size of the process afterwards."""

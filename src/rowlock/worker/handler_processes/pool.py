@@ -8,13 +8,15 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rowlock.worker.handler_processes.forks import allow, forbid
+from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import Guard
 from rowlock.worker.handler_processes.process import HandlerProcess
+from rowlock.worker.monitoring.error_log import log
+from rowlock.worker.monitoring.shortage import shortage_of
 
 if TYPE_CHECKING:
     from rowlock.worker.attempts.attempt import Attempt
-    from rowlock.worker.threads import Threads
+    from rowlock.worker.resources import WorkerResources
 
 IDLE_S = 300.0
 """How long a process without work is kept."""
@@ -23,11 +25,12 @@ IDLE_S = 300.0
 class ProcessPool:
     """The processes that run, and those that wait for work. `modules` declare the jobs."""
 
-    def __init__(self, threads: Threads, modules: Sequence[str]) -> None:
-        self._threads = threads
+    def __init__(self, resources: WorkerResources, modules: Sequence[str]) -> None:
+        self._resources = resources
         self._modules = modules
         self._idle: list[HandlerProcess] = []
         self._all: set[HandlerProcess] = set()
+        self._retiring: set[asyncio.Task[None]] = set()
         self._guard: Guard | None = None
 
     async def run(self, attempt: Attempt) -> None:
@@ -36,6 +39,10 @@ class ProcessPool:
         try:
             process = await self._take(attempt)
         except BaseException as error:  # noqa: BLE001 - the attempt fails with it
+            if shortage_of(error) is not None:
+                self._resources.shortage.report(error)
+                attempt.postpone()
+                return
             attempt.call = partial(_raise, error)
         else:
             attempt.call = process.run
@@ -43,11 +50,23 @@ class ProcessPool:
         if process is not None:  # before anybody else can take the free slot
             self._give_back(process)
 
+    async def aclose(self) -> None:
+        """Let idle processes flush, and then kill all processes."""
+        while self._idle:
+            self._retire(self._idle.pop())
+        try:
+            await asyncio.gather(*self._retiring)
+        finally:
+            self.close()
+
     def close(self) -> None:
         """Kill all processes."""
         for process in list(self._all):
             self._end(process)
         self._idle.clear()
+        self._close_guard()
+
+    def _close_guard(self) -> None:
         if self._guard is not None:
             allow(self._guard.socket)
             self._guard.close()
@@ -58,11 +77,12 @@ class ProcessPool:
             if not (process := self._idle.pop()).has_ended():
                 return process
             self._end(process)
-        process = HandlerProcess(self._threads)
-        self._all.add(process)
         if self._guard is None or self._guard.has_ended():
+            self._close_guard()
             self._guard = Guard()
             forbid(self._guard.socket)
+        process = HandlerProcess()
+        self._all.add(process)
         self._watch()
         attempt.on_stop = lambda _: process.kill()  # a shutdown doesn't wait for an import
         try:
@@ -78,19 +98,32 @@ class ProcessPool:
         if not process.is_alive:
             self._end(process)
             return
+        if (limit := self._resources.max_memory_mb) is not None and process.memory_mb >= limit:
+            log.info(
+                "handler process %d is replaced: it uses %d MB (--max-memory %d)", process.pid, process.memory_mb, limit
+            )
+            self._retire(process)
+            return
         self._idle.append(process)
         # In an empty context: that of this task leads to the record's input.
-        asyncio.get_running_loop().call_later(IDLE_S, self._retire, process, process.runs, context=Context())
+        asyncio.get_running_loop().call_later(IDLE_S, self._expire, process, process.runs, context=Context())
 
-    def _retire(self, process: HandlerProcess, runs: int) -> None:
+    def _expire(self, process: HandlerProcess, runs: int) -> None:
         if process.runs == runs and process in self._idle:
             self._idle.remove(process)
-            self._end(process)
+            self._retire(process)
+
+    def _retire(self, process: HandlerProcess) -> None:
+        task = asyncio.Task(process.flush(), name="rowlock retire", context=Context())
+        self._retiring.add(task)
+        task.add_done_callback(self._retiring.discard)
+        task.add_done_callback(lambda _: self._end(process))
 
     def _end(self, process: HandlerProcess) -> None:
-        process.kill()
-        self._all.discard(process)
-        self._watch()
+        if process in self._all:
+            self._all.remove(process)
+            process.close()
+            self._watch()
 
     def _watch(self) -> None:
         if self._guard is not None:

@@ -11,15 +11,15 @@ import subprocess
 import sys
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
 from rowlock.errors import HandlerKilled
 from rowlock.model.context import StopReason
 from rowlock.model.error_text import PLACE
-from rowlock.worker.handler_processes.forks import allow, forbid
+from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_with_all
-from rowlock.worker.handler_processes.messages import Call, Ended, Logged, Progressed, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Progressed, Setup, Stop
 from rowlock.worker.threads import ThreadCall, Threads
 
 if TYPE_CHECKING:
@@ -27,24 +27,33 @@ if TYPE_CHECKING:
 
 START_S = 60.0
 """How long a process may take to import the program."""
+FLUSH_S = 3.0
+"""How long its `atexit` functions may take."""
 _COMMAND = "from rowlock.worker.handler_processes.child import main; main({})"
 _FIELDS = ("id", "job", "key", "attempt", "max_attempts", "deadline", "queue", "run_at")
 
 
 class HandlerProcess:
-    """A process that runs one handler at a time. A thread waits for each answer, because a handler can hang."""
+    """A process that runs one handler at a time. Its own thread waits for each answer, because a handler can hang."""
 
-    def __init__(self, threads: Threads) -> None:
-        self._threads = threads
+    def __init__(self) -> None:
+        """Raises OSError or RuntimeError if the system refuses the thread, the socket or the process."""
         self._sending = threading.Lock()
+        self._threads = Threads(asyncio.get_running_loop(), 1)
         self._socket, theirs = socket.socketpair()
-        forbid(self._socket.fileno())
-        self._from_process = self._socket.makefile("rb")
-        with theirs:
+        with theirs, ExitStack() as undo:
+            undo.callback(self._socket.close)
+            undo.callback(self._threads.close, 0.0)
+            self._threads.grow()
             self._process = subprocess.Popen(  # noqa: S603 - the same Python, by the same user
                 [sys.executable, "-c", _COMMAND.format(theirs.fileno())],
                 stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], start_new_session=True,
             )  # fmt: skip
+            undo.pop_all()
+        forbid(self._socket.fileno())
+        self._from_process = self._socket.makefile("rb")
+        self.memory_mb = 0.0
+        """Its size after the last handler."""
         self.pid = self._process.pid
         """The process leads a group with this number."""
         self.is_alive = True
@@ -74,6 +83,12 @@ class HandlerProcess:
         finally:
             attempt.on_stop = None
 
+    async def flush(self) -> None:
+        """Let an idle process run its `atexit` functions, which send buffered logs and error reports."""
+        with suppress(HandlerKilled, TimeoutError):
+            async with asyncio.timeout(FLUSH_S):
+                await self._ask(Flush(), None)
+
     def has_ended(self) -> bool:
         """Return whether the process is gone, whoever ended it."""
         return not self.is_alive or self._process.poll() is not None
@@ -85,7 +100,12 @@ class HandlerProcess:
             kill_with_all(self.pid)
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # the thread that waits for an answer goes on
-            threading.Thread(target=self._clean_up, name="rowlock-ended", daemon=True).start()
+
+    def close(self) -> None:
+        """Kill the process, and release its socket and thread in the background. Call this once, on the loop."""
+        self.kill()
+        self._threads.submit(ThreadCall(self._threads, self._clean_up))
+        self._threads.close(0.0)
 
     def _clean_up(self) -> None:
         self._process.wait()  # this can take a while, if it had much memory
@@ -93,16 +113,19 @@ class HandlerProcess:
         self._from_process.close()
         self._socket.close()
 
-    async def _ask(self, message: Setup | Call, attempt: Attempt | None) -> None:
+    async def _ask(self, message: Setup | Call | Flush, attempt: Attempt | None) -> None:
+        if not self.is_alive:
+            raise HandlerKilled(f"the handler's process is gone: {self._why}")
         try:
             ended = await ThreadCall(self._threads, lambda: self._answer(message, attempt))
         except BaseException:
             self.kill()
             raise
+        self.memory_mb = ended.memory_mb
         if (error := _error_of(ended)) is not None:
             raise error
 
-    def _answer(self, message: Setup | Call, attempt: Attempt | None) -> Ended:
+    def _answer(self, message: Setup | Call | Flush, attempt: Attempt | None) -> Ended:
         """Send a message, and return the answer. This can take as long as the handler, or for ever."""
         try:
             with self._sending:

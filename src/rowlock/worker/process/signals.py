@@ -11,6 +11,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
+from rowlock.worker.forks import handle_signal
+
 if TYPE_CHECKING:
     import asyncio  # importing it takes long, and the command must handle signals before that
 
@@ -40,7 +42,7 @@ class Signals:
             return
         self.installed = True
         for number in HANDLED:
-            signal.signal(number, self._handle)
+            handle_signal(number, self._handle)
 
     @property
     def received(self) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import product
 from time import monotonic
@@ -46,8 +47,10 @@ class Backlog:
             is_busy = counting is not None and counting.is_alive() and now - self._began_at < LOST_S
             if now - self._counted_at > FRESH_S and not is_busy:
                 self._began_at = now
-                counting = self._counting = threading.Thread(target=self._count, name="rowlock-backlog", daemon=True)
-                counting.start()
+                thread = threading.Thread(target=self._count, name="rowlock-backlog", daemon=True)
+                with suppress(RuntimeError):  # the system has no thread now; the next call tries again
+                    thread.start()
+                    counting = self._counting = thread
         if counting is not None:
             counting.join(max(0.0, self._began_at + PATIENCE_S - now))
         return metrics_of(self._found, self._queues) if monotonic() - self._counted_at < 2 * FRESH_S else []

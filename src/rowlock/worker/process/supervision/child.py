@@ -6,14 +6,15 @@ import json
 import os
 import signal
 import socket
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from select import select
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
+
+from rowlock.worker.forks import forbid, ignore_signal
+from rowlock.worker.memory import memory_mb
 
 if TYPE_CHECKING:
     from rowlock.worker.process.endpoint.reporter import Reporter
@@ -50,13 +51,14 @@ class Supervised:
         self._jobs = jobs
         self._socket = socket.socket(fileno=orders.socket)
         self._socket.set_inheritable(False)
+        forbid(orders.socket)
         self.dead = orders.dead
         self._may_ask = False
         self._reporter: Reporter | None = None
         self._counts = False
         self._speaking = threading.RLock()
         # Ctrl+C reaches all processes of a terminal, and the supervisor passes it on to those that don't end already.
-        signal.signal(signal.SIGINT, _ignore)
+        ignore_signal(signal.SIGINT)
         threading.Thread(target=self._watch, name="rowlock-supervised", daemon=True).start()
 
     def tell_ready(self, what: str, *, is_alone: bool) -> None:
@@ -107,26 +109,10 @@ class Supervised:
 
     def _is_used_up(self) -> bool:
         jobs, memory = self._orders.max_jobs, self._orders.max_memory_mb
-        return (jobs is not None and self._jobs() >= jobs) or (memory is not None and _memory_mb() >= memory)
+        return (jobs is not None and self._jobs() >= jobs) or (memory is not None and memory_mb() >= memory)
 
 
 def supervised(jobs: Callable[[], int]) -> Supervised | None:
     """Return the way to this process's supervisor, or None if it has none."""
     given = os.environ.pop(VARIABLE, None)  # programs that a handler starts have none
     return None if given is None else Supervised(Orders(*json.loads(given)), jobs)
-
-
-def _ignore(_number: int, _frame: object) -> None:
-    """Do nothing. Programs that a handler starts would inherit SIG_IGN, but not this."""
-
-
-def _memory_mb() -> float:
-    """Return how much memory this process uses. Where only the peak is known, return that."""
-    try:
-        pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    except OSError:
-        import resource
-
-        peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return peak / (2**20 if sys.platform == "darwin" else 2**10)
-    return pages * os.sysconf("SC_PAGE_SIZE") / 2**20

@@ -1,0 +1,94 @@
+"""Lets a handler's fork behave like that of a plain program: without Rowlock's signal handlers, sockets and loops."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from functools import cache
+from types import FrameType
+from typing import Any
+
+_sockets: set[int] = set()
+_handlers: dict[int, tuple[object, Any]] = {}
+"""Rowlock's handler and the original one, by signal."""
+_forking = threading.local()
+
+
+def has_fork() -> bool:
+    """Return whether the system has POSIX processes, with groups, signals and inherited sockets. Windows doesn't."""
+    return hasattr(os, "fork")
+
+
+def forbid(number: int) -> None:
+    """Close this socket in forks. A fork that holds it open would hide this process's death from the other side."""
+    _register()
+    _sockets.add(number)
+
+
+def allow(number: int) -> None:
+    """Forget a socket that is about to be closed. Its number can be reused afterwards."""
+    _sockets.discard(number)
+
+
+def handle_signal(number: int, handler: Callable[[int, FrameType | None], None]) -> None:
+    """Install a signal handler in this process only. Forks get the original one back."""
+    _register()
+    previous = signal.signal(number, handler) or signal.SIG_DFL
+    _handlers[number] = handler, _handlers[number][1] if number in _handlers else previous
+
+
+def ignore_signal(number: int) -> None:
+    """Ignore a signal in this process only. Subprocesses would inherit SIG_IGN."""
+    handle_signal(number, lambda _number, _frame: None)
+
+
+def exit_if_forked(pid: int, error: BaseException | None) -> None:
+    """Exit if this is a fork of process `pid` that has left its handler, with the exit code Python gives for `error`.
+
+    Otherwise the fork would go on as a second worker, on its parent's connections.
+    """
+    if os.getpid() == pid:
+        return
+    code = error.code if isinstance(error, SystemExit) else error
+    try:
+        if isinstance(code, BaseException):
+            traceback.print_exception(code)
+        elif isinstance(code, str):
+            sys.stderr.write(f"{code}\n")
+        sys.stdout.flush()
+    finally:
+        os._exit(code if isinstance(code, int) else int(code is not None))
+
+
+@cache
+def _register() -> None:
+    if has_fork():
+        os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_child)
+
+
+def _block_signals() -> None:
+    """Hold signals back until the child has its own handlers. A `terminate()` right after the fork would be lost."""
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _handlers)
+
+
+def _unblock_signals() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
+def _reset_child() -> None:
+    for number, (ours, original) in _handlers.items():
+        if signal.getsignal(number) is ours:
+            signal.signal(number, original)
+    if _handlers:
+        signal.set_wakeup_fd(-1)  # it leads to the parent's event loop
+    _handlers.clear()
+    _unblock_signals()
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for number in _sockets:  # not closed, because objects of the fork would close the number once more
+        os.dup2(nothing, number, inheritable=False)
+    _sockets.clear()
+    os.close(nothing)

@@ -1,0 +1,41 @@
+"""Processes that a handler starts behave as in a plain Python program (K8)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+pytestmark = pytest.mark.databases("sqlite", reason="K8: the database has no part in it")
+
+
+# contract: K8
+@pytest.mark.parametrize(
+    ("kind", "options", "flags"),
+    [("def", "", []), ("async def", "", []), ("def", "executor='process'", []), ("def", "", ["--max-jobs=9"])],
+)
+def test_children_obey_signals_and_have_their_own_exit_code(
+    kill_kit: Any, engine: sa.Engine, kind: str, options: str, flags: list[str]
+) -> None:
+    kit = kill_kit(f"""
+import multiprocessing, signal, subprocess, sys
+
+@jobs.job(name="work", max_attempts=1, timeout=60, {options})
+{kind} work() -> None:
+    fork = multiprocessing.get_context("fork").Process(target=time.sleep, args=(60,))
+    fork.start()
+    fork.terminate()
+    fork.join()
+    program = subprocess.Popen(["sleep", "60"])
+    program.terminate()
+    if (pid := os.fork()) == 0:
+        sys.exit(7 if signal.getsignal(signal.SIGINT) in (signal.default_int_handler, signal.SIG_IGN) else 8)
+    note(str([fork.exitcode, program.wait(), os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])]))
+""")
+    kit.module.work.enqueue()
+    worker = kit.start(*flags)
+    kit.wait_for("[-15, -15, 7]")
+    worker.term()
+    assert worker.wait() == 0
+    assert "failed" not in worker.stderr
