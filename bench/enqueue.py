@@ -28,7 +28,7 @@ def measure(place: Place, singles: int, many: int) -> dict[str, float]:
                 ("sync", singles, lambda: [noop.enqueue(program.Input(n)) for n in range(singles)]),
                 ("async", singles, lambda: asyncio.run(_async(app, noop, singles))),
                 ("keyed", singles, lambda r=round_: [
-                    noop.enqueue(program.Input(n), key=f"{r}.{n}") for n in range(singles)
+                    noop.using(key=f"{r}.{n}").enqueue(program.Input(n)) for n in range(singles)
                 ]),
                 ("bare many", many, lambda: insert_many(many)),
                 ("many", many, lambda: noop.enqueue_many([program.Input(n) for n in range(many)])),

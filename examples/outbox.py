@@ -57,7 +57,7 @@ def pay(session: Session) -> Order:
     order = Order(status="paid")
     session.add(order)
     session.flush()  # gives it its id
-    forward.enqueue(OrderPaid(order.id), connection=session)
+    forward.using(session).enqueue(OrderPaid(order.id))
     return order
 
 

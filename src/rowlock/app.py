@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -28,18 +29,16 @@ from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.hooks import HookDecorators
 from rowlock.declare.retention import Retaining
 from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError, WrongDatabase
-from rowlock.model.batches import BatchEnded
+from rowlock.model.calls import callback_of, shared_connection
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.group import Jobs, groups
-from rowlock.model.job import Job
+from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.limits import Limit
 from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
-from rowlock.model.validation import shown
 from rowlock.store import migrations
 from rowlock.store import operation as operate
-from rowlock.store.batches import PAYLOAD
 from rowlock.store.database import Database
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
@@ -171,6 +170,14 @@ class App:
         return self._declared.jobs
 
     @property
+    def declared_jobs(self) -> Mapping[str, Job[..., Any]]:
+        """The included jobs by name and by alias: `app.declared_jobs["shop.send_invoice"].enqueue(7)`.
+
+        An unknown name raises KeyError. A name never causes an import.
+        """
+        return self._declared.jobs
+
+    @property
     def subscriptions(self) -> Sequence[Subscription[Any]]:
         """The included subscriptions to queue tables."""
         return self._declared.subscriptions
@@ -207,41 +214,86 @@ class App:
         """
         return self._binding.bind(connection)
 
-    def enqueue(
-        self, job: Job[Any, Any], requests: Sequence[EnqueueRequest], connection: object, detached: bool
+    def enqueue_many(
+        self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
     ) -> list[Enqueued]:
-        """Write checked requests. Programs call `job.enqueue`, which is typed."""
-        db, joined = self._database_of(job), self._joined(job, connection, detached)
-        self._events.enqueuing(job.name, requests)
-        caller = None if joined is None else sync_connection(joined, who=f"job {job.name!r}")
-        return operate.run(db, self._write(db, job, requests, caller), caller, what="an enqueue")
+        """Store prepared calls of any jobs of one database, all or none. Every enqueue ends up here.
 
-    async def aenqueue(
-        self, job: Job[Any, Any], requests: Sequence[EnqueueRequest], connection: object, detached: bool
+        Args:
+            calls: What `job.prepare(…)` returns. The calls of each job are written together.
+            connection: As for `job.using`. Calls that were prepared with a connection must all have the same.
+            detached: Ignore a bound connection.
+
+        Returns:
+            One `Enqueued` for each call, in order.
+
+        Raises:
+            EnqueueTypeError: An item isn't a prepared call of this application.
+            EnqueueValueError: The calls have different connections.
+            WrongDatabase: The jobs are in different databases.
+            RowlockError: The other errors of `job.enqueue`.
+        """
+        if not (calls := list(calls)):
+            return []
+        db, joined = self._target(calls, connection, detached)
+        caller = None if joined is None else sync_connection(joined, who=f"job {calls[0].job.name!r}")
+        return operate.run(db, self._write(db, calls, caller), caller, what="an enqueue")
+
+    async def aenqueue_many(
+        self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
     ) -> list[Enqueued]:
-        """`enqueue` from a coroutine."""
-        db, joined = self._database_of(job), self._joined(job, connection, detached)
-        self._events.enqueuing(job.name, requests)
-        caller = None if joined is None else await async_connection(joined, who=f"job {job.name!r}")
-        operation = self._write(db, job, requests, caller and caller.sync_connection)
+        """`enqueue_many` from a coroutine."""
+        if not (calls := list(calls)):
+            return []
+        db, joined = self._target(calls, connection, detached)
+        caller = None if joined is None else await async_connection(joined, who=f"job {calls[0].job.name!r}")
+        operation = self._write(db, calls, caller and caller.sync_connection)
         return await operate.arun(db, operation, caller, what="an enqueue")
 
-    def batch(self, then: Job[BatchEnded, Any], *, connection: Sync | Async | None = None) -> NewBatch:
-        """Collect records, and enqueue `then` once when all of them have ended, in whatever way.
+    if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these calls, too
 
-        Write `with app.batch(then=send_summary) as batch:`, or `async with`, and in the block
-        `thumbnail.enqueue(7, batch=batch)`. The block is one transaction: that of `connection`, which can be everything
-        that an enqueue takes, or of a bound connection, or else one of its own. Every enqueue in the block joins it.
+        def enqueue(self, *_args: object, **_kwargs: object) -> None:
+            """Raise EnqueueTypeError, and show how a job is enqueued by its name."""
+            raise EnqueueTypeError("write job.enqueue(…), or by name: app.declared_jobs[name].enqueue(…)")
 
-        `then` is a job whose input is a `BatchEnded`. Handlers of the batch's records can add more with
-        `batch=ctx.batch`. Without any record, `then` is enqueued at the end of the block. Raises EnqueueTypeError, and
-        what an enqueue raises.
+        send_task = enqueue
+
+    def batch(self, then: Call | ConfiguredJob[[]], *, connection: Sync | Async | None = None) -> NewBatch:
+        """Collect jobs, and enqueue the callback `then` once when all of them have ended, also if some failed.
+
+        Write `with app.batch(then=finish.prepare(order=7)) as batch:`, or `async with`, and in the block
+        `thumbnail.using(batch=batch).enqueue(7)`. Handlers of the batch's jobs can add more with `batch=ctx.batch`.
+        Without any job, `then` is enqueued at the end of the block.
+
+        Args:
+            then: A prepared call, or a job that needs no arguments. A parameter that is annotated with `BatchEnded`
+                gets the counts. The call can't have a `key` or a `batch`. Its `delay` counts from the batch's end.
+            connection: As for `job.using`. The block is one transaction, and every enqueue in it joins that. In your
+                transaction it is a savepoint: if the block raises, all that was written in it is undone.
+
+        Returns:
+            A sync and async context manager that yields the `Batch`.
+
+        Raises:
+            EnqueueTypeError: `then` is something else, or lacks an argument.
+            RowlockError: The errors of `job.enqueue`.
         """
-        if not isinstance(then, Job) or not then.knows(PAYLOAD.fingerprint):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise EnqueueTypeError(f"app.batch: then is {shown(then)}; give a job whose input is a BatchEnded")
+        call = callback_of(then)
+        connection, detached = shared_connection([call], self._declared.jobs, connection, False, who="app.batch")
+        job, db = call.job, self._database_of(call.job)
+
+        def joined() -> object:
+            return self._joined(job, connection, detached)
+
+        call = Call(job, self._events.enqueuing(call), call.options)
         return NewBatch(
-            self._database_of(then), self._binding, then, lambda: self._joined(then, connection, detached=False)
+            db, self._binding, call, joined, lambda then: self._enqueued(db, job, [then.request], [then.enqueued])
         )
+
+    def _target(self, calls: Sequence[Call], connection: object, detached: bool) -> tuple[Database, object]:
+        """Return the database of the calls, and the connection that they join."""
+        connection, detached = shared_connection(calls, self._declared.jobs, connection, detached)
+        return self._database_of(calls[0].job), self._joined(calls[0].job, connection, detached)
 
     def _joined(self, job: Job[Any, Any], connection: object, detached: bool) -> object:
         """Return the given or bound connection, or that of the transactional handler that enqueues. Else None."""
@@ -266,15 +318,21 @@ class App:
             )
         return own.aconnection or own.sync
 
-    def _write(
-        self, db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], caller: Connection | None
-    ) -> Operation[list[Enqueued]]:
-        if not requests:
-            return []
-        results = yield from enqueue(db, job, requests, caller)
+    def _write(self, db: Database, calls: Sequence[Call], caller: Connection | None) -> Operation[list[Enqueued]]:
+        requests: dict[Job[Any, Any], list[EnqueueRequest]] = defaultdict(list)
+        for call in calls:
+            requests[call.job].append(self._events.enqueuing(call))
+        results = yield from enqueue(db, requests, caller)
+        for job, of_job in results.items():
+            self._enqueued(db, job, requests[job], of_job)
+        remaining = {job: iter(of_job) for job, of_job in results.items()}
+        return [next(remaining[call.job]) for call in calls]
+
+    def _enqueued(
+        self, db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], results: list[Enqueued]
+    ) -> None:
         self._events.enqueued(self._parts.meter, job.name, db.name, requests, results)
         db.wakeups.enqueued(requests, results)
-        return results
 
     def _database_of(self, job: Job[Any, Any]) -> Database:
         databases = self._parts.databases.all()

@@ -14,15 +14,19 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
+from sqlalchemy.engine import Connection
+
 from rowlock.connections import Binding, async_connection, sync_connection
 from rowlock.errors import ConnectionTypeError
 from rowlock.model.batches import Batch
-from rowlock.store import batches
 from rowlock.store import operation as operate
+from rowlock.store.batches import Then
+from rowlock.store.jobs import callbacks
 from rowlock.store.operation import Operation, Step
+from rowlock.store.payload_schemas import save_for_enqueue
 
 if TYPE_CHECKING:
-    from rowlock.model.job import Job
+    from rowlock.model.job import Call
     from rowlock.store.database import Database
 
 WHO = "app.batch"
@@ -34,11 +38,14 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
     `joined` returns the connection whose transaction the block joins. If that is None, the block has its own.
     """
 
-    def __init__(self, db: Database, binding: Binding, then: Job[Any, Any], joined: Callable[[], Any]) -> None:
+    def __init__(
+        self, db: Database, binding: Binding, then: Call, joined: Callable[[], Any], on_empty: Callable[[Then], None]
+    ) -> None:
         self._db = db
         self._binding = binding
         self._then = then
         self._joined = joined
+        self._on_empty = on_empty
 
     def __enter__(self) -> Batch:
         self._block = self._sync()
@@ -66,7 +73,7 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
             batch = run(_begin(self._db, self._then, joined=joined is not None))
             with self._binding.bind(caller):
                 yield batch
-            run(_end_empty(self._db, batch))
+            run(_end_empty(self._db, batch, self._on_empty))
 
     @asynccontextmanager
     async def _async(self) -> AsyncGenerator[Batch]:
@@ -76,18 +83,22 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
             batch = await run(_begin(self._db, self._then, joined=joined is not None))
             with self._binding.bind(caller):
                 yield batch
-            await run(_end_empty(self._db, batch))
+            await run(_end_empty(self._db, batch, self._on_empty))
 
 
-def _begin(db: Database, then: Job[Any, Any], *, joined: bool) -> Operation[Batch]:
+def _begin(db: Database, then: Call, *, joined: bool) -> Operation[Batch]:
     if joined and (yield Step(db.dialect.is_autocommit)):
         raise ConnectionTypeError(
             f"{WHO}: the connection commits each statement by itself (autocommit), and the block has to be one "
             f"transaction; give a connection without autocommit, or none"
         )
-    id: int = yield Step(lambda conn: batches.begin(conn, db, then))
+    parameters = then.job.parameters
+    caller: Connection = yield Step(lambda conn: conn)
+    yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
+    id: int = yield Step(lambda conn: callbacks.begin(conn, db, then))
     return Batch(id, db.name)
 
 
-def _end_empty(db: Database, batch: Batch) -> Operation[None]:
-    yield Step(lambda conn: batches.end_empty(conn, db, batch.id))
+def _end_empty(db: Database, batch: Batch, on_empty: Callable[[Then], None]) -> Operation[None]:
+    if then := (yield Step(lambda conn: callbacks.end_empty(conn, db, batch.id))):
+        on_empty(then)

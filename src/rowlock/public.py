@@ -57,6 +57,8 @@ from rowlock.model.cron.cron import Cron as Cron
 from rowlock.model.enqueue_options import Enqueued as Enqueued
 from rowlock.model.enqueue_options import EnqueueOptions as EnqueueOptions
 from rowlock.model.group import Jobs as Jobs
+from rowlock.model.job import Call as Call
+from rowlock.model.job import ConfiguredJob as ConfiguredJob
 from rowlock.model.job import Job as Job
 from rowlock.model.job_options import DeclareOptions as DeclareOptions
 from rowlock.model.job_options import JobOptions as JobOptions

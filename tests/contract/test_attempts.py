@@ -372,7 +372,7 @@ async def test_the_context_says_what_the_record_is(make: Callable[..., Live]) ->
         seen.clear()
         job: Any = live.jobs.job(max_attempts=3, timeout=30, name=kind, aliases=(f"old {kind}",), queue="post")(handler)
         due = datetime(2026, 1, 1, 12, tzinfo=UTC)
-        done = job.enqueue(Letter("a"), key="k", headers={"trace": "é"}, run_at=due)
+        done = job.using(key="k", headers={"trace": "é"}, run_at=due).enqueue(Letter("a"))
         live.change(done, job=f"old {kind}", run_at=due)
         before = datetime.now(UTC)
         async with live.worker():

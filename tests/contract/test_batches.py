@@ -47,7 +47,7 @@ class Work:
         def work(what: str, ctx: Context) -> Dead | None:
             if what.startswith("more"):
                 for part in what.split()[1:]:
-                    work.enqueue(part, batch=ctx.batch)
+                    work.using(batch=ctx.batch).enqueue(part)
             if what == "fail":
                 raise ConnectionError
             return Dead() if what == "dead" else None
@@ -83,9 +83,9 @@ def rows(case: TestApp, table: sa.Table) -> list[Any]:
 def test_the_last_job_runs_once_when_all_have_ended_in_whatever_way(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:
-        first = work.work.enqueue("more fail more", batch=batch)
-        work.work.enqueue_many(["ok", "dead", ("ok", {"delay": 60})], batch=batch)
-        cancelled = work.work.enqueue("ok", delay=3_600, batch=batch)
+        first = work.work.using(batch=batch).enqueue("more fail more")
+        work.work.enqueue_many(["ok", "dead", work.work.using(delay=60).prepare("ok")], batch=batch)
+        cancelled = work.work.using(delay=3_600, batch=batch).enqueue("ok")
         alone = work.work.enqueue("ok")  # not of the batch, and in the block's transaction all the same
     assert (case.records.get(first.id).batch, case.records.get(alone.id).batch) == (batch.id, None)
     case.drain()
@@ -119,7 +119,7 @@ def test_an_empty_batch_ends_at_once(case: TestApp, work: Work) -> None:
 def test_the_block_is_one_transaction(case: TestApp, work: Work) -> None:
     # contract: P3, E2
     with pytest.raises(ZeroDivisionError), case.app.batch(then=work.last) as batch:
-        work.work.enqueue("ok", batch=batch)
+        work.work.using(batch=batch).enqueue("ok")
         work.work.enqueue("ok")
         raise ZeroDivisionError
     assert [rows(case, table) for table in (schema.job, schema.batch, schema.batch_job)] == [[], [], []]
@@ -127,7 +127,7 @@ def test_the_block_is_one_transaction(case: TestApp, work: Work) -> None:
     with Session(case.engine()) as session:
         for end in (session.rollback, session.commit):
             with case.app.batch(then=work.last, connection=session) as batch:
-                work.work.enqueue("ok", batch=batch)
+                work.work.using(batch=batch).enqueue("ok")
             end()
     assert len(rows(case, schema.batch)) == 1
     case.drain()
@@ -140,7 +140,7 @@ async def test_in_coroutines(app_factory: Callable[..., App], database: Database
     made = Work(live.jobs)
     async with live.worker():
         async with live.app.batch(then=made.last) as batch:
-            await made.work.aenqueue("ok", batch=batch)
+            await made.work.using(batch=batch).aenqueue("ok")
             await made.work.aenqueue_many(["more ok", "dead"], batch=batch)
         begun = asyncio.get_running_loop().time()
         await wait_until_async(lambda: made.ends)
@@ -155,8 +155,8 @@ async def test_in_coroutines(app_factory: Callable[..., App], database: Database
 def test_a_blocked_record_keeps_its_batch_open_and_says_so(case: TestApp, work: Work) -> None:
     # contract: P3, H4
     with case.app.batch(then=work.last) as batch:
-        record = work.work.enqueue("ok", batch=batch).id
-        work.work.enqueue("ok", batch=batch)
+        record = work.work.using(batch=batch).enqueue("ok").id
+        work.work.using(batch=batch).enqueue("ok")
     with case.engine().begin() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == record).values(payload="{"))
     case.drain()
@@ -174,9 +174,9 @@ def test_a_blocked_record_keeps_its_batch_open_and_says_so(case: TestApp, work: 
 def test_a_replay_is_waited_for_while_the_batch_is_open_and_changes_nothing_later(case: TestApp, work: Work) -> None:
     # contract: P3, O2
     with case.app.batch(then=work.last) as batch:
-        dead = work.work.enqueue("dead", batch=batch).id
-        work.work.enqueue("ok", delay=60, batch=batch)
-        last = work.work.enqueue("dead", delay=60, batch=batch).id
+        dead = work.work.using(batch=batch).enqueue("dead").id
+        work.work.using(delay=60, batch=batch).enqueue("ok")
+        last = work.work.using(delay=60, batch=batch).enqueue("dead").id
     case.drain()
     with case.engine().begin() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == dead).values(payload='"ok"'))
@@ -194,8 +194,8 @@ def test_a_replay_is_waited_for_while_the_batch_is_open_and_changes_nothing_late
 def test_records_that_are_swept_meanwhile_still_count(case: TestApp, work: Work) -> None:
     # contract: P3, N2
     with case.app.batch(then=work.last) as batch:
-        done, cancelled = work.work.enqueue_many(["ok", ("ok", {"delay": 60})], batch=batch)
-        work.work.enqueue("ok", delay=30 * 86_400, batch=batch)
+        done, cancelled = work.work.enqueue_many(["ok", work.work.using(delay=60).prepare("ok")], batch=batch)
+        work.work.using(delay=30 * 86_400, batch=batch).enqueue("ok")
     case.records.cancel(cancelled.id)
     case.drain()
     case.advance(days=29)
@@ -218,9 +218,11 @@ def test_records_that_are_swept_meanwhile_still_count(case: TestApp, work: Work)
 
 def test_a_duplicate_belongs_to_the_batch_that_met_it(case: TestApp, work: Work) -> None:
     # contract: P3, E4
-    there = work.work.enqueue("ok", key="k", delay=60)
+    there = work.work.using(key="k", delay=60).enqueue("ok")
     with case.app.batch(then=work.last) as batch:
-        again = work.work.enqueue_many([("ok", {"key": "k"}), ("ok", {"key": "k"}), "ok"], batch=batch)
+        again = work.work.enqueue_many(
+            [work.work.using(key="k").prepare("ok"), work.work.using(key="k").prepare("ok"), "ok"], batch=batch
+        )
         assert [each.id == there.id for each in again] == [True, True, False]
     case.drain()
     assert work.ends == []
@@ -232,17 +234,17 @@ def test_a_duplicate_belongs_to_the_batch_that_met_it(case: TestApp, work: Work)
 def test_a_batch_that_has_ended_takes_no_more_records(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:
-        work.work.enqueue("ok", batch=batch)
+        work.work.using(batch=batch).enqueue("ok")
     case.drain()
     for connection in (None, True):
         with Session(case.engine()) as session, pytest.raises(InvalidState, match=f"batch {batch.id} has ended"):
-            work.work.enqueue("ok", batch=batch, connection=connection and session)
+            work.work.using(connection and session, batch=batch).enqueue("ok")
     with pytest.raises(NotFound, match="no batch 99"):
-        work.work.enqueue("ok", batch=Batch(99))
+        work.work.using(batch=Batch(99)).enqueue("ok")
     with pytest.raises(WrongDatabase, match="batch 1 in 'other'"):
-        work.work.enqueue("ok", batch=Batch(1, "other"))
+        work.work.using(batch=Batch(1, "other")).enqueue("ok")
     with pytest.raises(EnqueueTypeError, match="batch is 1, not a batch"):
-        work.work.enqueue("ok", batch=1)  # type: ignore[call-overload]
+        work.work.using(batch=1).enqueue("ok")  # type: ignore[call-overload]
     with pytest.raises(EnqueueTypeError, match="give a job whose input is a BatchEnded"):
         case.app.batch(then=work.work)  # type: ignore[arg-type]
     assert len(rows(case, schema.job)) == 2
@@ -256,10 +258,10 @@ def test_headers_that_a_handler_passes_on_add_nothing_to_its_batch(case: TestApp
     def follow(number: int, ctx: Context) -> None:
         seen.append(ctx.batch)
         if number:
-            follow.enqueue(number - 1, headers=ctx.headers)
+            follow.using(headers=ctx.headers).enqueue(number - 1)
 
     with case.app.batch(then=work.last) as batch:
-        follow.enqueue(1, batch=batch, headers={"trace": "7"})
+        follow.using(batch=batch, headers={"trace": "7"}).enqueue(1)
     case.drain()
     assert seen == [batch, None]
 
@@ -272,7 +274,7 @@ def test_two_workers_that_look_at_once_end_each_batch_once(case: TestApp, work: 
     batches: list[Batch] = []
     for _ in range(30):
         with case.app.batch(then=work.last) as batch:
-            record = work.work.enqueue("ok", batch=batch).id
+            record = work.work.using(batch=batch).enqueue("ok").id
         batches.append(batch)
         case.records.cancel(record)
     db = case.databases["default"]
@@ -285,7 +287,7 @@ def test_two_workers_that_look_at_once_end_each_batch_once(case: TestApp, work: 
 def test_a_crash_at_any_statement_neither_loses_nor_doubles_the_end(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:
-        record = work.work.enqueue("ok", batch=batch).id
+        record = work.work.using(batch=batch).enqueue("ok").id
     case.records.cancel(record)
     db, number, ended = case.databases["default"], 0, list[Then]()
     for number in count():
@@ -310,9 +312,9 @@ def test_a_crash_at_any_statement_neither_loses_nor_doubles_the_end(case: TestAp
 def test_a_batch_waits_for_a_transaction_that_adds_to_it(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:
-        work.work.enqueue("ok", batch=batch)
+        work.work.using(batch=batch).enqueue("ok")
     with Session(case.engine()) as session:
-        work.work.enqueue("dead", batch=batch, connection=session)
+        work.work.using(session, batch=batch).enqueue("dead")
         case.drain()
         assert work.ends == []
         session.commit()
@@ -329,14 +331,14 @@ def test_on_connections_that_commit_each_statement(case: TestApp, work: Work) ->
         ):
             pass
         with case.app.batch(then=work.last) as batch:
-            work.work.enqueue("ok", batch=batch)
+            work.work.using(batch=batch).enqueue("ok")
         with (
             failing(sa.Engine, lambda sql: "INTO rowlock_batch_job" in sql, RuntimeError, 1),
             pytest.raises(RuntimeError),
         ):
-            work.work.enqueue("dead", batch=batch, connection=connection)
+            work.work.using(connection, batch=batch).enqueue("dead")
         case.assert_enqueued(work.work, count=1)  # no record that the batch doesn't know
-        work.work.enqueue("dead", batch=batch, connection=connection)
+        work.work.using(connection, batch=batch).enqueue("dead")
     case.drain()
     assert work.ends == [BatchEnded(batch.id, succeeded=1, dead=1, cancelled=0, purged=0)]
 
@@ -345,7 +347,7 @@ def test_on_connections_that_commit_each_statement(case: TestApp, work: Work) ->
 def test_nobody_ends_a_batch_between_the_look_and_the_record(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:
-        work.work.enqueue("ok", batch=batch)
+        work.work.using(batch=batch).enqueue("ok")
     db = case.app.databases["default"]
     with Session(case.engine()) as session:
         connection = session.connection()
@@ -361,7 +363,7 @@ def test_in_a_case_of_one_connection(
     app = app_factory(jobs)
     with engine.connect() as connection, TestApp(app, connection=connection) as case:
         with app.batch(then=work.last) as batch:
-            work.work.enqueue("more ok", batch=batch)
+            work.work.using(batch=batch).enqueue("more ok")
         case.drain()
         assert work.ends == [BatchEnded(batch.id, 2, 0, 0, 0)]
 
@@ -369,7 +371,7 @@ def test_in_a_case_of_one_connection(
 def test_a_handler_that_is_called_alone_adds_to_the_given_batch(case: TestApp, work: Work) -> None:
     # contract: P3, X1
     with case.app.batch(then=work.last) as batch:
-        work.work.enqueue("ok", delay=60, batch=batch)
+        work.work.using(delay=60, batch=batch).enqueue("ok")
     work.work.handler("more ok", context(work.work, headers={"trace": "7"}, batch=batch))
     assert case.app.batches.get(batch.id).waiting == 2
     assert context(work.work).batch is None

@@ -182,11 +182,11 @@ def test_what_an_upgrade_raises_is_a_failed_attempt_and_ends_nothing(post: Post)
 
 def test_a_blocked_record_frees_its_key(post: Post) -> None:
     # contract: E4
-    first = post.post.enqueue(Letter("a"), key="k").id
+    first = post.post.using(key="k").enqueue(Letter("a")).id
     post.spoil(first, payload="{")
     post.case.drain()
     assert post.row(first).state == "blocked"
-    second = post.post.enqueue(Letter("a"), key="k")
+    second = post.post.using(key="k").enqueue(Letter("a"))
     assert second.created
     assert second.id != first
 

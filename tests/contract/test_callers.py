@@ -61,8 +61,8 @@ def test_postgresql_sees_one_transaction_and_no_setting_changed(
         conn.execute(sa.text("INSERT INTO business VALUES (1, pg_backend_pid())"))
         before = session(conn)
         for options in OPTIONS:
-            ping.enqueue(connection=conn, **options)
-        ping.enqueue_many([None, (None, {"key": "b"}), (None, {"key": "k"})], connection=conn)
+            ping.using(conn, **options).enqueue()
+        ping.enqueue_many([None, ping.using(key="b").prepare(), ping.using(key="k").prepare()], connection=conn)
         assert session(conn) == before  # one backend, one transaction, and nothing that a SET would have left
         made = set(conn.execute(sa.text("SELECT xmin::text FROM rowlock_job UNION SELECT xmin::text FROM business")))
         assert len(made) == 1
@@ -94,8 +94,8 @@ def test_mariadb_counts_no_statement_but_reads_and_inserts(
         conn.exec_driver_sql("INSERT INTO business VALUES (1, CONNECTION_ID())")
         before = sent(conn)
         for options in OPTIONS:
-            ping.enqueue(connection=conn, **options)
-        ping.enqueue_many([None, (None, {"key": "b"}), (None, {"key": "k"})], connection=conn)
+            ping.using(conn, **options).enqueue()
+        ping.enqueue_many([None, ping.using(key="b").prepare(), ping.using(key="k").prepare()], connection=conn)
         assert sent(conn) == before
         assert len(before) == len(kinds)
         pid = conn.exec_driver_sql("SELECT CONNECTION_ID()").scalar_one()
@@ -115,8 +115,8 @@ def test_sqlite_traces_no_statement_but_reads_and_inserts(app: App, ping: Any, e
         raw: Any = conn.connection.dbapi_connection
         raw.set_trace_callback(traced.append)
         for options in OPTIONS:
-            ping.enqueue(connection=conn, **options)
-        ping.enqueue_many([None, (None, {"key": "b"}), (None, {"key": "k"})], connection=conn)
+            ping.using(conn, **options).enqueue()
+        ping.enqueue_many([None, ping.using(key="b").prepare(), ping.using(key="k").prepare()], connection=conn)
         raw.set_trace_callback(None)
         assert raw.in_transaction
         conn.commit() if commit else conn.rollback()
@@ -162,7 +162,7 @@ def test_a_handler_always_finds_what_was_committed_with_its_record(
                 wait_until(settled)
             with engine.connect() as conn:
                 conn.execute(sa.text(f"INSERT INTO orders VALUES ({number})"))
-                ship.enqueue(Order(number), connection=conn, key=f"order {number}" if number % 2 else None)
+                ship.using(conn, key=f"order {number}" if number % 2 else None).enqueue(Order(number))
                 if look:  # the worker has looked while the record was there and not committed
                     before = polled()
                     wait_until(lambda before=before: polled() != before)
@@ -195,21 +195,21 @@ async def test_what_is_no_connection_is_refused_in_one_line(
             drivers = [conn.connection, conn.connection.dbapi_connection, conn.connection.cursor()]
             wrong: list[Any] = [*drivers, pooled, pooled.driver_connection, engine, aengine, engine.pool, aengine.pool]
             for given in [*wrong, aconn, asession]:
-                for call in (lambda g: ping.enqueue(connection=g), lambda g: ping.enqueue_many([None], connection=g)):
+                for call in (lambda g: ping.using(g).enqueue(), lambda g: ping.enqueue_many([None], connection=g)):
                     with pytest.raises(TypeError, match="AsyncSession") as caught:
                         call(given)
                     refused(caught.value)
             for given in [*wrong, conn, session]:
                 with pytest.raises(TypeError, match="AsyncSession") as caught:
-                    await ping.aenqueue(connection=given)
+                    await ping.using(given).aenqueue()
                 refused(caught.value)
                 with pytest.raises(TypeError, match="AsyncSession"):
                     await ping.aenqueue_many([None], connection=given)
             for accepted in (conn, session):
-                assert ping.enqueue(connection=accepted).created
+                assert ping.using(accepted).enqueue().created
                 accepted.rollback()
         for accepted in (aconn, asession):
-            assert (await ping.aenqueue(connection=accepted)).created
+            assert (await ping.using(accepted).aenqueue()).created
             await accepted.rollback()
     await app.aclose()
     assert counts(engine) == (0, 0)
@@ -252,12 +252,12 @@ def test_a_transaction_that_is_lost_is_said_to_be(app: App, ping: Any, engine: s
     # contract: E2, E4, Z1
     # case: C19
     given = make(engine)
-    for call in (lambda: ping.enqueue(connection=given), lambda: ping.enqueue_many([None, None], connection=given)):
+    for call in (lambda: ping.using(given).enqueue(), lambda: ping.enqueue_many([None, None], connection=given)):
         with pytest.raises(TransactionConflict, match="had failed before") as caught:
             call()
         refused(caught.value)
     given.rollback()
-    assert ping.enqueue(connection=given).created  # the session is as good as new
+    assert ping.using(given).enqueue().created  # the session is as good as new
     given.rollback()
     given.close()
     assert counts(engine) == (0, 0)
@@ -273,11 +273,11 @@ def test_what_has_ended_is_refused(app: App, ping: Any, engine: sa.Engine) -> No
         session.rollback()
         for given in (ended, over, session):
             with pytest.raises(ConnectionTypeError, match="has ended") as caught:
-                ping.enqueue(connection=given)
+                ping.using(given).enqueue()
             refused(caught.value)
     again = Session(engine)
     again.close()  # which in SQLAlchemy only resets it
-    assert ping.enqueue(connection=again).created
+    assert ping.using(again).enqueue().created
     again.close()
     assert counts(engine) == (0, 0)
 
@@ -298,16 +298,16 @@ async def test_what_has_ended_is_refused_in_a_coroutine(
     async with async_engine() as aengine:
         async with invalidated(aengine) as conn:
             with pytest.raises(TransactionConflict, match="had failed before"):
-                await ping.aenqueue(connection=conn)
+                await ping.using(conn).aenqueue()
         async with aengine.begin() as conn:
             await conn.rollback()
             with pytest.raises(ConnectionTypeError, match="has ended"):
-                await ping.aenqueue(key="k", connection=conn)
+                await ping.using(conn, key="k").aenqueue()
         async with AsyncSession(aengine) as session, session.begin():
             await session.rollback()
             with pytest.raises(ConnectionTypeError, match="has ended"):
-                await ping.aenqueue(connection=session)
+                await ping.using(session).aenqueue()
         with pytest.raises(RowlockError, match="closed"):
-            await ping.aenqueue(connection=conn)
+            await ping.using(conn).aenqueue()
     await app.aclose()
     assert counts(engine) == (0, 0)

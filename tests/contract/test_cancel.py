@@ -78,12 +78,12 @@ async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
     failures: list[BaseException] = []
     live.app.on_failure(lambda error, _ctx: failures.append(error))
     async with live.worker():
-        done = job.enqueue(key="k")
+        done = job.using(key="k").enqueue()
         await signals["runs"].wait_async()
         assert await live.app.records.acancel(done.id) is State.RUNNING
         assert await signals["told"].wait_async() == (True, StopReason.CANCELLED)
         await live.ended(done)
-        other = job.enqueue(key="k")  # the key is free, and the worker serves on
+        other = job.using(key="k").enqueue()  # the key is free, and the worker serves on
         assert other.created
         await live.app.records.acancel(other.id)
         await live.ended(other)
@@ -260,7 +260,7 @@ def retried(make: Callable[..., Live]) -> tuple[Live, list[int]]:
 
     runs: list[int] = []
     live.app.migrate()
-    due, later = job.enqueue(), job.enqueue(delay=3_600)
+    due, later = job.enqueue(), job.using(delay=3_600).enqueue()
     with live.store.engine().connect() as connection:
         for done in (due, later):
             live.store.dialect.note_cancels(connection, live.store, [done.id], "ada")

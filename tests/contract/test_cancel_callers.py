@@ -47,7 +47,7 @@ def app(app_factory: Callable[..., App]) -> App:
 
 def test_one_or_many(app: App, table: JobTable) -> None:  # contract: O4
     first, second, third = table.add(3, queue="a", key=None)
-    other = post.enqueue(key="k")
+    other = post.using(key="k").enqueue()
     [hold] = table.running(queue="a")
     assert app.records.cancel(first) is State.CANCELLED
     assert app.records.cancel(hold.id, by="ada") is State.RUNNING
@@ -58,7 +58,7 @@ def test_one_or_many(app: App, table: JobTable) -> None:  # contract: O4
     assert table.states([third, other.id]) == ["cancelled"] * 2
     assert app.records.cancel(older_than=timedelta(seconds=0), state=State.RUNNING) == Done(1, 0)
     assert table.cancels() == {hold.id: "ada"}
-    assert post.enqueue(key="k").created
+    assert post.using(key="k").enqueue().created
 
 
 def test_what_is_wrong_is_refused_before_anything_is_done(app: App, table: JobTable) -> None:  # contract: O4
@@ -93,7 +93,7 @@ def test_in_the_callers_transaction(app: App, table: JobTable, engine: sa.Engine
         session.rollback()
     assert (table.states(ids), table.cancels(), app.audit.list().items) == (["pending"] * 3, {}, [])
     with Session(engine) as session, session.begin():
-        own = post.enqueue(key="k", connection=session)
+        own = post.using(session, key="k").enqueue()
         assert app.records.cancel(own.id, connection=session) is State.CANCELLED
         assert app.records.cancel(hold.id, connection=session, by="bjørn 漢") is State.RUNNING
         with session.begin_nested() as inner:
@@ -110,28 +110,28 @@ def test_a_key_that_it_frees_is_free_in_the_same_transaction(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O4, E4
     for how in ("commits", "rolls back", "takes it back"):
-        old = post.enqueue(key=how)
+        old = post.using(key=how).enqueue()
         with Session(engine) as session, session.begin() as transaction:
             savepoint = session.begin_nested() if how == "takes it back" else None
             app.records.cancel(old.id, connection=session)
             if savepoint is not None:
                 savepoint.rollback()
-            new = post.enqueue(key=how, connection=session)
+            new = post.using(session, key=how).enqueue()
             if how == "rolls back":
                 transaction.rollback()
         assert new.created == (how != "takes it back")
         assert table.states([old.id]) == ["cancelled" if how == "commits" else "pending"]
-        again = post.enqueue(key=how)
+        again = post.using(key=how).enqueue()
         assert (again.id, again.created) == (new.id if how == "commits" else old.id, False)
 
 
 async def test_a_key_that_it_frees_in_an_async_transaction(app: App, table: JobTable, async_engine: Any) -> None:
     # contract: O4, E4
     try:
-        old = await post.aenqueue(key="k")
+        old = await post.using(key="k").aenqueue()
         async with async_engine() as engine, engine.begin() as connection:
             await app.records.acancel(old.id, connection=connection)
-            new = await post.aenqueue(key="k", connection=connection)
+            new = await post.using(connection, key="k").aenqueue()
             assert new.created
     finally:
         await app.aclose()
@@ -159,7 +159,7 @@ def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable,
             other.execute(schema.job.update().where(schema.job.c.id == claimed).values(headers="{}"))
             for _ in range(2):  # nor do cancels of others wait
                 assert app.records.cancel(gone) is State.RUNNING
-        late = post.enqueue(detached=True)
+        late = post.using(detached=True).enqueue()
         assert app.records.cancel(late.id, connection=session) is State.CANCELLED
     assert table.states([claimed, ended, replayed, late.id]) == ["running", "succeeded", "cancelled", "cancelled"]
 

@@ -63,11 +63,11 @@ def test_a_record_that_is_cancelled_while_it_runs(opened: Opened, is_async: bool
 
     job: Any = app.job(max_attempts=3, timeout=60, name="job")(task if is_async else thread)
     with opened(app) as t:
-        done = job.enqueue(key="k")
+        done = job.using(key="k").enqueue()
         assert t.drain() == 1
         record = t.records.get(done.id)
         assert t.failures == []
-        other = job.enqueue(key="k", delay=60)
+        other = job.using(key="k", delay=60).enqueue()
         assert t.records.cancel(other.id) == "cancelled"
         t.advance(minutes=2)
         assert t.drain() == 0

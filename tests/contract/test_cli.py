@@ -155,8 +155,8 @@ def test_migrate_says_what_it_made_and_check_what_is_missing(cli: Cli, engine: s
 
 def test_records_are_listed_by_every_filter_newest_first_and_paged(cli: Cli, news: Any) -> None:
     # contract: O1
-    first = news.publish.enqueue(news.Publish(2), key="a b\x1b[2J", headers={"trace": "1"}).id
-    future = news.publish.enqueue(news.Publish(3), delay=timedelta(days=1)).id
+    first = news.publish.using(key="a b\x1b[2J", headers={"trace": "1"}).enqueue(news.Publish(2)).id
+    future = news.publish.using(delay=timedelta(days=1)).enqueue(news.Publish(3)).id
     other = news.mail.enqueue(news.Publish(4)).id
 
     def ids(*arguments: str) -> list[int]:
@@ -183,7 +183,7 @@ def test_records_are_listed_by_every_filter_newest_first_and_paged(cli: Cli, new
 
 def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: Any, engine: sa.Engine) -> None:
     # contract: O1, S6
-    id = str(news.publish.enqueue(news.Publish(2), key="k", headers={"trace": "1"}).id)
+    id = str(news.publish.using(key="k", headers={"trace": "1"}).enqueue(news.Publish(2)).id)
     shown = cli("records", "show", id, "--json").json
     assert shown["job"] == "news.publish"
     assert shown["headers"] == {"trace": "1"}
@@ -206,7 +206,7 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
 def test_counts_keep_due_and_future_apart(cli: Cli, news: Any) -> None:
     # contract: O1
     news.publish.enqueue_many([news.Publish(n) for n in range(3)])
-    news.publish.enqueue(news.Publish(3), delay=timedelta(days=1))
+    news.publish.using(delay=timedelta(days=1)).enqueue(news.Publish(3))
     news.mail.enqueue(news.Publish(4))
     found = cli("records", "counts", "--json").json
     assert all(count.pop("oldest").endswith("Z") for count in found)
@@ -387,7 +387,7 @@ def test_what_a_deploy_leaves_behind_is_told_at_once(cli: Cli, folder: Path, dat
     publish = before.declare("news.publish", input=Old, max_attempts=3, timeout=5)
     before.migrate()
     waiting = publish.enqueue(Old(1, "web"))
-    later, dead = (publish.enqueue(Old(2, "web"), delay=3600) for _ in range(2))
+    later, dead = (publish.using(delay=3600).enqueue(Old(2, "web")) for _ in range(2))
     store = before.databases["default"]
     with store.engine().connect() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == dead.id).values(state="dead", attempt=3))

@@ -86,8 +86,8 @@ def test_a_retry_is_due_its_delay_after_the_end_of_a_long_run_and_jumps_no_queue
         case.ran.append(ctx.id)
 
     failing = fails.enqueue().id
-    earlier = [made.id for made in other.enqueue_many([(None, {"delay": 4 + n / 100}) for n in range(100)])]
-    later = other.enqueue(delay=5.5).id
+    earlier = [made.id for made in other.enqueue_many([other.using(delay=4 + n / 100).prepare() for n in range(100)])]
+    later = other.using(delay=5.5).enqueue().id
     assert case.kit.drain() == 1
     found = case.kit.records.get(failing)
     assert (found.state, found.run_at) == (State.PENDING, NOON + timedelta(seconds=3 + 2))  # not 0 + 2, already past
@@ -197,8 +197,15 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
     wrong(timedelta(minutes=minutes))
     before = server()
     with Session(engine) as session:
-        answers = [run.enqueue(), run.enqueue(delay=0.3), run.enqueue(run_at=at), run.enqueue(connection=session)]
-        answers += run.enqueue_many([(None, {"delay": 0.3}), (None, {"run_at": at})], connection=session)
+        answers = [
+            run.enqueue(),
+            run.using(delay=0.3).enqueue(),
+            run.using(run_at=at).enqueue(),
+            run.using(session).enqueue(),
+        ]
+        answers += run.enqueue_many(
+            [run.using(delay=0.3).prepare(), run.using(run_at=at).prepare()], connection=session
+        )
         session.commit()
     after = server()
     with app.worker_thread():  # whose clock is as wrong
@@ -228,7 +235,7 @@ def test_in_a_long_transaction_now_is_the_enqueue(
         conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).all()  # the transaction has begun
         begun = app.records.get(ping.enqueue().id).created_at
         conn.rollback() if engine.name == "sqlite" else None  # whose snapshot would be too old to write in
-        inside = ping.enqueue(connection=conn)
+        inside = ping.using(conn).enqueue()
         if engine.name != "sqlite":  # one writer: nobody enqueues in between there
             between = ping.enqueue()
         conn.commit()
@@ -269,11 +276,16 @@ async def test_every_path_writes_texts_of_one_width(app_factory: AppFactory, dat
 
     now = datetime.now(UTC).replace(microsecond=0)
     hows = ["fine", "slow", "snooze", *raises]
-    made = [ends.enqueue(headers={"how": how}) for how in hows]
+    made = [ends.using(headers={"how": how}).enqueue() for how in hows]
     made += ends.enqueue_many(
-        [(None, {"headers": {"how": "fine"}, "run_at": now}), (None, {"headers": {"how": "fine"}, "delay": 0.001})]
+        [
+            ends.using(headers={"how": "fine"}, run_at=now).prepare(),
+            ends.using(headers={"how": "fine"}, delay=0.001).prepare(),
+        ]
     )
-    corrupt, stranger, exhausted, expired = (ends.enqueue(headers={"how": "fine"}, delay=0.001) for _ in range(4))
+    corrupt, stranger, exhausted, expired = (
+        ends.using(headers={"how": "fine"}, delay=0.001).enqueue() for _ in range(4)
+    )
     live.change(corrupt, payload="{")
     live.change(stranger, job="nobody's")
     live.change(exhausted, attempt=3)

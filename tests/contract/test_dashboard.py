@@ -346,7 +346,7 @@ def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..
     with_lock = app.job(max_attempts=1, timeout=30, name="with_lock", lock="card:{card}")(hold)
     with_limit = app.job(max_attempts=1, timeout=30, name="with_limit", limit="cards")(hold)
     jobs = (dies, retries, with_lock, with_limit, with_lock, with_limit)
-    ids = [job.enqueue(marker, headers={"card": marker}).id for job in jobs]
+    ids = [job.using(headers={"card": marker}).enqueue(marker).id for job in jobs]
     ada, eve = (Visitor(app.dashboard(authorize=by_name), name) for name in (ADA, EVE))
     reasons = ["dead", "not_due", "held", "held", "locked", "limited"]
     with app.worker_thread():
@@ -457,7 +457,7 @@ def test_a_preview_of_many_records_counts_those_that_match(
 ) -> None:  # contract: D2, D4
     taken, *_ = letters(shop, table, 5)
     table.change(taken, key="one")
-    shop.jobs["post"].enqueue("b", key="one")
+    shop.jobs["post"].using(key="one").enqueue("b")
     path = "/change?action=replay&state=dead&error=mail.Refused"
     assert "Replay 4 records?" in ada.text(path)
     monkeypatch.setattr(pages, "TRIED", 3)
@@ -470,7 +470,7 @@ def test_chosen_records_change_and_the_rest_says_why_not(shop: App, ada: Visitor
     # contract: D2
     taken, free, other = letters(shop, table, 3)
     table.change(taken, key="one")
-    shop.jobs["post"].enqueue("b", key="one")
+    shop.jobs["post"].using(key="one").enqueue("b")
     assert "Replay 2 records?" in ada.text(f"/change?action=replay&id={taken}&id={free}")
     said = ada.told(ada.post("/change", action="replay", id=[taken, free]))
     assert "1 record will run again. 1 record stayed, because newer ones have taken their keys." in said

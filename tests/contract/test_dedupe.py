@@ -101,10 +101,13 @@ async def test_the_documented_table_is_what_happens(case: Case) -> None:
             keys = [f"{state} {title} {age} {n}" for n in range(5)]
             there = [case.add(key=key, **where) for key in keys]
             with case.engine.begin() as connection:
-                answers = [job.enqueue(key=keys[0], connection=connection)]
-                answers += job.enqueue_many([(None, {"key": keys[1]})], connection=connection)
-            answers += [job.enqueue(key=keys[2]), *job.enqueue_many([(None, {"key": keys[3]}), None])[:1]]
-            answers += [await job.aenqueue(key=keys[4])]
+                answers = [job.using(connection, key=keys[0]).enqueue()]
+                answers += job.enqueue_many([job.using(key=keys[1]).prepare()], connection=connection)
+            answers += [
+                job.using(key=keys[2]).enqueue(),
+                *job.enqueue_many([job.using(key=keys[3]).prepare(), None])[:1],
+            ]
+            answers += [await job.using(key=keys[4]).aenqueue()]
             if answer == "new":
                 assert [each.created for each in answers] == [True] * 5, (state, title, age)
                 assert {each.state for each in answers} == {State.PENDING}
@@ -117,36 +120,36 @@ async def test_the_documented_table_is_what_happens(case: Case) -> None:
 def test_the_window_counts_from_the_enqueue_not_from_when_it_is_due(case: Case) -> None:
     # contract: E5
     # case: C54
-    first = case.charge.enqueue(key="k", delay=HOUR * 24)
+    first = case.charge.using(key="k", delay=HOUR * 24).enqueue()
     case.kit.advance(minutes=30)
-    assert case.charge.enqueue(key="k", delay=HOUR * 48) == Enqueued(first.id, False, State.PENDING)
+    assert case.charge.using(key="k", delay=HOUR * 48).enqueue() == Enqueued(first.id, False, State.PENDING)
     case.kit.advance(minutes=31)  # over, and still queued: E4 goes on
-    assert case.charge.enqueue(key="k") == Enqueued(first.id, False, State.PENDING)
+    assert case.charge.using(key="k").enqueue() == Enqueued(first.id, False, State.PENDING)
     case.kit.advance(hours=24)
     assert case.kit.drain() == 1
-    assert case.charge.enqueue(key="k").created  # its creation is more than a day ago
+    assert case.charge.using(key="k").enqueue().created  # its creation is more than a day ago
 
 
 def test_the_way_of_one_key(case: Case) -> None:
     # contract: E5
     # case: C51, C53
-    first = case.charge.enqueue(key="k")
+    first = case.charge.using(key="k").enqueue()
     assert first.created
-    assert case.charge.enqueue(key="k") == Enqueued(first.id, False, State.PENDING)
+    assert case.charge.using(key="k").enqueue() == Enqueued(first.id, False, State.PENDING)
     case.kit.drain()
     before = case.rows()
     case.kit.advance(minutes=59)
     for _ in range(3):
-        assert case.charge.enqueue(key="k", priority=0) == Enqueued(first.id, False, State.SUCCEEDED)
+        assert case.charge.using(key="k", priority=0).enqueue() == Enqueued(first.id, False, State.SUCCEEDED)
     assert case.rows() == before
-    assert case.plain.enqueue(key="k").created  # keys are a job's own
-    assert case.charge.enqueue(key="K").created
+    assert case.plain.using(key="k").enqueue().created  # keys are a job's own
+    assert case.charge.using(key="K").enqueue().created
     case.kit.advance(minutes=1)
-    second = case.charge.enqueue(key="k")
+    second = case.charge.using(key="k").enqueue()
     assert second.created
     assert second.id > first.id
     case.kit.drain()
-    assert case.charge.enqueue(key="k") == Enqueued(second.id, False, State.SUCCEEDED)
+    assert case.charge.using(key="k").enqueue() == Enqueued(second.id, False, State.SUCCEEDED)
     assert first.id in case.ran
     assert case.ran.count(second.id) == 1
 
@@ -164,21 +167,21 @@ def test_a_running_record_is_met_and_left_as_it_is(case: Case) -> None:
     )
     before = case.rows()
     with case.engine.begin() as connection:
-        for answer in [case.charge.enqueue(key="k"), case.charge.enqueue(key="k", connection=connection),
-                       *case.charge.enqueue_many([(None, {"key": "k"})] * 2)]:  # fmt: skip
+        for answer in [case.charge.using(key="k").enqueue(), case.charge.using(connection, key="k").enqueue(),
+                       *case.charge.enqueue_many([case.charge.using(key="k").prepare()] * 2)]:  # fmt: skip
             assert answer == Enqueued(id_, False, State.RUNNING)
     assert case.rows() == before
 
 
 def test_failed_and_blocked_records_free_the_key_at_once(case: Case) -> None:
     # contract: E5
-    dead = case.charge.enqueue(key="k", headers={"fails": "1"})
+    dead = case.charge.using(key="k", headers={"fails": "1"}).enqueue()
     case.kit.drain()
-    assert case.charge.enqueue(key="k") == Enqueued(dead.id, False, State.PENDING)  # it is tried again
+    assert case.charge.using(key="k").enqueue() == Enqueued(dead.id, False, State.PENDING)  # it is tried again
     case.kit.advance(minutes=1)
     case.kit.drain()
     assert case.kit.records.get(dead.id).state is State.DEAD
-    assert case.charge.enqueue(key="k").created
+    assert case.charge.using(key="k").enqueue().created
 
 
 def test_a_succeeded_record_answers_though_a_later_one_died(case: Case) -> None:
@@ -186,9 +189,9 @@ def test_a_succeeded_record_answers_though_a_later_one_died(case: Case) -> None:
     id_ = case.add(created_at=NOON - timedelta(minutes=50))
     case.add(state="dead", created_at=NOON - timedelta(minutes=10))
     case.add(created_at=NOON - timedelta(minutes=70))
-    assert case.charge.enqueue(key="k") == Enqueued(id_, False, State.SUCCEEDED)
+    assert case.charge.using(key="k").enqueue() == Enqueued(id_, False, State.SUCCEEDED)
     later = case.add(created_at=NOON - timedelta(minutes=20))
-    assert case.charge.enqueue(key="k").id == later  # the last of several
+    assert case.charge.using(key="k").enqueue().id == later  # the last of several
 
 
 def test_aliases_share_the_window(engine: sa.Engine, case: Case) -> None:
@@ -197,9 +200,11 @@ def test_aliases_share_the_window(engine: sa.Engine, case: Case) -> None:
     renamed = Jobs()
     charge = renamed.declare("new.name", aliases=("older", "old.name"), max_attempts=2, timeout=30, dedupe_for=HOUR)
     case.kit.app.include(renamed)
-    assert charge.enqueue(key="k") == Enqueued(id_, False, State.SUCCEEDED)
-    assert [each.id for each in charge.enqueue_many([(None, {"key": "k"}), (None, {"key": "k"})])] == [id_, id_]
-    assert charge.enqueue(key="other").created
+    assert charge.using(key="k").enqueue() == Enqueued(id_, False, State.SUCCEEDED)
+    assert [
+        each.id for each in charge.enqueue_many([charge.using(key="k").prepare(), charge.using(key="k").prepare()])
+    ] == [id_, id_]
+    assert charge.using(key="other").enqueue().created
 
 
 def test_without_a_key_nothing_is_a_duplicate(case: Case) -> None:
@@ -223,7 +228,7 @@ def test_many_answer_each_item_in_order(case: Case, joined: bool) -> None:
     with case.engine.begin() as connection:
         options = {"connection": connection} if joined else {}
         with pytest.raises(EnqueueValueError, match="item 1000"):
-            case.charge.enqueue_many([*items, (None, {"key": " "})], **options)
+            case.charge.enqueue_many([*items, case.charge.using(key=" ").prepare()], **options)
         answers = case.charge.enqueue_many(items, **options)
     assert sum(each.created for each in answers) == 980
     for key, answer in zip(keys, answers, strict=True):
@@ -252,7 +257,7 @@ def test_the_age_is_by_the_databases_clock(
     plus = app.databases["default"].dialect.plus_ms
     for zone in (None, "+13:00", "-12:00"):  # a session's own
         for ms, created in ((3_590_000, False), (3_600_000, True)):
-            first = charge.enqueue(key=f"{zone}{ms}")
+            first = charge.using(key=f"{zone}{ms}").enqueue()
             with engine.begin() as conn:
                 conn.exec_driver_sql(
                     f"UPDATE rowlock_job SET state = 'succeeded', created_at = {plus('created_at', f'-{ms}')}"
@@ -261,9 +266,9 @@ def test_the_age_is_by_the_databases_clock(
             with engine.begin() as conn:
                 if zone:
                     conn.exec_driver_sql(f"SET {'timezone' if engine.name == 'postgresql' else 'time_zone'} = '{zone}'")
-                assert charge.enqueue(key=f"{zone}{ms}", connection=conn).created is created
+                assert charge.using(conn, key=f"{zone}{ms}").enqueue().created is created
                 conn.rollback()
-            assert charge.enqueue(key=f"{zone}{ms}").created is created
+            assert charge.using(key=f"{zone}{ms}").enqueue().created is created
 
 
 # --- the window and the retention ------------------------------------------------------------------------------------
@@ -314,13 +319,13 @@ def test_retention_leaves_the_records_that_still_answer(engine: sa.Engine) -> No
 
     app = App("sqlite:////nowhere/at/all.db", include=[jobs])
     with TestApp(app, engine=engine, now=NOON) as kit:
-        first = charge.enqueue(key="k")
+        first = charge.using(key="k").enqueue()
         kit.drain()
         kit.advance(hours=2)
         kit.sweep()
-        assert charge.enqueue(key="k") == Enqueued(first.id, False, State.SUCCEEDED)
+        assert charge.using(key="k").enqueue() == Enqueued(first.id, False, State.SUCCEEDED)
         kit.advance(hours=22)
-        second = charge.enqueue(key="k")
+        second = charge.using(key="k").enqueue()
         assert second.created
         kit.drain()
         kit.advance(days=7, hours=1)
@@ -343,11 +348,14 @@ def test_what_a_worker_finishes_is_a_duplicate_for_all_who_ask(
 
     app = app_factory(jobs, settings={"database": {"default": {"url": database.url}}, "job": {"poll_ms": 1}})
     with app.worker_thread():
-        first = charge.enqueue(key="k")
+        first = charge.using(key="k").enqueue()
         wait_until(lambda: app.records.get(first.id).state is State.SUCCEEDED)
-        again = [charge.enqueue(key="k"), *charge.enqueue_many([(None, {"key": "k"}), (None, {"key": "k"})])]
+        again = [
+            charge.using(key="k").enqueue(),
+            *charge.enqueue_many([charge.using(key="k").prepare(), charge.using(key="k").prepare()]),
+        ]
         with engine.begin() as connection:
-            again.append(charge.enqueue(key="k", connection=connection))
+            again.append(charge.using(connection, key="k").enqueue())
     assert again == [Enqueued(first.id, False, State.SUCCEEDED)] * 4
     assert ran == [first.id]
 
@@ -361,11 +369,11 @@ def test_a_handlers_own_transaction_joins_it_too(
 
     @jobs.job(max_attempts=1, timeout=30, name="order", transactional=True)
     def order(ctx: Context) -> None:
-        answers.append(charge.enqueue(key="k", connection=ctx.connection))
-        answers.append(charge.enqueue(key="other", connection=ctx.connection))
+        answers.append(charge.using(ctx.connection, key="k").enqueue())
+        answers.append(charge.using(ctx.connection, key="other").enqueue())
 
     app = app_factory(jobs, settings={"database": {"default": {"url": database.url}}, "job": {"poll_ms": 10}})
-    first = charge.enqueue(key="k")
+    first = charge.using(key="k").enqueue()
     with engine.begin() as connection:
         connection.execute(schema.job.update().values(state="succeeded"))
     made = order.enqueue()

@@ -56,10 +56,10 @@ def rows(engine: sa.Engine, columns: str = "*") -> list[Any]:
 async def test_every_door_writes_the_same_record(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
     answers = [
-        send.enqueue(Text("a"), headers={"trace": "é"}),
-        await send.aenqueue(Text("a"), headers={"trace": "é"}),
-        *send.enqueue_many([(Text("a"), {"headers": {"trace": "é"}})]),
-        *await send.aenqueue_many([(Text("a"), {"headers": {"trace": "é"}})]),
+        send.using(headers={"trace": "é"}).enqueue(Text("a")),
+        await send.using(headers={"trace": "é"}).aenqueue(Text("a")),
+        *send.enqueue_many([send.using(headers={"trace": "é"}).prepare(Text("a"))]),
+        *await send.aenqueue_many([send.using(headers={"trace": "é"}).prepare(Text("a"))]),
     ]
     await app.aclose()
     assert [(answer.created, answer.state) for answer in answers] == [(True, State.PENDING)] * 4
@@ -72,14 +72,14 @@ async def test_every_door_writes_the_same_record(app: App, send: Any, engine: sa
 
 def test_options_override_the_jobs_own(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
-    send.enqueue(Text(), priority=0, queue="fast")
-    send.enqueue(Text(), priority=32_767, queue="q" * 128)
+    send.using(priority=0, queue="fast").enqueue(Text())
+    send.using(priority=32_767, queue="q" * 128).enqueue(Text())
     assert [tuple(row) for row in rows(engine, "priority, queue")] == [(0, "fast"), (32_767, "q" * 128)]
 
 
 def test_many_keep_their_order_and_answer_each_item(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1, E4
-    there = send.enqueue(Text("there"), key="there")
+    there = send.using(key="there").enqueue(Text("there"))
     items = [Text("0"), (Text("1"), {"key": "b"}), (Text("2"), {"key": "there"}), (Text("3"), {"key": "a"})]
     items += [(Text("4"), {"key": "b"}), Text("5")]
     answers = send.enqueue_many(items)
@@ -92,7 +92,7 @@ def test_many_keep_their_order_and_answer_each_item(app: App, send: Any, engine:
 
 def test_thousands_at_once_are_whole_or_not_there(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
-    answers = send.enqueue_many([(Text(str(n)), {"key": f"k{n % 2_400}"}) for n in range(2_500)])
+    answers = send.enqueue_many([send.using(key=f"k{n % 2_400}").prepare(Text(str(n))) for n in range(2_500)])
     assert sum(answer.created for answer in answers) == 2_400
     assert [answers[n].id for n in range(2_400, 2_500)] == [answers[n].id for n in range(100)]
     assert len(rows(engine)) == 2_400
@@ -103,7 +103,7 @@ def test_thousands_at_once_are_whole_or_not_there(app: App, send: Any, engine: s
 def test_one_invalid_item_refuses_the_whole_call_before_any_write(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
     with pytest.raises(EnqueueValueError, match="item 2"):
-        send.enqueue_many([Text("0"), (Text("1"), {"key": "k"}), (Text("2"), {"key": " "})])
+        send.enqueue_many([Text("0"), send.using(key="k").prepare(Text("1")), send.using(key=" ").prepare(Text("2"))])
     with pytest.raises(EncodeError, match="item 1"):
         send.enqueue_many([Text("0"), Text("\ud800")])
     assert rows(engine) == []
@@ -115,13 +115,13 @@ def test_one_invalid_item_refuses_the_whole_call_before_any_write(app: App, send
 
 def test_an_active_record_answers_for_its_key_and_is_left_as_it_was(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E4
-    first = send.enqueue(Text("first"), key="k")
+    first = send.using(key="k").enqueue(Text("first"))
     for state in ("pending", "running"):
         with engine.begin() as conn:
             lease = "'2027-01-01 00:00:00.000000'"
             conn.execute(sa.text(f"UPDATE rowlock_job SET state = '{state}', lease_expires_at = {lease}, token = 't'"))
         before = rows(engine)
-        again = send.enqueue(Text("again"), key="k", delay=60, priority=1)
+        again = send.using(key="k", delay=60, priority=1).enqueue(Text("again"))
         assert (again.id, again.created, again.state) == (first.id, False, state)
         assert rows(engine) == before
 
@@ -129,10 +129,10 @@ def test_an_active_record_answers_for_its_key_and_is_left_as_it_was(app: App, se
 @pytest.mark.parametrize("state", ["succeeded", "dead", "blocked", "cancelled"])
 def test_an_ended_record_frees_its_key(app: App, send: Any, engine: sa.Engine, state: str) -> None:
     # contract: E4
-    first = send.enqueue(Text(), key="k")
+    first = send.using(key="k").enqueue(Text())
     with engine.begin() as conn:
         conn.execute(sa.text(f"UPDATE rowlock_job SET state = '{state}'"))
-    again = send.enqueue(Text(), key="k")
+    again = send.using(key="k").enqueue(Text())
     assert again.created
     assert again.id > first.id
 
@@ -142,10 +142,10 @@ def test_keys_are_compared_byte_for_byte(app: App, send: Any, engine: sa.Engine)
     composed = unicodedata.normalize("NFC", "é")
     keys = ["key", "Key", "KEY", "key ", " key", "kéy", composed, unicodedata.normalize("NFD", composed), "ß", "ss"]
     keys += ["ключ", "\U0001f600", "\U0001f601", "a\tb", "a b", "%", "_", "\\", "'", '"', "a\x1fb", "İ", "i"]
-    ids = [send.enqueue(Text(), key=key).id for key in keys]
+    ids = [send.using(key=key).enqueue(Text()).id for key in keys]
     assert len(set(ids)) == len(keys)
-    assert [send.enqueue(Text(), key=key).id for key in keys] == ids
-    assert [answer.id for answer in send.enqueue_many([(Text(), {"key": key}) for key in keys])] == ids
+    assert [send.using(key=key).enqueue(Text()).id for key in keys] == ids
+    assert [answer.id for answer in send.enqueue_many([send.using(key=key).prepare(Text()) for key in keys])] == ids
     stored = {row[0]: row[1] for row in rows(engine, "id, rowlock_job.key")}
     assert [stored[id_] for id_ in ids] == keys
 
@@ -155,30 +155,30 @@ def test_a_key_belongs_to_its_job(app: App, send: Any) -> None:
     @app.job(max_attempts=1, timeout=1, name="other")
     def other(input: Text) -> None: ...
 
-    assert send.enqueue(Text(), key="k").created
-    assert other.enqueue(Text(), key="k").created
+    assert send.using(key="k").enqueue(Text()).created
+    assert other.using(key="k").enqueue(Text()).created
 
 
 def test_a_key_has_1_to_1024_bytes_not_characters(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E4
     longest = ["k" * 1_024, "é" * 512, "\U0001f600" * 256]
-    assert [send.enqueue(Text(), key=key).created for key in longest] == [True] * 3
-    assert [send.enqueue(Text(), key=key).created for key in longest] == [False] * 3
+    assert [send.using(key=key).enqueue(Text()).created for key in longest] == [True] * 3
+    assert [send.using(key=key).enqueue(Text()).created for key in longest] == [False] * 3
     for key in ["", " ", "\t\n", "\u2003", "k" * 1_025, "é" * 512 + "k", "a\x00b", "\ud800"]:
         with pytest.raises(EnqueueValueError, match="key"):
-            send.enqueue(Text(), key=key)
+            send.using(key=key).enqueue(Text())
     assert len(rows(engine)) == 3
 
 
 def test_a_key_survives_a_rename_by_its_alias(app_factory: AppFactory, app: App, send: Any) -> None:
     # contract: E4, J4
-    old = send.enqueue(Text(), key="k")
+    old = send.using(key="k").enqueue(Text())
     renamed = app_factory()
 
     @renamed.job(max_attempts=3, timeout=30, name="deliver", aliases=("send",))
     def deliver(input: Text) -> None: ...
 
-    again = deliver.enqueue(Text(), key="k")
+    again = deliver.using(key="k").enqueue(Text())
     assert (again.id, again.created) == (old.id, False)
 
 
@@ -193,11 +193,13 @@ def due_in(app: App, id_: int) -> timedelta:
 def test_now_later_and_in_the_past(app: App, send: Any) -> None:
     # contract: E6
     assert due_in(app, send.enqueue(Text()).id) == timedelta(0)
-    assert due_in(app, send.enqueue(Text(), delay=90).id) == timedelta(seconds=90)
-    assert due_in(app, send.enqueue(Text(), delay=timedelta(milliseconds=1)).id) == timedelta(milliseconds=1)
+    assert due_in(app, send.using(delay=90).enqueue(Text()).id) == timedelta(seconds=90)
+    assert due_in(app, send.using(delay=timedelta(milliseconds=1)).enqueue(Text()).id) == timedelta(milliseconds=1)
     past = datetime(2001, 1, 1, tzinfo=UTC)
-    assert due_in(app, send.enqueue(Text(), run_at=past).id) == timedelta(0)
-    for answer in send.enqueue_many([(Text(), {"run_at": past}), (Text(), {"delay": 5}), Text()]):
+    assert due_in(app, send.using(run_at=past).enqueue(Text()).id) == timedelta(0)
+    for answer in send.enqueue_many(
+        [send.using(run_at=past).prepare(Text()), send.using(delay=5).prepare(Text()), Text()]
+    ):
         assert due_in(app, answer.id) in {timedelta(0), timedelta(seconds=5)}
 
 
@@ -210,7 +212,10 @@ def test_an_instant_comes_back_as_it_was_given(app: App, send: Any) -> None:
         datetime(2038, 1, 20, tzinfo=UTC),
         datetime(9999, 12, 31, 23, 59, 59, 999_999, tzinfo=UTC),
     ]:
-        for answer in (send.enqueue(Text(), run_at=run_at), *send.enqueue_many([(Text(), {"run_at": run_at})] * 2)):
+        for answer in (
+            send.using(run_at=run_at).enqueue(Text()),
+            *send.enqueue_many([send.using(run_at=run_at).prepare(Text())] * 2),
+        ):
             assert app.records.get(answer.id).run_at == run_at
 
 
@@ -236,9 +241,9 @@ def test_values_out_of_bounds_are_refused_where_they_are_given(
 ) -> None:
     # contract: E6, J1
     with pytest.raises(ValueError, match="send"):
-        send.enqueue(Text(), **options)
+        send.using(**options).enqueue(Text())
     with pytest.raises(ValueError, match="send"):
-        send.enqueue_many([(Text(), options)])
+        send.enqueue_many([send.using(**options).prepare(Text())])
     assert rows(engine) == []
 
 
@@ -278,9 +283,9 @@ def test_without_tables_it_says_so_and_creates_nothing(app_factory: AppFactory, 
     with pytest.raises(NotMigrated, match="rowlock migrate"):
         j.enqueue()
     with pytest.raises(NotMigrated, match="rowlock migrate"), engine.begin() as conn:
-        j.enqueue(connection=conn)
+        j.using(conn).enqueue()
     with pytest.raises(NotMigrated, match="rowlock migrate"):
-        j.enqueue_many([(None, {"key": "k"}), None])
+        j.enqueue_many([j.using(key="k").prepare(), None])
     assert sa.inspect(engine).get_table_names() == []
 
 
@@ -291,7 +296,7 @@ def test_a_job_may_enqueue_itself_and_inherits_nothing(app: App, jobs: Jobs, eng
         if input.text == "parent":
             again.enqueue(Text("child"))
 
-    parent = again.enqueue(Text("parent"), key="k", priority=1, queue="other", headers={"a": "b"})
+    parent = again.using(key="k", priority=1, queue="other", headers={"a": "b"}).enqueue(Text("parent"))
     app.queue("other")
     with app.worker_thread():
         wait_until(lambda: [row[0] for row in rows(engine, "state")] == ["succeeded"] * 2)

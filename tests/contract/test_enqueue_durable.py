@@ -100,7 +100,7 @@ def session(conn, db):
 
 def story():
     tag = os.urandom(8).hex()
-    answers = [ping.enqueue(key=f"{tag}.{n}") for n in range(each)]
+    answers = [ping.using(key=f"{tag}.{n}").enqueue() for n in range(each)]
     answers += ping.enqueue_many([None, None])
     told = app.databases["default"].run(session)
     return {"ids": [answer.id for answer in answers if answer.created], "session": told}

@@ -67,10 +67,10 @@ def test_whatever_the_callers_sql_mode_is(app: App, send: Any, engine: sa.Engine
         text, key = "it's \\ \" ` \x00 é", f"k\\'\"{mode}"
         with engine.begin() as conn:
             conn.exec_driver_sql(f"SET sql_mode = '{mode}'")
-            one = send.enqueue(Text(text), key=key, delay=5, headers={"a": "\\'"}, connection=conn)
-            assert not send.enqueue(Text(), key=key, connection=conn).created
+            one = send.using(conn, key=key, delay=5, headers={"a": "\\'"}).enqueue(Text(text))
+            assert not send.using(conn, key=key).enqueue(Text()).created
             many = send.enqueue_many(
-                [(Text(text), {"key": f"{key}{n}", "queue": f"q'\\{n}"}) for n in range(3)], connection=conn
+                [send.using(key=f"{key}{n}", queue=f"q'\\{n}").prepare(Text(text)) for n in range(3)], connection=conn
             )
         assert {payload(app, answer.id) for answer in (one, *many)} == {send.wire.encode(Text(text)).encode()}
         found = app.records.get(one.id)
@@ -87,9 +87,11 @@ def test_whatever_the_callers_time_zone_is(app: App, send: Any, engine: sa.Engin
         with engine.begin() as conn:
             name = "time_zone" if engine.name != "postgresql" else "timezone"
             conn.exec_driver_sql(f"SET {name} = '{zone}'")
-            now = send.enqueue(Text(), connection=conn)
-            later = send.enqueue(Text(), delay=3_600, connection=conn)
-            then = send.enqueue_many([(Text(), {"run_at": at}), (Text(), {"run_at": at})], connection=conn)
+            now = send.using(conn).enqueue(Text())
+            later = send.using(conn, delay=3_600).enqueue(Text())
+            then = send.enqueue_many(
+                [send.using(run_at=at).prepare(Text()), send.using(run_at=at).prepare(Text())], connection=conn
+            )
         found = app.records.get(now.id)
         assert timedelta(0) <= found.created_at - before.created_at < timedelta(minutes=10)
         assert found.run_at == found.created_at
@@ -108,9 +110,12 @@ def test_the_clients_clock_is_never_asked(
 
     monkeypatch.setattr(Clock, "host_now", asked)
     for options in ({}, {"delay": 2}, {"run_at": datetime(2001, 1, 1, tzinfo=UTC)}):
-        answers = [send.enqueue(Text(), **options), *send.enqueue_many([(Text(), options)] * 2)]
+        answers = [
+            send.using(**options).enqueue(Text()),
+            *send.enqueue_many([send.using(**options).prepare(Text())] * 2),
+        ]
         with engine.begin() as conn:
-            answers += [send.enqueue(Text(), connection=conn, **options)]
+            answers += [send.using(conn, **options).enqueue(Text())]
         for answer in answers:
             found = app.records.get(answer.id)
             assert found.run_at - found.created_at == timedelta(seconds=options.get("delay", 0))
@@ -121,7 +126,7 @@ def test_now_is_the_enqueue_not_the_begin_of_the_callers_transaction(app: App, s
     # contract: E6
     with engine.begin() as conn:
         begun = conn.execute(sa.text("SELECT now()")).scalar_one()
-        ids = [send.enqueue(Text(), connection=conn).id]
+        ids = [send.using(conn).enqueue(Text()).id]
         ids += [answer.id for answer in send.enqueue_many([Text()] * 2, connection=conn)]
     found = [app.records.get(id_) for id_ in ids]
     assert all(record.created_at > begun for record in found)
@@ -141,14 +146,16 @@ async def test_no_character_is_lost_in_a_session_of_an_older_character_set(
     sync = sa.create_engine(database.sync_url.update_query_dict({"charset": charset}))
     with sync.begin() as conn:
         conn.exec_driver_sql("SET sql_mode = ''")  # or the server would refuse what it can not keep
-        ids = [send.enqueue(Text(text), key=text, headers={"a": text}, connection=conn).id for text in texts]
-        assert [send.enqueue(Text(), key=text, connection=conn).id for text in texts] == ids
-        many = send.enqueue_many([(Text(text), {"key": f"m{text}"}) for text in texts], connection=conn)
+        ids = [send.using(conn, key=text, headers={"a": text}).enqueue(Text(text)).id for text in texts]
+        assert [send.using(conn, key=text).enqueue(Text()).id for text in texts] == ids
+        many = send.enqueue_many([send.using(key=f"m{text}").prepare(Text(text)) for text in texts], connection=conn)
     sync.dispose()
     asyncronous = create_async_engine(database.async_url.update_query_dict({"charset": charset}))
     async with asyncronous.begin() as conn:
-        assert [(await send.aenqueue(Text(), key=text, connection=conn)).id for text in texts] == ids
-        amany = await send.aenqueue_many([(Text(text), {"key": f"a{text}"}) for text in texts], connection=conn)
+        assert [(await send.using(conn, key=text).aenqueue(Text())).id for text in texts] == ids
+        amany = await send.aenqueue_many(
+            [send.using(key=f"a{text}").prepare(Text(text)) for text in texts], connection=conn
+        )
     await asyncronous.dispose()
     assert [app.records.get(id_).key for id_ in ids] == texts
     for answers in (ids, [answer.id for answer in many], [answer.id for answer in amany]):
@@ -192,9 +199,11 @@ def test_what_no_statement_of_this_server_takes_is_refused_and_the_session_stays
     monkeypatch.setattr(server, "longest_statement", lambda conn: 300_000)
     with engine.begin() as conn:
         for call in (
-            lambda: send.enqueue(Text("x" * 300_000), connection=conn),
-            lambda: send.enqueue(Text("'" * 150_000), key="k", connection=conn),
-            lambda: send.enqueue_many([(Text(), {"key": "a"}), Text(), Text("x" * 300_000)], connection=conn),
+            lambda: send.using(conn).enqueue(Text("x" * 300_000)),
+            lambda: send.using(conn, key="k").enqueue(Text("'" * 150_000)),
+            lambda: send.enqueue_many(
+                [send.using(key="a").prepare(Text()), Text(), Text("x" * 300_000)], connection=conn
+            ),
             lambda: send.enqueue(Text("x" * 300_000)),
         ):
             with pytest.raises(EnqueueValueError, match="max_allowed_packet"):
@@ -215,19 +224,19 @@ async def test_a_transaction_that_has_failed_already_is_told_so(
     for number in range(2):
         with engine.connect() as conn:
             if number:
-                send.enqueue(Text(), connection=conn)
+                send.using(conn).enqueue(Text())
             with pytest.raises(sa.exc.DBAPIError):
                 conn.exec_driver_sql("SELECT 1 / 0")
             with pytest.raises(TransactionConflict, match="had failed before"):
-                send.enqueue(Text(), connection=conn)
+                send.using(conn).enqueue(Text())
             conn.rollback()
-            assert send.enqueue(Text(), connection=conn).created
+            assert send.using(conn).enqueue(Text()).created
             conn.rollback()
     async with async_engine() as aengine, aengine.connect() as conn:
         with pytest.raises(sa.exc.DBAPIError):
             await conn.exec_driver_sql("SELECT 1 / 0")
         with pytest.raises(TransactionConflict, match="had failed before"):
-            await send.aenqueue(Text(), key="k", connection=conn)
+            await send.using(conn, key="k").aenqueue(Text())
     await app.aclose()
 
 
@@ -255,11 +264,11 @@ def test_a_given_engine_stays_as_it_is(app_factory: AppFactory, database: Databa
 
     with statements(given) as sent:
         own.enqueue()
-        own.enqueue_many([(None, {"key": "k"}), None])
+        own.enqueue_many([own.using(key="k").prepare(), None])
     assert sent == []
     assert given.pool.checkedin() == 0  # nothing of Rowlock's ran on it
     with given.connect() as conn:
-        own.enqueue(connection=conn)
+        own.using(conn).enqueue()
         conn.rollback()  # it is no connection in autocommit mode
     assert app.records.counts()[0].count == 3
     given.dispose()

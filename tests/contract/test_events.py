@@ -53,26 +53,26 @@ async def test_enqueued_is_told_by_every_door_of_it(
         events, live.events[:] = list(live.events), []
         return events
 
-    one = job.enqueue(key="k")
+    one = job.using(key="k").enqueue()
     assert told() == [enqueued(one.id)]
-    assert not job.enqueue(key="k").created
+    assert not job.using(key="k").enqueue().created
     assert told() == []
-    many = job.enqueue_many([(None, {"key": "k"}), (None, {"queue": "mail"}), None])
+    many = job.enqueue_many([job.using(key="k").prepare(), job.using(queue="mail").prepare(), None])
     assert told() == [enqueued(many[1].id, "mail"), enqueued(many[2].id)]
-    other = await job.aenqueue(queue="mail")
+    other = await job.using(queue="mail").aenqueue()
     assert told() == [enqueued(other.id, "mail")]
-    assert not (await job.aenqueue(key="k")).created
-    others = await job.aenqueue_many([None, (None, {"key": "k"})])
+    assert not (await job.using(key="k").aenqueue()).created
+    others = await job.aenqueue_many([None, job.using(key="k").prepare()])
     assert told() == [enqueued(others[0].id)]
     with engine.connect() as connection:
-        joined = job.enqueue(connection=connection)
+        joined = job.using(connection).enqueue()
         assert told() == [enqueued(joined.id)]
         with live.app.bind(connection):
             assert [enqueued(each.id) for each in job.enqueue_many([None, None])] == told()
         connection.rollback()
     engine_: AsyncEngine
     async with async_engine() as engine_, engine_.connect() as connection:
-        joined = await job.aenqueue(connection=connection)
+        joined = await job.using(connection).aenqueue()
         assert told() == [enqueued(joined.id)]
         await connection.rollback()
     counted = live.app.metrics()
@@ -114,7 +114,7 @@ async def test_each_end_of_an_attempt_is_told_once_with_what_became_of_its_recor
     @live.jobs.job(max_attempts=1, timeout=30, name="corrupt")
     def corrupt(input: Number) -> None: ...
 
-    made = {end: job.enqueue(headers={"end": end}).id for end in ENDS}
+    made = {end: job.using(headers={"end": end}).enqueue().id for end in ENDS}
     made |= {"timed_out": late.enqueue().id, "last": last.enqueue().id, "blocked": corrupt.enqueue(Number(1)).id}
     live.change(made["blocked"], payload='{"value":"S3CR3T"}')
     async with live.worker():
@@ -266,7 +266,7 @@ async def test_latency_is_not_counted_from_before_the_record_could_be_seen(
         await live.ended(first)
         with Blocker(database) as caller:
             caller.begin()
-            done = job.enqueue(connection=caller._connection)
+            done = job.using(caller._connection).enqueue()
             before = datetime.now(UTC) - timedelta(seconds=50)  # so long ago it began, which a test does not wait for
             caller._connection.execute(schema.job.update().where(schema.job.c.id == done.id).values(run_at=before))
             for _ in range(3):  # rounds of the claimer, of which the first may be a claim without a look

@@ -181,9 +181,11 @@ def test_an_upgrade_to_something_else_is_a_failed_attempt(version: Callable[...,
 def test_a_record_of_an_earlier_input_still_answers_for_its_key(version: Callable[..., Version]) -> None:
     # contract: J10, E4
     first, second = version(V1), version(V2, accepts=((V1, to_2),))
-    made = first.job.enqueue(V1("a"), key="k")
-    assert second.job.enqueue(V2("b"), key="k") == Enqueued(made.id, False, State.PENDING)
-    assert second.job.enqueue_many([(V2("b"), {"key": "k"})]) == [Enqueued(made.id, False, State.PENDING)]
+    made = first.job.using(key="k").enqueue(V1("a"))
+    assert second.job.using(key="k").enqueue(V2("b")) == Enqueued(made.id, False, State.PENDING)
+    assert second.job.enqueue_many([second.job.using(key="k").prepare(V2("b"))]) == [
+        Enqueued(made.id, False, State.PENDING)
+    ]
 
 
 @dataclass(frozen=True)
@@ -220,7 +222,7 @@ def test_a_field_with_a_default_came_and_what_waits_runs_with_the_default(versio
         new.ends(there)
         late = old.job.enqueue(Order1([], None))  # a process of the old version still enqueues
         new.ends(late)
-        theirs = new.job.enqueue(Order2([], None), delay=0.5)
+        theirs = new.job.using(delay=0.5).enqueue(Order2([], None))
         assert ("print", old.job.wire.fingerprint) in announced(new.app)
     assert new.got == [
         (there.id, Order2([InsuredParcel(1)], InsuredParcel(2))),
@@ -269,7 +271,7 @@ def test_deployed_without_the_alias_they_are_left_warned_of_once_and_hide_nothin
     # contract: S7, S4, J4
     # case: C58
     old, new = version(V1, name="old.name"), version(V1, name="new.name", unknown_ms=90_000)
-    left = old.job.enqueue_many([(V1(str(n)), {"priority": 0}) for n in range(5)])
+    left = old.job.enqueue_many([old.job.using(priority=0).prepare(V1(str(n))) for n in range(5)])
     with new.app.databases["default"].engine().connect() as connection:  # they have waited, and not for too long
         earlier = new.app.databases["default"].dialect.plus_ms("run_at", "-60000")
         connection.exec_driver_sql(f"UPDATE rowlock_job SET run_at = {earlier}")
@@ -444,7 +446,7 @@ import {declared} as declared
 
 app = App(sys.argv[1])
 app.include(declared.jobs)
-ids = [declared.render.enqueue(declared.Render(1), key="k").id]
+ids = [declared.render.using(key="k").enqueue(declared.Render(1)).id]
 ids += [made.id for made in declared.render.enqueue_many([declared.Render(2, "vp9"), declared.Render(3)])]
 
 async def later():
@@ -524,7 +526,7 @@ def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(versio
     own, remote = version(V1, unknown_ms=0), version(V2, name="media.render", unknown_ms=0)
     declared = own.jobs.declare("media.render", input=V2, max_attempts=3, timeout=5)
     assert declared.wire.fingerprint == remote.job.wire.fingerprint
-    theirs = declared.enqueue(V2("a"), priority=0)
+    theirs = declared.using(priority=0).enqueue(V2("a"))
     with own.app.worker_thread():
         own.ends(own.job.enqueue(V1("behind")))
         wait_until(lambda: ("media.render", declared.wire.fingerprint) in announced(own.app))

@@ -50,8 +50,8 @@ def test_another_installation_is_refused_before_anything_is_written(
     for number in range(2):  # also when the connection is known by now
         with kind(other) as holder:
             for call in (
-                lambda holder=holder: ping.enqueue(connection=holder),
-                lambda holder=holder: ping.enqueue(key="k", connection=holder),
+                lambda holder=holder: ping.using(holder).enqueue(),
+                lambda holder=holder: ping.using(holder, key="k").enqueue(),
                 lambda holder=holder: ping.enqueue_many([None, None], connection=holder),
             ):
                 with pytest.raises(WrongDatabase, match="nothing was written"):
@@ -71,7 +71,7 @@ async def test_an_async_one_as_well(
     async with aengine.connect() as conn, AsyncSession(aengine) as session:
         for holder in (conn, session):
             with pytest.raises(WrongDatabase, match="nothing was written"):
-                await ping.aenqueue(connection=holder)
+                await ping.using(holder).aenqueue()
     await aengine.dispose()
     await app.aclose()
     assert (count(engine), count(other)) == (0, 0)
@@ -85,7 +85,7 @@ def test_a_database_without_tables_of_rowlock_is_another_one_too(app: App, ping:
             conn.exec_driver_sql(f"DROP TABLE {table}")
     for _ in range(2):  # also when the job's own database is known by now
         with empty.connect() as conn, pytest.raises(WrongDatabase, match="another database or schema"):
-            ping.enqueue(connection=conn)
+            ping.using(conn).enqueue()
         ping.enqueue()
     empty.dispose()
 
@@ -105,12 +105,12 @@ async def test_a_file_without_tables_says_so_while_the_caller_writes_to_it(
         conn.exec_driver_sql("CREATE TABLE customer (id integer)")
         conn.exec_driver_sql("INSERT INTO customer VALUES (1)")
         with pytest.raises(NotMigrated, match="rowlock migrate"):
-            j.enqueue(connection=conn)
+            j.using(conn).enqueue()
     aengine = create_async_engine(database.async_url)
     async with aengine.connect() as conn:
         await conn.exec_driver_sql("INSERT INTO customer VALUES (2)")
         with pytest.raises(NotMigrated, match="rowlock migrate"):
-            await j.aenqueue(connection=conn)
+            await j.using(conn).aenqueue()
     await aengine.dispose()
     await app.aclose()
 
@@ -127,7 +127,7 @@ def test_what_leads_to_the_same_tables_is_accepted_by_whatever_url(
     }
     same = sa.create_engine(other_ways[database.dialect](database.sync_url))
     with same.begin() as conn:
-        assert ping.enqueue(connection=conn).created
+        assert ping.using(conn).enqueue().created
     same.dispose()
     assert count(engine) == 1
 
@@ -143,7 +143,7 @@ def test_a_session_that_was_sent_elsewhere_is_refused(
         "mysql": (f"USE {database.parsed.database}", f"USE {elsewhere.parsed.database}"),
     }[database.dialect]
     with engine.connect() as conn:
-        ping.enqueue(connection=conn)
+        ping.using(conn).enqueue()
         if database.dialect == "postgresql":
             conn.exec_driver_sql("CREATE SCHEMA tenant")
             conn.exec_driver_sql("CREATE TABLE tenant.rowlock_meta AS SELECT name, 'x' AS value FROM rowlock_meta")
@@ -155,11 +155,11 @@ def test_a_session_that_was_sent_elsewhere_is_refused(
         conn.exec_driver_sql(there)
         conn.commit()
         with pytest.raises(WrongDatabase):
-            ping.enqueue(connection=conn)
+            ping.using(conn).enqueue()
         conn.rollback()
         conn.exec_driver_sql(here)
         conn.commit()
-        assert ping.enqueue(connection=conn).created
+        assert ping.using(conn).enqueue().created
         conn.commit()
     assert count(engine) == 2
 
@@ -167,16 +167,16 @@ def test_a_session_that_was_sent_elsewhere_is_refused(
 def test_tables_that_were_made_anew_are_known_again(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E3, S1
     with engine.begin() as conn:
-        ping.enqueue(connection=conn)
+        ping.using(conn).enqueue()
     with engine.begin() as conn:
         for table in ("rowlock_job", "rowlock_known_job", "rowlock_meta"):
             conn.exec_driver_sql(f"DROP TABLE {table}")
     with engine.connect() as conn, pytest.raises(NotMigrated):
-        ping.enqueue(connection=conn)
+        ping.using(conn).enqueue()
     app.migrate()
     for _ in range(2):
         with engine.begin() as conn:
-            assert ping.enqueue(connection=conn).created
+            assert ping.using(conn).enqueue().created
     assert count(engine) == 2
 
 
@@ -184,10 +184,10 @@ def test_where_it_leads_is_looked_at_once_in_a_transaction(app: App, ping: Any, 
     # contract: E3
     sent: list[str] = []
     with engine.begin() as conn:
-        ping.enqueue(connection=conn)
+        ping.using(conn).enqueue()
         sa.event.listen(conn, "before_cursor_execute", lambda _c, _cur, statement, *_: sent.append(statement))
         for _ in range(3):
-            ping.enqueue(connection=conn)
+            ping.using(conn).enqueue()
     assert len(sent) == 3
     assert all("INSERT INTO rowlock_job" in statement for statement in sent)
 

@@ -108,7 +108,7 @@ def test_the_clock_stands_still_and_moves_forward_only_when_told(news: News, ope
     # contract: X1
     publish = declared(news)
     with opened(now=NOON) as t:
-        publish.enqueue(Article(1), delay=timedelta(hours=2))
+        publish.using(delay=timedelta(hours=2)).enqueue(Article(1))
         assert (t.now, t.drain()) == (NOON, 0)
         t.advance(hours=1, minutes=59)
         assert t.drain() == 0
@@ -126,7 +126,7 @@ def test_the_statements_of_a_case_have_no_other_clock(news: News, opened: Opened
     # contract: X1, L2; case C88
     publish = declared(news)
     with opened(now=datetime(1999, 12, 31, 23, tzinfo=UTC)) as t:
-        publish.enqueue(Article(1), run_at=datetime(2000, 1, 1, tzinfo=UTC))
+        publish.using(run_at=datetime(2000, 1, 1, tzinfo=UTC)).enqueue(Article(1))
         assert t.drain() == 0
         t.advance(hours=1)
         assert t.drain() == 1
@@ -258,8 +258,8 @@ def test_a_queue_that_only_the_settings_name_is_served(engine: sa.Engine) -> Non
     def charge() -> None: ...
 
     with TestApp(app, engine=engine) as t:
-        charge.enqueue(queue="billing")
-        charge.enqueue(queue="nobody's")
+        charge.using(queue="billing").enqueue()
+        charge.using(queue="nobody's").enqueue()
         assert t.drain() == 1
         t.assert_enqueued(charge, queue="nobody's", state="pending", count=1)
 
@@ -282,7 +282,7 @@ def test_a_real_worker_runs_what_is_due_at_the_same_time(news: News, engine: sa.
         with t.worker():
             with pytest.raises(KitError, match="has a worker"):
                 t.drain()
-            meet.enqueue(Article(3), delay=3600)
+            meet.using(delay=3600).enqueue(Article(3))
         assert news.ran == [(1, 1)]
         assert [type(error) for _, error in t.failures] == [LookupError]
         t.assert_enqueued(meet, state="succeeded", count=1)
@@ -293,7 +293,7 @@ def test_a_worker_says_what_it_could_not_do_in_time(news: News) -> None:
     # contract: X3
     publish = declared(news)
     with news.case() as t:
-        publish.enqueue(Article(1), queue="nobody's")
+        publish.using(queue="nobody's").enqueue(Article(1))
         with pytest.raises(AssertionError, match='1 pending in queue "nobody\'s"'), t.worker(timeout=0.1):
             pass
 
@@ -337,7 +337,7 @@ def test_a_drain_takes_no_time_of_the_clock_on_the_wall(news: News, opened: Open
     with opened() as t:
         begun = time.monotonic()
         for day in range(3):
-            publish.enqueue(Article(day), delay=timedelta(days=1))
+            publish.using(delay=timedelta(days=1)).enqueue(Article(day))
             t.advance(days=365)
             assert t.drain() == 1
         assert time.monotonic() - begun < 5
@@ -456,9 +456,9 @@ def test_an_engine_of_the_case_is_migrated_and_empty(news: News, engine: sa.Engi
     with news.case(engine=engine) as t:
         t.refute_enqueued(publish)
         with t.engine().begin() as connection:
-            publish.enqueue(Article(2), connection=connection)
+            publish.using(connection).enqueue(Article(2))
         with pytest.raises(ZeroDivisionError), Session(engine) as session, session.begin():
-            publish.enqueue(Article(3), connection=session)
+            publish.using(session).enqueue(Article(3))
             raise ZeroDivisionError
         assert t.drain() == 1
         assert news.ran == [(2, 1)]
@@ -469,7 +469,7 @@ async def test_an_async_engine_of_the_case(news: News, async_engine: Any) -> Non
     publish = declared(news)
     async with async_engine() as engine, news.case(engine=engine) as t:
         async with engine.begin() as connection:
-            await publish.aenqueue(Article(1), connection=connection)
+            await publish.using(connection).aenqueue(Article(1))
         await publish.aenqueue(Article(2))
         assert await t.adrain() == 2
 
@@ -478,7 +478,7 @@ def test_a_connection_of_the_case_leaves_nothing(news: News, engine: sa.Engine, 
     # contract: X1
     @news.jobs.job(max_attempts=3, timeout=30, name="sync")
     def sync(input: Article) -> None:
-        publish.enqueue(input, key="from a thread")
+        publish.using(key="from a thread").enqueue(input)
 
     publish = declared(news)
     app = App(database_url)
@@ -488,10 +488,10 @@ def test_a_connection_of_the_case_leaves_nothing(news: News, engine: sa.Engine, 
         with news.case(connection=connection) as t:
             sync.enqueue(Article(1))
             with Session(connection) as session:
-                publish.enqueue(Article(2), connection=session)
+                publish.using(session).enqueue(Article(2))
                 session.commit()
             with Session(connection) as session:
-                publish.enqueue(Article(3), connection=session)
+                publish.using(session).enqueue(Article(3))
                 session.rollback()
             assert t.drain() == 3
             assert [found.input.id for found in t.enqueued(publish)] == [2, 1]
@@ -509,7 +509,7 @@ def test_a_connection_can_hold_the_tables_too(news: News, engine: sa.Engine) -> 
     publish = declared(news)
     for _ in range(2):  # on one pooled connection: what it remembered of the first case's tables is gone with them
         with engine.connect() as connection, news.case(connection=connection) as t:
-            publish.enqueue(Article(1), connection=connection)
+            publish.using(connection).enqueue(Article(1))
             assert t.drain() == 1
     assert sa.inspect(engine).get_table_names() == []
 
@@ -554,7 +554,7 @@ def test_each_database_of_an_application_has_its_place(engine: sa.Engine) -> Non
         assert t.records.counts(database="reports")[0].count == 1
         assert t.url("reports").database == engine.url.database
         with t.engine().begin() as connection, pytest.raises(WrongDatabase):
-            report.enqueue(connection=connection)
+            report.using(connection).enqueue()
 
 
 # --- X2 ------------------------------------------------------------------------------------------------------
@@ -566,12 +566,12 @@ def test_what_a_handler_enqueues_runs_in_the_same_drain(news: News, opened: Open
     async def first(input: Article) -> None:
         news.ran.append("first")
         await second.aenqueue(input)
-        await second.aenqueue(input, delay=60)
+        await second.using(delay=60).aenqueue(input)
 
     @news.jobs.job(max_attempts=3, timeout=30, name="second")
     def second(input: Article) -> None:
         news.ran.append("second")
-        third.enqueue(key="once")
+        third.using(key="once").enqueue()
 
     @news.jobs.job(max_attempts=3, timeout=30, name="third")
     def third(ctx: Context) -> None:
@@ -601,7 +601,7 @@ def test_a_handler_that_moves_the_clock_brings_what_becomes_due(news: News, open
 
     @news.jobs.job(max_attempts=1, timeout=30, name="patient")
     def patient() -> None:
-        publish.enqueue(Article(1), delay=10)
+        publish.using(delay=10).enqueue(Article(1))
         t.advance(10)
 
     with opened() as t:
@@ -651,12 +651,12 @@ def test_a_case_keeps_the_promises_that_a_double_breaks(news: News, opened: Open
 
     with opened() as t:
         words = ["as enqueued"]
-        assert note.enqueue(Note(words), key="k").created
+        assert note.using(key="k").enqueue(Note(words)).created
         words.append("too late")
-        assert not note.enqueue(Note(words), key="k").created
+        assert not note.using(key="k").enqueue(Note(words)).created
         assert t.drain() == 1
         assert news.ran == [["as enqueued"]]
-        assert note.enqueue(Note([]), key="k").created
+        assert note.using(key="k").enqueue(Note([])).created
         with pytest.raises(EncodeError):
             note.enqueue(Note(["\ud800"]))
 

@@ -84,7 +84,7 @@ async def test_records_with_one_lock_run_one_at_a_time(app_factory: Callable[...
         await work(1)
 
     made = ship.enqueue_many([Order(n % 3) for n in range(30)])
-    made += [bill.enqueue(n, lock="customer:1") for n in range(5)]
+    made += [bill.using(lock="customer:1").enqueue(n) for n in range(5)]
     async with live.worker():
         for each in made:
             await live.ended(each)
@@ -221,7 +221,7 @@ def test_the_lock_comes_from_the_input_or_from_the_enqueue(case: TestApp, jobs: 
 
     assert lock_of(of_class.enqueue(Order(7))) == "customer:7"
     assert lock_of(of_class.enqueue(Order(None))) is None
-    assert lock_of(of_class.enqueue(Order(None), lock="März {x}")) == "März {x}"
+    assert lock_of(of_class.using(lock="März {x}").enqueue(Order(None))) == "März {x}"
     assert lock_of(of_value.enqueue(7)) == "7"
     mixed = of_class.enqueue_many([Order(n) for n in (1, None, 2)])
     assert [lock_of(each) for each in mixed] == ["customer:1", None, "customer:2"]
@@ -237,11 +237,11 @@ def test_a_key_and_a_lock_are_two_things(case: TestApp, jobs: Jobs) -> None:
     @jobs.job(**POLICY, lock="one")
     def work(number: int) -> None: ...
 
-    first = work.enqueue(1, key="k")
-    assert work.enqueue(2, key="k") == first.__class__(first.id, False, State.PENDING)
+    first = work.using(key="k").enqueue(1)
+    assert work.using(key="k").enqueue(2) == first.__class__(first.id, False, State.PENDING)
     assert work.enqueue(3).created
     assert case.drain() == 2
-    assert work.enqueue(2, key="k").created
+    assert work.using(key="k").enqueue(2).created
 
 
 def test_what_was_claimed_starts_even_if_the_next_statement_fails(
@@ -343,9 +343,9 @@ def test_a_wrong_lock_is_refused_at_the_enqueue(case: TestApp, jobs: Jobs) -> No
         with pytest.raises(EnqueueValueError, match="lock"):
             work.enqueue(name)
     with pytest.raises(EnqueueValueError, match="lock"):
-        work.enqueue("a", lock=" ")
+        work.using(lock=" ").enqueue("a")
     with pytest.raises(EnqueueValueError, match="fields are filled only in the lock of the job itself"):
-        work.enqueue("a", lock="{name}")
+        work.using(lock="{name}").enqueue("a")
     assert case.records.list().items == []
 
 

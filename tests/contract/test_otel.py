@@ -111,7 +111,7 @@ async def test_a_hook_adds_headers(app_factory: Callable[..., App], database: Da
 
     async with live.worker():
         with live.app.batch(then=live.jobs.job(max_attempts=1, timeout=5, name="end")(ended)) as batch:
-            first = work.enqueue(headers={"a": "b"}, batch=batch)
+            first = work.using(headers={"a": "b"}, batch=batch).enqueue()
         second = (await work.aenqueue_many([None, None]))[1]
         for each in (first, second):
             await live.ended(each)

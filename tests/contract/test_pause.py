@@ -230,7 +230,7 @@ def test_a_record_says_that_its_queue_is_paused(app: App) -> None:  # contract: 
     def bill() -> None:
         pass
 
-    due, later = bill.enqueue(), bill.enqueue(delay=3_600)
+    due, later = bill.enqueue(), bill.using(delay=3_600).enqueue()
     app.queues.pause("billing now")
     found = app.records.explain(due.id)
     assert found.reason is Reason.PAUSED

@@ -104,12 +104,12 @@ async def test_jobs_run_through_a_transaction_pooler(pooled_app: Callable[..., A
         conn.exec_driver_sql("CREATE TABLE effect (n integer)")
     for n in range(12):  # more often than a driver runs a statement before it prepares it
         one.enqueue(Number(n))
-        await other.aenqueue(Number(n), key=f"k{n}")
-        assert not other.enqueue(Number(n), key=f"k{n}").created
+        await other.using(key=f"k{n}").aenqueue(Number(n))
+        assert not other.using(key=f"k{n}").enqueue(Number(n)).created
         both.enqueue(Number(n))
         abroad.enqueue(Number(n))
     one.enqueue_many([Number(n) for n in range(300)])
-    other.enqueue_many([(Number(n), {"key": f"m{n}"}) for n in range(300)])
+    other.enqueue_many([other.using(key=f"m{n}").prepare(Number(n)) for n in range(300)])
     async with app.worker():
         assert await all_ended(engine) == {"succeeded": 648}
         assert app.health()["status"] == "ok"
@@ -207,12 +207,12 @@ async def test_an_enqueue_waits_for_another_of_its_key_no_longer_than_its_bound(
 
     app = pooled_app(jobs, enqueue_wait_ms=200)
     with engine.begin() as conn:
-        works.enqueue(key="k", connection=conn)
+        works.using(conn, key="k").enqueue()
         with pytest.raises(EnqueueBusy):
-            works.enqueue(key="k")
+            works.using(key="k").enqueue()
         with pytest.raises(EnqueueBusy):
-            await works.aenqueue(key="k")
-    done = works.enqueue(key="k")
+            await works.using(key="k").aenqueue()
+    done = works.using(key="k").enqueue()
     assert not done.created
     assert app.records.get(done.id).state == "pending"
     await app.aclose()

@@ -98,8 +98,8 @@ def test_unknown_at_once(
     app = app_factory(post(), settings=settings(database_url, unknown_ms=0))
     other_jobs = post(LongLetter, name=name)
     app_factory(other_jobs, settings=settings(database_url))
-    theirs = other_jobs.jobs[0].enqueue(LongLetter("a", "b"), key="k")
-    later = other_jobs.jobs[0].enqueue(LongLetter("a", "b"), delay=60)
+    theirs = other_jobs.jobs[0].using(key="k").enqueue(LongLetter("a", "b"))
+    later = other_jobs.jobs[0].using(delay=60).enqueue(LongLetter("a", "b"))
     with app.worker_thread():
         wait_until(lambda: app.records.get(theirs.id).state is State.BLOCKED)
         behind = app.jobs["post"].enqueue(Letter("a"))
@@ -116,7 +116,9 @@ def test_a_name_that_nobody_knows_is_warned_of_once(
     app = app_factory(post(), settings=settings(database_url, unknown_ms=90))
     other_jobs = post(name="old.name")
     app_factory(other_jobs, settings=settings(database_url))
-    other_jobs.jobs[0].enqueue_many([(Letter("a"), {"delay": timedelta(hours=1)}) for _ in range(5)])
+    other_jobs.jobs[0].enqueue_many(
+        [other_jobs.jobs[0].using(delay=timedelta(hours=1)).prepare(Letter("a")) for _ in range(5)]
+    )
     with caplog.at_level(logging.WARNING, "rowlock"), app.worker_thread():
         first = wait_until(lambda: announced(app).get("post"))
         wait_until(lambda: announced(app)["post"] > first)

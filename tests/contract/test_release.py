@@ -117,7 +117,7 @@ def test_what_can_not_be_released_says_why(app: App, table: JobTable) -> None:  
 def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: str) -> None:  # contract: O3, O2, E4
     old = blocked(table, key="k", job=name)[0]
     free = blocked(table, key="free")[0]
-    holder = post.enqueue(Letter("b"), key="k")
+    holder = post.using(key="k").enqueue(Letter("b"))
     for dry_run in (True, False):
         with pytest.raises(KeyTaken) as refused:
             app.records.release(old, dry_run=dry_run)
@@ -161,7 +161,7 @@ def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa
     app.close()  # connections with the shorter bound
     old, free = blocked(table, key="k")[0], blocked(table)[0]
     with Session(engine) as session, session.begin():
-        post.enqueue(Letter("b"), key="k", connection=session)
+        post.using(session, key="k").enqueue(Letter("b"))
         assert app.records.release() == Done(1, 1)
         with pytest.raises(EnqueueBusy):
             app.records.release(old)
@@ -187,12 +187,12 @@ def test_a_conflict_leaves_the_callers_transaction_usable(
     [old] = blocked(table, key="k")
     [free] = blocked(table, key="f")
     with Session(engine) as session, session.begin():
-        holder = post.enqueue(Letter("b"), key="k", connection=session)  # its own, not committed
+        holder = post.using(session, key="k").enqueue(Letter("b"))  # its own, not committed
         with pytest.raises(KeyTaken) as refused:
             app.records.release(old, connection=session)
         assert refused.value.holder == holder.id
         assert app.records.release(connection=session) == Done(1, 1)
-        later = post.enqueue(Letter("c"), connection=session)
+        later = post.using(session).enqueue(Letter("c"))
     assert (table.row(old).state, table.row(free).state, table.row(later.id).state) == ("blocked", "pending", "pending")
 
 
@@ -203,7 +203,7 @@ def test_a_blind_snapshot_sees_no_key_and_takes_none(app: App, table: JobTable, 
     [old] = blocked(table, key="k", job=name)
     with Session(engine) as session, session.begin():
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
-        holder = post.enqueue(Letter("b"), key="k", detached=True)
+        holder = post.using(key="k", detached=True).enqueue(Letter("b"))
         with pytest.raises(KeyTaken) as refused:
             app.records.release(old, connection=session)
         assert refused.value.holder == holder.id
@@ -212,7 +212,7 @@ def test_a_blind_snapshot_sees_no_key_and_takes_none(app: App, table: JobTable, 
 
 async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O3
     ids = [*blocked(table, key="k"), *blocked(table, 2)]
-    await post.aenqueue(Letter("b"), key="k")
+    await post.using(key="k").aenqueue(Letter("b"))
     try:
         async with async_engine() as engine:
             async with engine.connect() as connection:

@@ -210,7 +210,7 @@ def test_what_names_no_records_is_refused(app: App, table: JobTable, wanted: dic
 def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: str) -> None:  # contract: O2, E4
     # case: C82
     [first] = dead(table, key="k", job=name)
-    holder = post.enqueue(Letter("b"), key="k")
+    holder = post.using(key="k").enqueue(Letter("b"))
     for dry_run in (True, False):
         with pytest.raises(KeyTaken) as refused:
             app.records.replay(first, dry_run=dry_run)
@@ -222,7 +222,7 @@ def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: st
 def test_conflicts_stop_no_bulk_replay(app: App, table: JobTable) -> None:  # contract: O2, E4
     # case: C82
     ids = [dead(table, key=f"k{n}")[0] for n in range(100)]
-    taken = {n: post.enqueue(Letter("b"), key=f"k{n}").id for n in range(0, 100, 20)}
+    taken = {n: post.using(key=f"k{n}").enqueue(Letter("b")).id for n in range(0, 100, 20)}
     assert app.records.replay(state="dead", dry_run=True) == Done(95, 5)
     assert app.records.replay(state="dead") == Done(95, 5)
     states = [row.state for row in table.rows(ids)]
@@ -233,7 +233,7 @@ def test_conflicts_stop_no_bulk_replay(app: App, table: JobTable) -> None:  # co
 def test_a_limit_is_of_those_that_go(app: App, table: JobTable) -> None:  # contract: O2
     ids = [dead(table, key=f"k{n}")[0] for n in range(6)]
     for n in (0, 2):
-        post.enqueue(Letter("b"), key=f"k{n}")
+        post.using(key=f"k{n}").enqueue(Letter("b"))
     assert app.records.replay(state="dead", limit=3) == Done(3, 2)
     assert [row.state for row in table.rows(ids)] == ["dead", "pending", "dead", "pending", "pending", "dead"]
 
@@ -249,7 +249,7 @@ def test_a_job_that_this_program_does_not_know_has_keys_of_its_own(app: App, tab
     # contract: O2, S7
     # case: C58
     [first, second] = dead(table, 2, job="telegram", key="k")
-    post.enqueue(Letter("b"), key="k")
+    post.using(key="k").enqueue(Letter("b"))
     assert app.records.replay(second) == Done(1, 0, unknown=1)
     with pytest.raises(KeyTaken):
         app.records.replay(first)
@@ -324,7 +324,7 @@ def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa
     app.close()  # connections with the shorter bound
     old, free = dead(table, key="k")[0], dead(table)[0]
     with Session(engine) as session, session.begin():
-        post.enqueue(Letter("b"), key="k", connection=session)
+        post.using(session, key="k").enqueue(Letter("b"))
         assert app.records.replay(state="dead") == Done(1, 1)
         with pytest.raises(EnqueueBusy):
             app.records.replay(old)
@@ -353,7 +353,7 @@ def test_a_refusal_leaves_the_callers_transaction_usable(app: App, table: JobTab
     # contract: O2, E4
     [old] = dead(table, key="k")
     with Session(engine) as session, session.begin():
-        holder = post.enqueue(Letter("b"), key="k", connection=session)  # its own, not committed
+        holder = post.using(session, key="k").enqueue(Letter("b"))  # its own, not committed
         with pytest.raises(KeyTaken) as refused:
             app.records.replay(old, connection=session)
         assert refused.value.holder == holder.id
@@ -361,13 +361,13 @@ def test_a_refusal_leaves_the_callers_transaction_usable(app: App, table: JobTab
             with pytest.raises(error):
                 app.records.purge(id_, connection=session)
         assert app.records.replay(state="dead", connection=session) == Done(0, 1)
-        later = post.enqueue(Letter("c"), connection=session)
+        later = post.using(session).enqueue(Letter("c"))
     assert (table.row(old).state, table.row(later.id).state) == ("dead", "pending")
 
 
 async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O2
     ids = [*dead(table, key="k"), *dead(table, 3)]
-    await post.aenqueue(Letter("b"), key="k")
+    await post.using(key="k").aenqueue(Letter("b"))
     async with async_engine() as engine:
         async with engine.connect() as connection:
             assert await app.records.areplay(state="dead", connection=connection) == Done(3, 1)

@@ -340,6 +340,6 @@ async def test_in_a_case_a_wait_runs_what_is_due(app_factory: Callable[..., App]
     app = app_factory(jobs)
     with TestApp(app):
         assert await count.wait(count.enqueue().id, timeout=60) == 5
-        later = count.enqueue(delay=60).id
+        later = count.using(delay=60).enqueue().id
         with pytest.raises(NotFinished, match="it is not due before"):  # the clock stands still: at once
             await count.wait(later, timeout=3_600)

@@ -121,7 +121,7 @@ def test_a_replayed_record_is_not_swept_by_its_old_age_before_it_ran_again(case:
 
 def test_a_record_scheduled_far_ahead_is_not_swept_before_it_ran(case: TestApp, ping: Any) -> None:
     # contract: N2
-    done = ping.enqueue(delay=timedelta(days=30))
+    done = ping.using(delay=timedelta(days=30)).enqueue()
     for _ in range(30):
         assert case.drain() == 0
         assert case.sweep().swept == 0

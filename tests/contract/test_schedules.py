@@ -232,7 +232,7 @@ def test_schedules_of_one_minute_are_records_of_their_own(office: Office) -> Non
     told: list[Any] = []
     office.app.on("enqueued")(told.append)
     office.case.drain()
-    mine = tick.enqueue(key="2027-03-01 12:01")
+    mine = tick.using(key="2027-03-01 12:01").enqueue()
     office.case.advance(minutes=2)
     assert office.case.drain() == 5
     assert mine.created
@@ -823,7 +823,7 @@ async def test_busy_slots_do_not_delay_the_scheduler(app_factory: Callable[..., 
 
     app = app_factory(jobs)
     app.queue("default", workers=1)
-    long.enqueue(priority=0)
+    long.using(priority=0).enqueue()
     _put_back(app, tick, engine, minutes=2)
     async with app.worker():
         await started.wait()

@@ -45,10 +45,10 @@ async def test_a_mysql_url_may_lead_to_mariadb(
     def works() -> None: ...
 
     with engine.begin() as conn:
-        assert works.enqueue(key="new", connection=conn).created
+        assert works.using(conn, key="new").enqueue().created
     async with async_engine() as own, own.begin() as conn:
-        assert not (await works.aenqueue(key="new", connection=conn)).created
-        assert (await works.aenqueue(key="other", connection=conn)).created
+        assert not (await works.using(conn, key="new").aenqueue()).created
+        assert (await works.using(conn, key="other").aenqueue()).created
     await app.aclose()
 
 

@@ -452,12 +452,12 @@ async def test_what_it_enqueues_on_its_connection_is_part_of_it(
     async def mail(input: Charge) -> None: ...
 
     async def act_async(ctx: Context, attempt: int) -> None:
-        await mail.aenqueue(Charge(str(attempt)), connection=ctx.asession())
+        await mail.using(ctx.asession()).aenqueue(Charge(str(attempt)))
         if attempt == 1:
             boom()
 
     def act_sync(ctx: Context, attempt: int) -> None:
-        mail.enqueue(Charge(str(attempt)), connection=ctx.session())
+        mail.using(ctx.session()).enqueue(Charge(str(attempt)))
         if attempt == 1:
             boom()
 
@@ -479,18 +479,18 @@ async def test_what_it_enqueues_joins_it_unless_it_is_detached(
     async def mail(input: Charge) -> None: ...
 
     async def act_async(ctx: Context, attempt: int) -> None:
-        await mail.aenqueue(Charge(f"joined {attempt}"), key="k")
+        await mail.using(key="k").aenqueue(Charge(f"joined {attempt}"))
         try:
-            await mail.aenqueue(Charge(f"detached {attempt}"), detached=True)
+            await mail.using(detached=True).aenqueue(Charge(f"detached {attempt}"))
         except EnqueueValueError as error:
             refused.append(error)
         if attempt == 1:
             boom()
 
     def act_sync(ctx: Context, attempt: int) -> None:
-        mail.enqueue(Charge(f"joined {attempt}"), key="k")
+        mail.using(key="k").enqueue(Charge(f"joined {attempt}"))
         try:
-            mail.enqueue(Charge(f"detached {attempt}"), detached=True)
+            mail.using(detached=True).enqueue(Charge(f"detached {attempt}"))
         except EnqueueValueError as error:
             refused.append(error)
         if attempt == 1:
@@ -519,18 +519,18 @@ async def test_a_failure_hook_can_enqueue_what_the_handler_had_enqueued(
     async def mail(input: Charge) -> None: ...
 
     async def act_async(ctx: Context, attempt: int) -> None:
-        await mail.aenqueue(Charge("handler"), key="k")
+        await mail.using(key="k").aenqueue(Charge("handler"))
         boom()
 
     def act_sync(ctx: Context, attempt: int) -> None:
-        mail.enqueue(Charge("handler"), key="k")
+        mail.using(key="k").enqueue(Charge("handler"))
         boom()
 
     job = transactional(live, is_async, act_async if is_async else act_sync, max_attempts=1)
 
     @live.app.on_failure
     def tell(error: BaseException, ctx: Context) -> None:
-        mail.enqueue(Charge("hook"), key="k")
+        mail.using(key="k").enqueue(Charge("hook"))
 
     async with live.worker():
         await live.ended(job.enqueue(Charge("one")))
@@ -558,7 +558,7 @@ def test_what_it_enqueues_in_another_database_has_to_be_detached() -> None:
 
     @app.job(max_attempts=1, timeout=5, transactional=True)
     def charge() -> None:
-        report.enqueue(detached=True)
+        report.using(detached=True).enqueue()
         try:
             report.enqueue()
         except WrongDatabase as error:

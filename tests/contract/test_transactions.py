@@ -51,7 +51,7 @@ def test_sync_kinds_commit_and_roll_back_together_with_the_rows(
     for n, commit in enumerate([True, False, True, False]):
         holder = made[kind]()
         write(holder, n)
-        assert ping.enqueue(key=f"k{n}", connection=holder).created
+        assert ping.using(holder, key=f"k{n}").enqueue().created
         assert len(ping.enqueue_many([None, None], connection=holder)) == 2
         holder.commit() if commit else holder.rollback()
         holder.close()
@@ -81,7 +81,7 @@ async def test_async_kinds_commit_and_roll_back_together_with_the_rows(
         for n, commit in enumerate([True, False]):
             async with holder() as made:
                 await made.execute(sa.text(f"INSERT INTO business VALUES ({n})"))
-                assert (await ping.aenqueue(key=f"k{n}", connection=made)).created
+                assert (await ping.using(made, key=f"k{n}").aenqueue()).created
                 assert len(await ping.aenqueue_many([None, None], connection=made)) == 2
                 await (made.commit() if commit else made.rollback())
     await app.aclose()
@@ -92,19 +92,19 @@ def test_a_savepoint_takes_its_records_along(app: App, ping: Any, engine: sa.Eng
     # contract: E2
     with engine.begin() as conn:
         write(conn, 1)
-        ping.enqueue(key="outer", connection=conn)
+        ping.using(conn, key="outer").enqueue()
         inner = conn.begin_nested()
-        assert ping.enqueue(key="inner", connection=conn).created
-        assert not ping.enqueue(key="outer", connection=conn).created
+        assert ping.using(conn, key="inner").enqueue().created
+        assert not ping.using(conn, key="outer").enqueue().created
         inner.rollback()
-        assert ping.enqueue(key="inner", connection=conn).created
+        assert ping.using(conn, key="inner").enqueue().created
     assert counts(engine) == (1, 2)
 
 
 def test_inside_the_transaction_the_record_is_seen_by_nobody_else(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E2
     with engine.connect() as conn:
-        ping.enqueue(connection=conn)
+        ping.using(conn).enqueue()
         assert counts(engine) == (0, 0)
         conn.commit()
     assert counts(engine) == (0, 1)
@@ -123,7 +123,7 @@ def test_bind_joins_every_enqueue_inside_and_restores_the_outer(app: App, ping: 
         outer.rollback()
         assert counts(engine) == (0, 1)
     with engine.connect() as conn, app.bind(conn):
-        ping.enqueue(detached=True)
+        ping.using(detached=True).enqueue()
         assert counts(engine) == (0, 2)
     ping.enqueue()
     assert counts(engine) == (0, 3)
@@ -132,11 +132,13 @@ def test_bind_joins_every_enqueue_inside_and_restores_the_outer(app: App, ping: 
 def test_an_autocommit_connection_is_its_own_transaction(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E2
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
-        assert ping.enqueue(key="k", connection=conn).created
-        assert not ping.enqueue(key="k", connection=conn).created
+        assert ping.using(conn, key="k").enqueue().created
+        assert not ping.using(conn, key="k").enqueue().created
         assert [
             answer.created
-            for answer in ping.enqueue_many([(None, {"key": "a"}), (None, {"key": "b"})], connection=conn)
+            for answer in ping.enqueue_many(
+                [ping.using(key="a").prepare(), ping.using(key="b").prepare()], connection=conn
+            )
         ]
         assert counts(engine) == (0, 3)
         conn.rollback()
@@ -154,23 +156,23 @@ async def test_anything_else_is_a_type_error_that_lists_what_is_accepted(
         async with aengine.connect() as aconn, AsyncSession(aengine) as asession:
             for wrong in (aconn, asession):
                 with pytest.raises(ConnectionTypeError, match="aenqueue"):
-                    ping.enqueue(connection=wrong)
+                    ping.using(wrong).enqueue()
         with engine.connect() as conn, Session(engine) as session:
             raw = conn.connection.dbapi_connection
             for wrong in (engine, engine.pool, raw, sessionmaker(engine), "postgresql://", object(), Session, 1):
                 with pytest.raises(TypeError, match="Session"):
-                    ping.enqueue(connection=wrong)
+                    ping.using(wrong).enqueue()
                 with pytest.raises(TypeError, match="AsyncSession"):
-                    await ping.aenqueue(connection=wrong)
+                    await ping.using(wrong).aenqueue()
             for wrong in (conn, session):
                 with pytest.raises(ConnectionTypeError):
-                    await ping.aenqueue(connection=wrong)
+                    await ping.using(wrong).aenqueue()
             write(conn, 1)  # the transaction is as good as before
             conn.commit()
         closed = engine.connect()
         closed.close()
         with pytest.raises(ConnectionTypeError, match="closed"):
-            ping.enqueue(connection=closed)
+            ping.using(closed).enqueue()
     await app.aclose()
     assert counts(engine) == (1, 0)
 
@@ -183,8 +185,8 @@ def test_rowlock_ends_and_changes_nothing_on_the_callers_connection(app: App, pi
         sa.event.listen(engine, name, lambda _c, name=name: sent.append(name))
     with engine.connect() as conn:
         for key in (None, "a", "a", "b"):
-            ping.enqueue(key=key, connection=conn)
-        ping.enqueue_many([None, (None, {"key": "a"}), (None, {"key": "c"})], connection=conn)
+            ping.using(conn, key=key).enqueue()
+        ping.enqueue_many([None, ping.using(key="a").prepare(), ping.using(key="c").prepare()], connection=conn)
         mine = [statement for statement in sent if not re.match(r"\s*(SELECT|INSERT|SAVEPOINT|RELEASE)", statement)]
         assert mine == []
         assert conn.in_transaction()
@@ -204,13 +206,13 @@ def test_a_connection_to_another_installation_is_refused_before_anything_is_writ
     other = sa.create_engine(f"sqlite:///{tmp_path}/elsewhere.db")
     with other.begin() as conn:
         with pytest.raises(WrongDatabase, match="nothing was written"):
-            ping.enqueue(connection=conn)
+            ping.using(conn).enqueue()
         assert conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one() == 0
     other.dispose()
     elsewhere.close()
     assert counts(engine) == (0, 0)
     with engine.begin() as conn:
-        assert ping.enqueue(connection=conn).created
+        assert ping.using(conn).enqueue().created
 
 
 @pytest.mark.databases("sqlite", reason="E3: a file is easily named in two ways")
@@ -219,5 +221,5 @@ def test_two_ways_to_name_one_database_are_one_identity(app: App, ping: Any, eng
     folder, _, name = str(engine.url.database).rpartition("/")
     same = sa.create_engine(f"sqlite:///{folder}/./{name}")
     with same.begin() as conn:
-        assert ping.enqueue(connection=conn).created
+        assert ping.using(conn).enqueue().created
     same.dispose()

@@ -95,7 +95,9 @@ async def test_a_deadlock_at_each_statement_under_load_costs_no_record_and_no_lo
     def enqueue(step: int) -> None:
         for n in range(4):
             keys = [f"{n}-{k}" for k in range(15)][::step]
-            made.extend(each.id for each in job.enqueue_many([(None, {"key": key}) for key in keys]) if each.created)
+            made.extend(
+                each.id for each in job.enqueue_many([job.using(key=key).prepare() for key in keys]) if each.created
+            )
             made.extend(each.id for each in job.enqueue_many([None] * 15))
 
     with ExitStack() as failures, caplog.at_level(logging.INFO, "rowlock"):
@@ -135,8 +137,10 @@ async def test_a_secret_argument_shows_nowhere_on_any_way_of_a_record(
             assert ctx.stop_reason in {StopReason.SHUTDOWN, StopReason.CANCELLED, StopReason.LOST}
             raise ValueError(input.token) from None
 
-    made = {how: task.enqueue(Login(how), key=how, headers={"trace": "1"}) for how in ("shutdown", "cancel", "lost")}
-    waiting = task.enqueue(Login("waits"), delay=3_600)
+    made = {
+        how: task.using(key=how, headers={"trace": "1"}).enqueue(Login(how)) for how in ("shutdown", "cancel", "lost")
+    }
+    waiting = task.using(delay=3_600).enqueue(Login("waits"))
     dead = task.enqueue(Login("dead"))
     past = live.store.clock.host_now()
     live.change(dead, state="running", token="t", lease_expires_at=past, claimed_at=past, attempt=2)

@@ -107,10 +107,14 @@ class Bench:
     async def by_every_path(self, input: Any, **options: Any) -> list[int]:
         """Enqueues it by each door and in each mode; answers the ids."""
         job, many = self.job, [(input, options), (input, options)]
-        made = [job.enqueue(input, **options), *job.enqueue_many(many), await job.aenqueue(input, **options)]
+        made = [
+            job.using(**options).enqueue(input),
+            *job.enqueue_many(many),
+            await job.using(**options).aenqueue(input),
+        ]
         made += await job.aenqueue_many(many)
         with self.engine.begin() as conn:
-            made += [job.enqueue(input, connection=conn, **options), *job.enqueue_many(many, connection=conn)]
+            made += [job.using(conn, **options).enqueue(input), *job.enqueue_many(many, connection=conn)]
         return [each.id for each in made]
 
     async def refused_by_every_path(self, input: Any, error: type[Exception], words: str, **options: Any) -> None:
@@ -118,23 +122,23 @@ class Bench:
         job = self.job
         good = self.good
         for call in (
-            lambda: job.enqueue(input, **options),
-            lambda: job.enqueue_many([(input, options)]),
-            lambda: job.enqueue_many([good, (input, options)]),
+            lambda: job.using(**options).enqueue(input),
+            lambda: job.enqueue_many([job.using(**options).prepare(input)]),
+            lambda: job.enqueue_many([good, job.using(**options).prepare(input)]),
         ):
             with pytest.raises(error, match=words):
                 call()
         with pytest.raises(error, match=words):
-            await job.aenqueue(input, **options)
+            await job.using(**options).aenqueue(input)
         with pytest.raises(error, match=words):
-            await job.aenqueue_many([good, (input, options)])
+            await job.aenqueue_many([good, job.using(**options).prepare(input)])
         with self.engine.begin() as conn:
-            before = job.enqueue(good, connection=conn)
+            before = job.using(conn).enqueue(good)
             with pytest.raises(error, match=words):
-                job.enqueue(input, connection=conn, **options)
+                job.using(conn, **options).enqueue(input)
             with pytest.raises(error, match=words):
-                job.enqueue_many([good, (input, options)], connection=conn)
-            after = job.enqueue(good, connection=conn)
+                job.enqueue_many([good, job.using(**options).prepare(input)], connection=conn)
+            after = job.using(conn).enqueue(good)
             ids = list(conn.execute(sa.select(schema.job.c.id).order_by(schema.job.c.id)).scalars())
             assert ids == [before.id, after.id]
             conn.rollback()
@@ -303,9 +307,9 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     with engine.begin() as conn:
         if not strict:
             conn.exec_driver_sql("SET sql_mode = ''")
-        ids = [made.job.enqueue(of(size), connection=conn).id for size in sizes]
+        ids = [made.job.using(conn).enqueue(of(size)).id for size in sizes]
         for path in (
-            lambda: made.job.enqueue(of(2**20 + 1), connection=conn),
+            lambda: made.job.using(conn).enqueue(of(2**20 + 1)),
             lambda: made.job.enqueue_many([of(9), of(2**20 + 1)], connection=conn),
         ):
             with pytest.raises(EncodeError, match=r"1,048,577 bytes.*1,048,576"):
@@ -337,10 +341,10 @@ def test_a_server_that_takes_only_small_statements(
     engine = sa.create_engine(own_database.sync_url)
     small, large = Texts("x" * 100_000), Texts("x" * 300_000)
     with engine.begin() as conn:
-        made = [take.enqueue(small, connection=conn)]
+        made = [take.using(conn).enqueue(small)]
         for call in (
             lambda: take.enqueue(large),
-            lambda: take.enqueue(large, connection=conn),
+            lambda: take.using(conn).enqueue(large),
             lambda: take.enqueue_many([small, large], connection=conn),
         ):
             with pytest.raises(EnqueueValueError, match=r"262,144.*max_allowed_packet"):

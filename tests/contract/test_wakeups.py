@@ -63,9 +63,9 @@ async def test_an_enqueue_of_its_own_transaction_wakes_at_once(app: App, ping: A
 
 def test_one_that_is_no_news_wakes_nobody(ping: Any, woken: Woken) -> None:
     # contract: K4
-    ping.enqueue(key="a")
-    ping.enqueue(key="a")
-    ping.enqueue(delay=60)
+    ping.using(key="a").enqueue()
+    ping.using(key="a").enqueue()
+    ping.using(delay=60).enqueue()
     assert woken.seen == [1]
 
 
@@ -75,7 +75,7 @@ def test_a_sync_enqueue_starts_no_thread(app: App, ping: Any, engine: sa.Engine)
     ping.enqueue()
     ping.enqueue_many([None] * 3)
     with engine.begin() as conn:
-        ping.enqueue(key="a", connection=conn)
+        ping.using(conn, key="a").enqueue()
     assert set(threading.enumerate()) <= before
 
 
@@ -146,7 +146,7 @@ async def test_a_rollback_wakes_nobody_for_long(program: Callable[..., Program],
     own = program(notify=False)
     async with own.resting_worker():
         with Session(engine) as session:
-            own.note.enqueue(1, connection=session)
+            own.note.using(session).enqueue(1)
             session.rollback()
         own.note.enqueue(2)
         await own.until_ran(2)
@@ -246,7 +246,7 @@ def test_a_notification_names_each_queue_once_and_nothing_else(
     here, longest = program(), "\N{HORSE}" * 32
     with psycopg.connect(plain(sa.make_url(database.url)), autocommit=True) as conn:
         conn.execute("LISTEN rowlock")
-        here.note.enqueue_many([(number, {"queue": longest}) for number in range(1_000)])
+        here.note.enqueue_many([here.note.using(queue=longest).prepare(number) for number in range(1_000)])
         here.app.close()
         conn.execute("SELECT pg_notify('rowlock', 'the end')")
         heard = [each.payload for each in conn.notifies(timeout=BOUND, stop_after=2)]
@@ -282,7 +282,7 @@ async def test_a_woken_worker_polls_until_the_commit(
     async with own.resting_worker():
         monkeypatch.setattr(LeaseClaimer, "peek", noted)
         with engine.begin() as conn:
-            own.note.enqueue(1, connection=conn)
+            own.note.using(conn).enqueue(1)
             await polled.wait_async()
         await own.until_ran(1)
 
@@ -313,16 +313,16 @@ async def test_the_insert_notifies_with_the_callers_commit(
     sa.event.listen(engine, "before_cursor_execute", lambda _conn, _cursor, statement, *_: sent.append(statement))
     with engine.connect() as conn:
         with conn.begin() as still_referenced:
-            ping.enqueue(connection=conn)
+            ping.using(conn).enqueue()
             assert heard() == []
         assert heard() == ["default"]
         assert not still_referenced.is_active
         assert ["INSERT" in statement for statement in sent if "pg_notify" in statement] == [True]
-        ping.enqueue(queue="other", connection=conn)
+        ping.using(conn, queue="other").enqueue()
         conn.rollback()
         assert heard() == []
     async with async_engine() as other, other.begin() as conn:
-        await ping.aenqueue(queue="async", connection=conn)
+        await ping.using(conn, queue="async").aenqueue()
     assert heard() == ["async"]
     await app.aclose()
 
@@ -335,7 +335,7 @@ def test_notifications_are_throttled_for_each_queue(
     # case: C28
     def notifies(ms: int, **options: Any) -> bool:
         monkeypatch.setattr(notify_throttle, "monotonic", lambda: ms / 1000)
-        ping.enqueue(**options)
+        ping.using(**options).enqueue()
         return bool(heard())
 
     assert all(notifies(ms) for ms in range(0, 100, 20))
@@ -355,7 +355,7 @@ def test_two_phase_transactions_and_silent_programs_never_notify(
     here = program()
     program(notify=False).note.enqueue(1)
     with engine.connect() as conn, conn.begin_twophase(), conn.begin_nested():
-        here.note.enqueue(2, connection=conn)
+        here.note.using(conn).enqueue(2)
     assert len(here.app.records.list().items) == 2
     assert heard() == []
 

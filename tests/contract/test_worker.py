@@ -294,7 +294,7 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
         pass
 
     for priority in (1, 2, 3):
-        later.enqueue_many([(None, {"delay": timedelta(days=1), "priority": priority})] * 50)
+        later.enqueue_many([later.using(delay=timedelta(days=1), priority=priority).prepare()] * 50)
     async with live.worker():
         with all_statements(database) as sent:
             await wait_until_async(lambda: len(sent) > 60)  # the start
@@ -710,7 +710,7 @@ async def test_no_secret_is_stored_and_only_tracebacks_of_handlers_have_them(
         finally:
             raise ValueError(input.token)
 
-    done = [await job.aenqueue(Login(how), headers={"trace": "1"}) for job in (task, thread) for how in WAYS]
+    done = [await job.using(headers={"trace": "1"}).aenqueue(Login(how)) for job in (task, thread) for how in WAYS]
     done += task.enqueue_many([Login("raise"), Login("ok")])
     done.append(late.enqueue(Login("late")))
     corrupt = task.enqueue(Login("corrupt"))

@@ -88,7 +88,7 @@ def test_a_worker_that_dies_with_cancels_unseen_leaves_them_cancelled(
 ) -> None:
     kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)
     more, last, other = kit.module.jobs.jobs
-    done = {job.name: job.enqueue(key="k") for job in (more, last, other)}
+    done = {job.name: job.using(key="k").enqueue() for job in (more, last, other)}
     table, records = Table(engine), kit.module.app.records
     first = kit.start()
     kit.wait_for("start", 3)
@@ -100,7 +100,7 @@ def test_a_worker_that_dies_with_cancels_unseen_leaves_them_cancelled(
     table.wait(lambda rows: [row.state for row in rows[:2]] == ["cancelled"] * 2, story=kit.story)
     again = [one for one in kit.wait_for("start", 4) if one.pid == second.pid]
     assert [one.job for one in again] == ["other"]  # what nobody cancelled is tried again
-    assert more.enqueue(key="k").created
+    assert more.using(key="k").enqueue().created
     kit.release("middle")
     table.wait(lambda rows: [row.state for row in rows[2:]] == ["succeeded"] * 2, story=kit.story)
     assert [(row.state, row.attempt, row.error_category) for row in table.rows()[:2]] == [

@@ -33,8 +33,8 @@ def point(name):
 with engine.connect() as conn:
     conn.exec_driver_sql("INSERT INTO business VALUES (1)")
     point("between")
-    assert ping.enqueue(key="k", connection=conn).created
-    assert len(ping.enqueue_many([None, (None, {"key": "other"})], connection=conn)) == 2
+    assert ping.using(conn, key="k").enqueue().created
+    assert len(ping.enqueue_many([None, ping.using(key="other").prepare()], connection=conn)) == 2
     point("before the commit")
     conn.commit()
     point("after the commit")
@@ -73,9 +73,9 @@ def test_a_client_that_is_killed_leaves_all_or_nothing(
 
     assert seen() == rows
     # Its keys are free, as soon as the server has noticed; an enqueue waits for that, bounded.
-    assert ping.enqueue(key="k").created is (rows == (0, 0))
+    assert ping.using(key="k").enqueue().created is (rows == (0, 0))
     if database.dialect != "sqlite":
-        wait_until(lambda: ping.enqueue(key="other") is not None)
+        wait_until(lambda: ping.using(key="other").enqueue() is not None)
     with engine.begin() as conn:
         conn.exec_driver_sql("INSERT INTO business VALUES (2)")
     with app.worker_thread():

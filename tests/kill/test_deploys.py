@@ -90,8 +90,8 @@ def test_a_deploy_and_its_rollback_lose_block_and_spend_nothing(
     assert {v1.effects(record=each.id)[0].pid for each in theirs} == {w2.pid}
 
     # A key is shared over the rename.
-    waiting = old.b.enqueue(old.Order(1), key="k", delay=3600)
-    assert new.b.enqueue(new.OldOrder(1), key="k") == Enqueued(waiting.id, False, State.PENDING)
+    waiting = old.b.using(key="k", delay=3600).enqueue(old.Order(1))
+    assert new.b.using(key="k").enqueue(new.OldOrder(1)) == Enqueued(waiting.id, False, State.PENDING)
 
     # The rollback: the new version's workers go, another process of it still enqueues.
     w2.term()

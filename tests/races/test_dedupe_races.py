@@ -78,12 +78,14 @@ def test_in_a_transaction_of_its_own(
     # contract: E5
     passing = Passing(engine, app, charge, monkeypatch)
     if many:
-        answers = charge.enqueue_many([(None, {"key": "a"}), None, (None, {"key": "b"}), (None, {"key": "a"})])
+        answers = charge.enqueue_many(
+            [charge.using(key="a").prepare(), None, charge.using(key="b").prepare(), charge.using(key="a").prepare()]
+        )
         created = answers.pop(1)
         assert created.created
         keys = ["a", "b", "a"]
     else:
-        answers, keys = [charge.enqueue(key="a")], ["a"]
+        answers, keys = [charge.using(key="a").enqueue()], ["a"]
     assert answers == [Enqueued(passing.made[key], False, State.SUCCEEDED) for key in keys]
     assert [state for key, state in rows(engine) if key] == ["succeeded"] * len(passing.made)
 
@@ -92,7 +94,7 @@ async def test_from_a_coroutine(app: App, charge: Any, engine: sa.Engine, monkey
     # contract: E5
     passing = Passing(engine, app, charge, monkeypatch)
     try:
-        assert await charge.aenqueue(key="a") == Enqueued(passing.made["a"], False, State.SUCCEEDED)
+        assert await charge.using(key="a").aenqueue() == Enqueued(passing.made["a"], False, State.SUCCEEDED)
     finally:
         await app.aclose()
     assert rows(engine) == [("a", "succeeded")]
@@ -111,15 +113,17 @@ def test_in_a_callers_transaction(
             caller.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one()  # a snapshot from before
         passing = Passing(engine, app, charge, monkeypatch)
         if many:
-            answers = charge.enqueue_many([(None, {"key": "a"}), (None, {"key": "b"}), None], connection=caller)
+            answers = charge.enqueue_many(
+                [charge.using(key="a").prepare(), charge.using(key="b").prepare(), None], connection=caller
+            )
             assert answers.pop().created
         else:
-            answers = [charge.enqueue(key="a", connection=caller)]
+            answers = [charge.using(caller, key="a").enqueue()]
         assert answers == [Enqueued(passing.made[key], False, State.SUCCEEDED) for key in ("a", "b")[: len(answers)]]
         # The transaction is as good as before, and its own records are its own.
-        mine = charge.enqueue(key="mine", connection=caller)
+        mine = charge.using(caller, key="mine").enqueue()
         assert mine.created
-        assert charge.enqueue(key="mine", connection=caller) == Enqueued(mine.id, False, State.PENDING)
+        assert charge.using(caller, key="mine").enqueue() == Enqueued(mine.id, False, State.PENDING)
         caller.commit()
     expected = [(key, "succeeded") for key in passing.made] + [("mine", "pending")] + [(None, "pending")] * many
     assert sorted(rows(engine), key=str) == sorted(expected, key=str)
@@ -135,8 +139,8 @@ async def test_in_an_async_callers_transaction(
         if aengine.name == "postgresql" or level == "REPEATABLE READ":
             await caller.execute(sa.text("SELECT count(*) FROM rowlock_job"))
         passing = Passing(engine, app, charge, monkeypatch)
-        assert await charge.aenqueue(key="a", connection=caller) == Enqueued(passing.made["a"], False, State.SUCCEEDED)
-        assert (await charge.aenqueue(key="mine", connection=caller)).created
+        assert await charge.using(caller, key="a").aenqueue() == Enqueued(passing.made["a"], False, State.SUCCEEDED)
+        assert (await charge.using(caller, key="mine").aenqueue()).created
         await caller.commit()
     await app.aclose()
     assert sorted(rows(engine)) == [("a", "succeeded"), ("mine", "pending")]
@@ -150,12 +154,12 @@ def test_a_snapshot_older_than_its_success_still_finds_it(app: App, charge: Any,
         pytest.skip("only postgresql: E5: elsewhere each read there locks what it reads, and nobody succeeds meanwhile")
     with engine.connect().execution_options(isolation_level=level) as caller:
         caller.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one()
-        first = charge.enqueue(key="k")
+        first = charge.using(key="k").enqueue()
         with engine.begin() as other:
             other.execute(schema.job.update().values(state="succeeded"))
         for _ in range(2):
-            answers = [charge.enqueue(key="k", connection=caller),
-                       *charge.enqueue_many([(None, {"key": "k"})] * 2, connection=caller)]  # fmt: skip
+            answers = [charge.using(caller, key="k").enqueue(),
+                       *charge.enqueue_many([charge.using(key="k").prepare()] * 2, connection=caller)]  # fmt: skip
             assert answers == [Enqueued(first.id, False, State.SUCCEEDED)] * 3
         caller.commit()
     assert rows(engine) == [("k", "succeeded")]
@@ -167,22 +171,22 @@ def test_a_rollback_after_a_duplicate_leaves_no_trace(
     # contract: E5, E2
     passing = Passing(engine, app, charge, monkeypatch)
     with Session(engine) as session:
-        assert not charge.enqueue(key="a", connection=session).created
+        assert not charge.using(session, key="a").enqueue().created
         session.rollback()
     assert rows(engine) == [("a", "succeeded")]
-    assert charge.enqueue(key="a").id == passing.made["a"]
+    assert charge.using(key="a").enqueue().id == passing.made["a"]
 
 
 def test_eight_at_once_after_a_success_are_all_duplicates(app: App, charge: Any, engine: sa.Engine) -> None:
     # contract: E5
-    first = charge.enqueue(key="k")
+    first = charge.using(key="k").enqueue()
     with engine.begin() as conn:
         conn.execute(schema.job.update().values(state="succeeded"))
     start = barrier(8)
 
     def enqueue() -> Enqueued:
         start.wait()
-        return charge.enqueue(key="k")
+        return charge.using(key="k").enqueue()
 
     assert in_threads(*[enqueue] * 8) == [Enqueued(first.id, False, State.SUCCEEDED)] * 8
 
@@ -222,17 +226,17 @@ def test_while_a_worker_finishes_them_each_key_has_one_record(
             def own(key: str = f"k{number}", start: Any = start) -> Enqueued:
                 start.wait()
                 for _ in range(8):
-                    answer = charge.enqueue(key=key)
+                    answer = charge.using(key=key).enqueue()
                 return answer
 
             def joined(key: str = f"k{number}", start: Any = start) -> Enqueued:
                 start.wait()
                 for _ in range(4):
                     if engine.name == "sqlite":
-                        answer = charge.enqueue(key=key)
+                        answer = charge.using(key=key).enqueue()
                         continue
                     with engine.begin() as conn:
-                        answer = charge.enqueue(key=key, connection=conn)
+                        answer = charge.using(conn, key=key).enqueue()
                 return answer
 
             assert len({answer.id for answer in in_threads(own, own, joined, joined)}) == 1

@@ -82,7 +82,7 @@ def test_a_replay_and_an_enqueue_of_one_key_make_one_active_record(app: App, tab
 
         def enqueue(key: str = key, start: threading.Barrier = start) -> int:
             start.wait()
-            return a.enqueue(key=key).id
+            return a.using(key=key).enqueue().id
 
         said, *ids = in_threads(replay, enqueue, enqueue)
         active = [row.id for row in table.rows() if row.key == key and row.state == "pending"]

@@ -92,7 +92,9 @@ def lively(app: App) -> None:
     wait_until(lambda: len(app.records.list(state="running").items) == 3)
     with app.batch(then=jobs["shop.tell_owner"]) as month:
         jobs["shop.send_invoice"].enqueue_many(range(100, 223), batch=month)
-    jobs["shop.call_partner"].enqueue_many([(n, {"delay": 60 * n}) for n in range(1, 13)])
+    jobs["shop.call_partner"].enqueue_many(
+        [jobs["shop.call_partner"].using(delay=60 * n).prepare(n) for n in range(1, 13)]
+    )
 
 
 @contextmanager

@@ -437,8 +437,8 @@ def test_enqueued_is_told_of_what_was_created(news: News) -> None:
     # contract: H2
     seen: list[Any] = []
     news.app.on("enqueued")(seen.append)
-    done = news.publish.enqueue(Publish(1), key="k", queue="q")
-    news.publish.enqueue(Publish(1), key="k")
+    done = news.publish.using(key="k", queue="q").enqueue(Publish(1))
+    news.publish.using(key="k").enqueue(Publish(1))
     assert [(event.name, event.id, event.job, event.queue) for event in seen] == [
         ("enqueued", done.id, "news.publish", "q")
     ]
@@ -473,9 +473,9 @@ def test_an_enqueue_lives_and_dies_with_the_callers_transaction(news: News, kind
     def enqueue(key: str) -> None:
         if bound:
             with news.app.bind(caller):
-                news.publish.enqueue(Publish(1), key=key)
+                news.publish.using(key=key).enqueue(Publish(1))
         else:
-            news.publish.enqueue(Publish(1), key=key, connection=caller)
+            news.publish.using(caller, key=key).enqueue(Publish(1))
 
     enqueue("rolled back")
     caller.rollback()
@@ -506,9 +506,9 @@ def test_so_does_an_async_one(news: News, kind: str, bound: bool) -> None:
         async def enqueue(key: str) -> None:
             if bound:
                 with news.app.bind(caller):
-                    await news.publish.aenqueue(Publish(1), key=key)
+                    await news.publish.using(key=key).aenqueue(Publish(1))
             else:
-                await news.publish.aenqueue(Publish(1), key=key, connection=caller)
+                await news.publish.using(caller, key=key).aenqueue(Publish(1))
 
         try:
             await enqueue("rolled back")
@@ -528,7 +528,7 @@ def test_so_does_an_async_one(news: News, kind: str, bound: bool) -> None:
 def test_an_autocommit_connection_is_its_own_transaction(news: News) -> None:
     # contract: E2 (C19)
     with news.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        news.publish.enqueue(Publish(1), key="a", connection=connection)
+        news.publish.using(connection, key="a").enqueue(Publish(1))
         assert news.keys() == ["a"]
         connection.rollback()
     assert news.keys() == ["a"]
@@ -547,7 +547,7 @@ def test_nothing_is_flushed_or_begun_for_the_caller_beyond_its_own_transaction(n
     with Session(news.engine) as session:
         row = Row(1)
         session.add(row)
-        news.publish.enqueue(Publish(1), connection=session)
+        news.publish.using(session).enqueue(Publish(1))
         assert row in session.new
         session.commit()
 
@@ -571,9 +571,9 @@ def test_other_connections_are_refused_with_the_list_of_what_is_accepted(news: N
     given = make(news)
     accepted = r"not accepted: .*Session, scoped_session or Connection by enqueue, .*AsyncSession.* by aenqueue"
     for refused in (
-        lambda: news.publish.enqueue(Publish(1), connection=given),
+        lambda: news.publish.using(given).enqueue(Publish(1)),
         lambda: news.publish.enqueue_many([], connection=given),
-        lambda: news.publish.aenqueue(Publish(1), connection=given).send(None),
+        lambda: news.publish.using(given).aenqueue(Publish(1)).send(None),
         lambda: news.app.bind(given).__enter__(),
     ):
         with pytest.raises(ConnectionTypeError, match=accepted) as caught:
@@ -587,7 +587,7 @@ def test_a_drivers_own_connection_is_refused(news: News) -> None:
     with news.engine.connect() as connection:
         for given in (connection.connection, connection.connection.dbapi_connection):
             with pytest.raises(ConnectionTypeError, match="not accepted"):
-                news.publish.enqueue(Publish(1), connection=given)  # pyright: ignore[reportArgumentType]
+                news.publish.using(given).enqueue(Publish(1))  # pyright: ignore[reportArgumentType]
 
 
 def test_a_closed_connection_is_refused(news: News) -> None:
@@ -595,16 +595,16 @@ def test_a_closed_connection_is_refused(news: News) -> None:
     connection = news.engine.connect()
     connection.close()
     with pytest.raises(ConnectionTypeError, match="connection is closed"):
-        news.publish.enqueue(Publish(1), connection=connection)
+        news.publish.using(connection).enqueue(Publish(1))
 
     async def scenario() -> None:
         engine = create_async_engine(news.url.replace("sqlite:", "sqlite+aiosqlite:"))
         with pytest.raises(ConnectionTypeError, match="isn't started, or is closed"):
-            await news.publish.aenqueue(Publish(1), connection=engine.connect())
+            await news.publish.using(engine.connect()).aenqueue(Publish(1))
         async with engine.connect() as connection:
             pass
         with pytest.raises(ConnectionTypeError, match="closed"):
-            await news.publish.aenqueue(Publish(1), connection=connection)
+            await news.publish.using(connection).aenqueue(Publish(1))
         await engine.dispose()
 
     asyncio.run(scenario())
@@ -613,7 +613,7 @@ def test_a_closed_connection_is_refused(news: News) -> None:
 def test_a_session_without_an_engine_is_refused(news: News) -> None:
     # contract: E2
     with Session() as session, pytest.raises(ConnectionTypeError, match="the Session has no engine"):
-        news.publish.enqueue(Publish(1), connection=session)
+        news.publish.using(session).enqueue(Publish(1))
 
 
 def test_sync_and_async_do_not_mix(news: News) -> None:
@@ -622,9 +622,9 @@ def test_sync_and_async_do_not_mix(news: News) -> None:
         async with AsyncSession() as async_session:
             with Session(news.engine) as session:
                 with pytest.raises(ConnectionTypeError, match=r"AsyncSession, which only coroutines.*await \.aenqueue"):
-                    news.publish.enqueue(Publish(1), connection=async_session)  # pyright: ignore[reportArgumentType]
+                    news.publish.using(async_session).enqueue(Publish(1))  # pyright: ignore[reportArgumentType]
                 with pytest.raises(ConnectionTypeError, match=r"a Session, which would block.*call \.enqueue"):
-                    await news.publish.aenqueue(Publish(1), connection=session)  # pyright: ignore[reportArgumentType]
+                    await news.publish.using(session).aenqueue(Publish(1))  # pyright: ignore[reportArgumentType]
                 with news.app.bind(session), pytest.raises(ConnectionTypeError, match="finds bound"):
                     await news.publish.aenqueue(Publish(1))
                 with news.app.bind(async_session), pytest.raises(ConnectionTypeError, match="finds bound"):
@@ -640,17 +640,17 @@ def test_sync_and_async_do_not_mix(news: News) -> None:
 def test_detached_leaves_the_bound_one_aside(news: News) -> None:
     # contract: E2
     with news.engine.connect() as connection, news.app.bind(connection):
-        news.publish.enqueue(Publish(1), key="detached", detached=True)
+        news.publish.using(key="detached", detached=True).enqueue(Publish(1))
         assert news.keys() == ["detached"]
         with pytest.raises(EnqueueValueError, match="exclude each other"):
-            news.publish.enqueue(Publish(1), connection=connection, detached=True)
+            news.publish.using(connection, detached=True).enqueue(Publish(1))
 
 
 def test_a_given_connection_goes_before_a_bound_one(news: News) -> None:
     # contract: E2
     with news.engine.connect() as bound, news.engine.connect() as given:
         with news.app.bind(bound):
-            news.publish.enqueue(Publish(1), key="given", connection=given)
+            news.publish.using(given, key="given").enqueue(Publish(1))
         given.commit()
     assert news.keys() == ["given"]
 
@@ -707,8 +707,8 @@ def test_without_tables_an_enqueue_says_so_and_creates_nothing(tmp_path: Path) -
 
 def test_records_are_read(news: News) -> None:
     # contract: O1 S2
-    done = news.publish.enqueue_many([(Publish(n), {"key": str(n)}) for n in range(3)])
-    news.publish.enqueue(Publish(4), delay=60)
+    done = news.publish.enqueue_many([news.publish.using(key=str(n)).prepare(Publish(n)) for n in range(3)])
+    news.publish.using(delay=60).enqueue(Publish(4))
     records = news.app.records
     assert (records.get(done[0].id).key, records.get(done[0].id).max_attempts) == ("0", 5)
     with pytest.raises(NotFound):
@@ -800,7 +800,7 @@ def test_the_test_kit_puts_other_databases_in_the_place_of_the_configured_ones(n
     configured = news.app.databases
     with other_parts(news.app, case.databases, case.settings):
         assert news.app.settings.job.unknown_ms == 0
-        news.publish.enqueue(Publish(1), key="case")
+        news.publish.using(key="case").enqueue(Publish(1))
         assert news.keys() == ["case"]
     assert news.app.databases is configured
     assert news.keys() == []

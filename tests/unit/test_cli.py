@@ -333,7 +333,7 @@ def test_check_wants_a_mode_in_the_file_of_a_program_with_jobs(cli: Cli, folder:
     ("line", "says"),
     [
         (
-            "a.enqueue(connection=create_engine('sqlite:///a.db').connect())",
+            "a.using(create_engine('sqlite:///a.db').connect()).enqueue()",
             "import database 'default' (sqlite:///a.db)",
         ),
         ("a()", "declaration job 'a'"),

@@ -381,7 +381,7 @@ def test_many_inputs_that_are_tuples_are_given_as_pairs(jobs: Jobs, host: Host) 
     def move(place: tuple[int, int]) -> None: ...
 
     move.enqueue((1, 2))
-    move.enqueue_many([((3, 4), {}), ((5, 6), {"key": "k"})])
+    move.enqueue_many([((3, 4), {}), move.using(key="k").prepare((5, 6))])
     assert [(request.payload, request.key) for request in host.written] == [
         ("[1,2]", None), ("[3,4]", None), ("[5,6]", "k"),
     ]  # fmt: skip
@@ -702,7 +702,7 @@ def test_a_plain_enqueue_takes_the_jobs_own_policy(publish: Job[Publish, Any], h
 def test_every_option_reaches_the_record(publish: Job[Publish, Any], host: Host) -> None:
     # contract: E1 E4 E6 S2
     when = datetime(2027, 1, 1, 2, tzinfo=timezone(timedelta(hours=2)))
-    publish.enqueue(Publish(1), key="k", run_at=when, priority=0, queue="other", headers={"trace": "é"})
+    publish.using(key="k", run_at=when, priority=0, queue="other", headers={"trace": "é"}).enqueue(Publish(1))
     (request,) = host.written
     assert (request.key, request.priority, request.queue) == ("k", 0, "other")
     assert (request.run_at, request.delay_ms) == (datetime(2027, 1, 1, tzinfo=UTC), None)
@@ -723,7 +723,7 @@ def test_a_delay_is_rounded_up_to_milliseconds(
     publish: Job[Publish, Any], host: Host, delay: Any, delay_ms: int
 ) -> None:
     # contract: E6
-    publish.enqueue(Publish(1), delay=delay)
+    publish.using(delay=delay).enqueue(Publish(1))
     assert host.written[0].delay_ms == delay_ms
 
 
@@ -732,14 +732,14 @@ def test_a_delay_is_rounded_up_to_milliseconds(
 )
 def test_any_instant_in_the_past_is_fine(publish: Job[Publish, Any], host: Host, run_at: datetime) -> None:
     # contract: E6
-    publish.enqueue(Publish(1), run_at=run_at)
+    publish.using(run_at=run_at).enqueue(Publish(1))
     assert host.written[0].run_at == datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @pytest.mark.parametrize("key", ["k", "k" * 1024, "é" * 512, " k ", "ключ", "a\nb"])
 def test_keys_up_to_the_bound_are_kept_as_they_are(publish: Job[Publish, Any], host: Host, key: str) -> None:
     # contract: E4
-    publish.enqueue(Publish(1), key=key)
+    publish.using(key=key).enqueue(Publish(1))
     assert host.written[0].key == key
 
 
@@ -774,7 +774,7 @@ def test_options_out_of_bounds_are_refused_before_any_write(
 ) -> None:
     # contract: E4 E6
     with pytest.raises(EnqueueValueError, match=f"job 'news.publish': .*{words}") as caught:
-        publish.enqueue(Publish(1), **options)
+        publish.using(**options).enqueue(Publish(1))
     assert not isinstance(caught.value, TypeError)
     assert host.calls == 0
 
@@ -804,14 +804,14 @@ def test_options_of_a_wrong_kind_are_refused_before_any_write(
 ) -> None:
     # contract: E1 Z1
     with pytest.raises(EnqueueTypeError, match=words):
-        publish.enqueue(Publish(1), **options)
+        publish.using(**options).enqueue(Publish(1))
     assert host.calls == 0
 
 
 def test_options_that_are_none_are_not_given(publish: Job[Publish, Any], host: Host) -> None:
     # contract: E1
-    publish.enqueue(Publish(1), key=None, run_at=None, delay=None, priority=None, queue=None, headers=None)
-    publish.enqueue(Publish(1), headers={})
+    publish.using(key=None, run_at=None, delay=None, priority=None, queue=None, headers=None).enqueue(Publish(1))
+    publish.using(headers={}).enqueue(Publish(1))
     publish.enqueue(Publish(1))
     assert host.written[0] == host.written[1] == host.written[2]
 
@@ -852,7 +852,7 @@ def test_a_job_without_input_takes_none(jobs: Jobs, host: Host) -> None:
     # contract: E1 J3
     job = jobs.declare("clean", **POLICY)
     job.enqueue()
-    job.enqueue(key="once")
+    job.using(key="once").enqueue()
     assert [(request.payload, request.key) for request in host.written] == [("null", None), ("null", "once")]
     with pytest.raises(EnqueueTypeError, match=r"takes no input.*was given a value of type Publish"):
         job.enqueue(Publish(1))
@@ -861,7 +861,7 @@ def test_a_job_without_input_takes_none(jobs: Jobs, host: Host) -> None:
 def test_many_are_one_call_in_order(publish: Job[Publish, Any], host: Host) -> None:
     # contract: E1
     answers = publish.enqueue_many(
-        (Publish(n) if n % 2 else (Publish(n), {"key": str(n), "delay": n}) for n in range(4)),
+        (Publish(n) if n % 2 else publish.using(key=str(n), delay=n).prepare(Publish(n)) for n in range(4)),
     )
     assert [answer.id for answer in answers] == [1, 2, 3, 4]
     assert host.calls == 1
@@ -897,6 +897,6 @@ def test_the_async_doors_ask_for_the_same(publish: Job[Publish, Any], host: Host
             coroutine.send(None)
         return ended.value.value
 
-    assert finished(publish.aenqueue(Publish(1), key="k")) == publish.enqueue(Publish(1), key="k")
+    assert finished(publish.using(key="k").aenqueue(Publish(1))) == publish.using(key="k").enqueue(Publish(1))
     assert finished(publish.aenqueue_many([Publish(1)])) == publish.enqueue_many([Publish(1)])
     assert host.written[0::2] == host.written[1::2]

@@ -71,7 +71,7 @@ def says(text: str) -> str:
 
 def test_answers_what_it_found(t: TestApp) -> None:
     # contract: X1
-    ids = [notify.enqueue(Notify(n), key=f"k{n}").id for n in range(3)]
+    ids = [notify.using(key=f"k{n}").enqueue(Notify(n)).id for n in range(3)]
     found = t.assert_enqueued(notify)
     assert [record.input for record in found] == [Notify(0), Notify(1), Notify(2)]
     assert [record.record.id for record in found] == ids
@@ -81,7 +81,7 @@ def test_answers_what_it_found(t: TestApp) -> None:
 
 def test_finds_by_every_value(t: TestApp) -> None:
     # contract: X1
-    notify.enqueue(Notify(1, "mail"), key="k", queue="q")
+    notify.using(key="k", queue="q").enqueue(Notify(1, "mail"))
     notify.enqueue(Notify(1))
     charge.enqueue()
     words.enqueue(Words(["a", "b"]))
@@ -123,8 +123,8 @@ def test_finds_records_under_an_alias_and_of_an_earlier_type(t: TestApp) -> None
 
 def test_a_miss_shows_what_comes_near(t: TestApp) -> None:
     # contract: X1
-    notify.enqueue(Notify(1, "mail"), key="k")
-    notify.enqueue(Notify(2), delay=90)
+    notify.using(key="k").enqueue(Notify(1, "mail"))
+    notify.using(delay=90).enqueue(Notify(2))
     charge.enqueue()
     charge.enqueue()
     t.drain()

@@ -38,7 +38,7 @@ def chain(app: App, name: str = "chain") -> Job[None, Any]:
     @app.job(max_attempts=1, timeout=30, name=name)
     async def link(ctx: Context) -> None:
         if ctx.key == "first":
-            await link.aenqueue(key="second")
+            await link.using(key="second").aenqueue()
 
     return link
 
@@ -62,7 +62,7 @@ def test_a_case_leaves_no_file_and_no_thread(app: App, temporary: Path) -> None:
     threads = set(threading.enumerate())
     job = chain(app)
     with TestApp(app) as t:
-        job.enqueue(key="first")
+        job.using(key="first").enqueue()
         assert t.drain() == 2
         with t.engine().connect() as connection:
             assert connection.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one() == 2
@@ -77,7 +77,7 @@ def test_a_secret_that_the_settings_refer_to_is_not_needed(temporary: Path) -> N
     app = App(settings={"database": {"default": {"url": {"env": "NOT_SET_IN_TESTS"}}}, "runtime": {"mode": "api"}})
     job = chain(app)
     with TestApp(app) as t:
-        job.enqueue(key="first")
+        job.using(key="first").enqueue()
         assert t.drain() == 2
 
 
@@ -87,9 +87,9 @@ def test_cases_may_end_in_any_order(app: App) -> None:
     first, second = TestApp(app), TestApp(app)
     first.__enter__()
     second.__enter__()
-    job.enqueue(key="of the second")
+    job.using(key="of the second").enqueue()
     first.__exit__(None, None, None)
-    job.enqueue(key="of the second too")
+    job.using(key="of the second too").enqueue()
     assert len(second.enqueued(job)) == 2
     second.__exit__(None, None, None)
     with TestApp(app) as third:
@@ -106,7 +106,7 @@ async def test_cases_of_one_loop_run_beside_each_other(app: App) -> None:
             await both.wait()
             for _ in range(number):
                 await job.aenqueue()
-            await job.aenqueue(key="first")
+            await job.using(key="first").aenqueue()
             await both.wait()
             drained = await t.adrain()
             await both.wait()
@@ -131,7 +131,7 @@ def test_applications_do_not_mind_each_other(app: App) -> None:
     other = App("sqlite:////nowhere/else.db")
     job, same = chain(app), chain(other)
     with TestApp(app) as t, TestApp(other) as u:
-        job.enqueue(key="first")
+        job.using(key="first").enqueue()
         same.enqueue()
         assert (t.drain(), u.drain()) == (2, 1)
 
@@ -338,7 +338,7 @@ async def test_an_asgi_application_starts_without_one(app: App, case: TestApp) -
     # contract: X1
     job = chain(app)
     async with app.lifespan():
-        await job.aenqueue(key="first")
+        await job.using(key="first").aenqueue()
         case.assert_enqueued(job, state="pending", count=1)
     assert await case.adrain() == 2
 

@@ -68,7 +68,7 @@ def test_the_fixture_finds_the_application(project: Project) -> None:
 
         def test_one(rowlock_test: TestApp):
             assert rowlock_test.app is app
-            publish.enqueue(delay=60)
+            publish.using(delay=60).enqueue()
             assert rowlock_test.drain() == 0
             rowlock_test.advance(minutes=1)
             assert rowlock_test.drain() == 1

@@ -111,10 +111,10 @@ publish.enqueue(Other(1))  # error
 publish.enqueue(1)  # error
 publish.enqueue(article=1)  # error
 publish.enqueue(Publish(1), Publish(2))  # error
-publish.enqueue(Publish(1), key=5)  # error
+publish.using(key=5).enqueue(Publish(1))  # error
 publish.enqueue(Publish(1), dealy=5)  # error
-publish.enqueue(Publish(1), run_at="tomorrow")  # error
-publish.enqueue(Publish(1), headers={"a": 1})  # error
+publish.using(run_at="tomorrow").enqueue(Publish(1))  # error
+publish.using(headers={"a": 1}).enqueue(Publish(1))  # error
 cleanup.enqueue(Publish(1))  # error
 cleanup.enqueue("once")  # error
 send_invoice.enqueue()  # error
@@ -128,9 +128,9 @@ publish.enqueue_many(Publish(1))  # error
 
 
 async def connections(session: Session, async_session: AsyncSession, engine: Engine) -> None:
-    publish.enqueue(Publish(1), connection=async_session)  # error
-    publish.enqueue(Publish(1), connection=engine)  # error
-    await publish.aenqueue(Publish(1), connection=session)  # error
+    publish.using(async_session).enqueue(Publish(1))  # error
+    publish.using(engine).enqueue(Publish(1))  # error
+    await publish.using(session).aenqueue(Publish(1))  # error
     await publish.aenqueue(Other(1))  # error
     publish.aenqueue(Publish(1))  # error
     app.bind(engine)  # error
@@ -217,5 +217,5 @@ takes_many.handler([Other(1)])  # error
 takes_many.enqueue([Publish(1)])  # error
 
 with app.batch(then=publish) as batch:  # error
-    publish.enqueue(Publish(1), batch=batch)
-    publish.enqueue(Publish(1), batch=batch.id)  # error
+    publish.using(batch=batch).enqueue(Publish(1))
+    publish.using(batch=batch.id).enqueue(Publish(1))  # error

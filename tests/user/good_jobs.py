@@ -138,22 +138,22 @@ assert_type(pong, Job[Publish, None])
 
 
 def enqueues(session: Session, scoped: scoped_session[Session], connection: Connection) -> None:
-    done = publish.enqueue(Publish(1), key="publish:1", connection=session)
+    done = publish.using(session, key="publish:1").enqueue(Publish(1))
     assert_type(done, Enqueued)
     assert_type(done.id, int)
     assert_type(done.created, bool)
-    publish.enqueue(Publish(1, channel="print"), delay=timedelta(hours=1), connection=scoped)
-    publish.enqueue(Publish(1), delay=3.5, priority=1, queue="other", headers={"a": "b"}, connection=connection)
-    publish.enqueue(Publish(1), run_at=datetime(2027, 1, 1, tzinfo=UTC), detached=True)
+    publish.using(scoped, delay=timedelta(hours=1)).enqueue(Publish(1, channel="print"))
+    publish.using(connection, delay=3.5, priority=1, queue="other", headers={"a": "b"}).enqueue(Publish(1))
+    publish.using(run_at=datetime(2027, 1, 1, tzinfo=UTC), detached=True).enqueue(Publish(1))
     cleanup.enqueue()
-    cleanup.enqueue(key="once")
-    tick.enqueue(key="once", connection=session)
+    cleanup.using(key="once").enqueue()
+    tick.using(session, key="once").enqueue()
     notify.enqueue({"user": 1})
     remote.enqueue(Render(page=1))
-    remote_clock.enqueue(delay=1)
+    remote_clock.using(delay=1).enqueue()
     remote_invoice.enqueue(7)
-    send_invoice.enqueue(7, key="invoice:7", connection=session)
-    send_invoice.enqueue_many([7, (8, {"key": "invoice:8"})])
+    send_invoice.using(session, key="invoice:7").enqueue(7)
+    send_invoice.enqueue_many([7, send_invoice.using(key="invoice:8").prepare(8)])
     archive.enqueue(7)
     greet.enqueue(["ann", "ben"])
     with app.bind(session):
@@ -162,10 +162,12 @@ def enqueues(session: Session, scoped: scoped_session[Session], connection: Conn
 
 def enqueues_many(session: Session, keys: Sequence[str]) -> list[Enqueued]:
     options: EnqueueOptions = {"key": "a", "delay": 1}
-    publish.enqueue_many([Publish(1), (Publish(2), options)])
-    publish.enqueue_many((Publish(n), {"key": key}) for n, key in enumerate(keys))
-    publish.enqueue_many([(Publish(1), {"run_at": datetime(2027, 1, 1, tzinfo=UTC)})], connection=session)
-    cleanup.enqueue_many([None, (None, {"key": "a"})])
+    publish.enqueue_many([Publish(1), publish.using(**options).prepare(Publish(2))])
+    publish.enqueue_many(publish.using(key=key).prepare(Publish(n)) for n, key in enumerate(keys))
+    publish.enqueue_many(
+        [publish.using(run_at=datetime(2027, 1, 1, tzinfo=UTC)).prepare(Publish(1))], connection=session
+    )
+    cleanup.enqueue_many([None, cleanup.using(key="a").prepare()])
     return render.enqueue_many(Render(page=n) for n in range(1000))
 
 
@@ -175,19 +177,19 @@ def tell(ended: BatchEnded) -> None: ...
 
 async def batches(session: Session, ctx: Context) -> None:
     with app.batch(then=tell, connection=session) as batch:
-        send_invoice.enqueue(7, batch=batch)
+        send_invoice.using(batch=batch).enqueue(7)
         render.enqueue_many([Render(page=1)], batch=batch)
     async with app.batch(then=tell) as batch:
-        await send_invoice.aenqueue(7, batch=ctx.batch)
+        await send_invoice.using(batch=ctx.batch).aenqueue(7)
     assert_type(app.batches.get(batch.id), BatchStatus)
 
 
 async def enqueues_async(
     session: AsyncSession, scoped: async_scoped_session[AsyncSession], connection: AsyncConnection
 ) -> None:
-    assert_type(await publish.aenqueue(Publish(1), connection=session), Enqueued)
-    await publish.aenqueue(Publish(1), connection=scoped)
-    await cleanup.aenqueue(key="once", connection=connection)
+    assert_type(await publish.using(session).aenqueue(Publish(1)), Enqueued)
+    await publish.using(scoped).aenqueue(Publish(1))
+    await cleanup.using(connection, key="once").aenqueue()
     assert_type(await publish.aenqueue_many([Publish(1)], connection=session), list[Enqueued])
     with app.bind(session):
         await tick.aenqueue()

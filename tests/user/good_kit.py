@@ -34,7 +34,7 @@ def send(row: dict[str, object], ctx: Context) -> None: ...
 
 
 def test_publishes(rowlock_test: TestApp) -> None:
-    publish.enqueue(Publish(1), delay=timedelta(hours=2))
+    publish.using(delay=timedelta(hours=2)).enqueue(Publish(1))
     assert_type(rowlock_test.drain(), int)
     rowlock_test.advance(hours=2)
     rowlock_test.advance(timedelta(hours=2))

@@ -48,9 +48,9 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
     @shop.job(max_attempts=1, timeout=30, name=f"shop.{HOSTILE}")
     def hostile(text: str) -> None: ...
 
-    first = charge.enqueue(HOSTILE, key=HOSTILE).id
+    first = charge.using(key=HOSTILE).enqueue(HOSTILE).id
     charge.enqueue_many(["b", "c"])
-    hostile.enqueue("d", delay=60)
+    hostile.using(delay=60).enqueue("d")
     page = chromium.new_page()
     requests: list[str] = []
     wrong: list[str] = []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rowlock.store import schedules
+from rowlock.store import payload_schemas, schedules
 from rowlock.store.admin.release import own_jobs
 from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
@@ -13,6 +13,7 @@ from rowlock.worker.registry import KnownPairs
 
 def standing_still(program: Program, db: Database) -> list[str]:
     """Return a sentence for each stuck job or schedule: what is wrong, and what to do. The tables must exist."""
+    db.run(payload_schemas.load)
     known = KnownPairs(program, db)
     left = db.run(left_behind, known, own_jobs(known))
     return [*left.values(), *changed_schedules(program, db, db.run(schedules.read))]

@@ -36,6 +36,7 @@ from rowlock.store.database import Database
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.jobs.known_jobs import Pair
 from rowlock.store.operation import Operation
+from rowlock.store.payload_schemas import with_schemas
 from rowlock.store.results import stored
 from rowlock.worker.application import Program
 from rowlock.worker.registry import KnownPairs
@@ -261,5 +262,7 @@ class Records:
         else:
             changing = (Replay if action is Action.REPLAY else Release)(db, KnownPairs(self._program, db))
         if id is None:
-            return db, bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by)
-        return db, bulk.one(changing, checked_id(id), dry_run=dry_run, by=by)
+            operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by)
+        else:
+            operation = bulk.one(changing, checked_id(id), dry_run=dry_run, by=by)
+        return db, operation if action is Action.PURGE else with_schemas(db, operation)

@@ -21,6 +21,7 @@ from rowlock.store.database import Database
 from rowlock.store.operation import Operation
 from rowlock.store.schedules import Cursor, Look
 from rowlock.worker.application import Program
+from rowlock.worker.monitoring.events import Events
 from rowlock.worker.registry import jobs_of
 
 T = TypeVar("T")
@@ -110,11 +111,11 @@ class Schedules:
 
         Raises NotFound if the application has no such schedule.
         """
-        return run(*self._change(schedules.run_now, name, by), connection, who="schedules.run")
+        return run(*self._change(self._run_now, name, by), connection, who="schedules.run")
 
     async def arun(self, name: str, *, by: str | None = None, connection: Async | None = None) -> int:
         """`run` from a coroutine."""
-        return await arun(*self._change(schedules.run_now, name, by), connection, who="schedules.arun")
+        return await arun(*self._change(self._run_now, name, by), connection, who="schedules.arun")
 
     def pause(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """Stop a schedule for all workers, until it is resumed. Records that are there already still run.
@@ -139,6 +140,14 @@ class Schedules:
         return await arun(*self._change(schedules.resume, name, by), connection, who="schedules.aresume")
 
     # --- inside -------------------------------------------------------------------------------------------
+
+    def _run_now(self, db: Database, job: Job[Any, Any], by: str | None) -> Operation[int]:
+        events = Events(self._program.hooks)
+        request = events.enqueuing(job.prepare())
+        made = yield from schedules.run_now(db, job, request, by)
+        events.enqueued(self._program.meter, job.name, db.name, [request], [made])
+        db.wakeups.enqueued([request], [made])
+        return made.id
 
     def _change(
         self, change: Callable[[Database, Job[Any, Any], str | None], Operation[T]], name: str, by: str | None

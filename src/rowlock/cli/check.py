@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -19,7 +19,12 @@ if TYPE_CHECKING:
 
 
 @sentences
-def check(app: Application = None) -> None:
+def check(
+    app: Application = None,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Also report untyped parameters, unions, and results that nobody keeps.")
+    ] = False,
+) -> None:
     """Check the application without touching its databases, for CI.
 
     The command imports the application and prints one line for each problem, `file:line: code message`. A problem is
@@ -30,15 +35,16 @@ def check(app: Application = None) -> None:
     Example:
       rowlock check newsroom.main:app
     """
-    found = list(_findings(app))
+    found = list(_findings(app, strict=strict))
     for finding in found:
         output.line(str(finding))
     if found:
         raise typer.Exit(1)
 
 
-def _findings(argument: str | None) -> Iterator[Finding]:
+def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
     from rowlock.declare.checks import Finding
+    from rowlock.declare.strict import strict_findings
 
     try:
         app = application(argument)
@@ -47,6 +53,8 @@ def _findings(argument: str | None) -> Iterator[Finding]:
         return
     found = app.findings()
     found += _of_start(app, found)
+    if strict:
+        found += strict_findings(app)
     for finding in found:
         yield _shown(finding)
     if not found:

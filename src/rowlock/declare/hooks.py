@@ -37,8 +37,8 @@ class HookDecorators:
     def before_enqueue(self, hook: F) -> F:
         """Call `hook(job, headers)` before each record is written. It can add to the dict `headers`.
 
-        The job finds them in `ctx.headers`. This is how a trace, a tenant or a language travels with a record. The
-        records of schedules aren't enqueued by a program, so they have no headers.
+        The job finds them in `ctx.headers`. This is how a trace, a tenant or a language travels with a job. For a
+        batch's callback, the hook runs in `app.batch(…)`. For a schedule, it runs in the worker.
         """
         self.hooks.before_enqueue.append(_sync(hook, "app.before_enqueue"))
         return hook

@@ -48,7 +48,7 @@ class Play:
             victim, survivor, takeover_s = self._kill_and_recover(slow)
             self._wait(lambda: self._published() == len(read), "every article to be published")
             self.screen.happened(f"{len(read)} of {len(read)} articles published")
-            self._wait_for_success(newsroom.front_page.enqueue(key="front page").id)
+            self._wait_for_success(newsroom.front_page.using(key="front page").enqueue().id)
             code = survivor.drain()
             self.screen.happened(f"front page written; {survivor.name} drained on SIGTERM, exit code {code}")
             self.screen.heading("What the tables say")
@@ -83,7 +83,7 @@ class Play:
 
     def _damage(self) -> int:
         """Damage the payload of a record. Return its id."""
-        record = newsroom.publish.enqueue(Publish(1), key="garbled").id
+        record = newsroom.publish.using(key="garbled").enqueue(Publish(1)).id
         with self.engine.begin() as connection:
             damage = "UPDATE rowlock_job SET payload = substr(payload, 1, 7) WHERE id = :id"
             connection.execute(sa.text(damage), {"id": record})
@@ -146,6 +146,4 @@ def _submit(
     session.flush()
     headers = None if embargo is None else {"embargo": embargo.isoformat()}
     key = key or f"publish:{article.id}"
-    return newsroom.publish.enqueue(
-        Publish(article.id), key=key, run_at=embargo, headers=headers, connection=session
-    ).id
+    return newsroom.publish.using(session, key=key, run_at=embargo, headers=headers).enqueue(Publish(article.id)).id

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import difflib
 import json
-from collections.abc import Mapping
+import math
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TypedDict, cast, get_type_hints
+from typing import Any, TypedDict, get_type_hints
+from uuid import UUID
 
 import msgspec
 
 from rowlock.errors import EnqueueTypeError, EnqueueValueError
 from rowlock.model.batches import HEADER, Batch
-from rowlock.model.durations import MAX_DELAY, whole_ms
+from rowlock.model.durations import MAX_DELAY, MILLISECOND, whole_ms
 from rowlock.model.settlement import State
 from rowlock.model.validation import (
     ENQUEUEING,
@@ -42,15 +44,17 @@ class Enqueued(msgspec.Struct, frozen=True, gc=False):
 
 
 class EnqueueOptions(TypedDict, total=False):
-    """The options of one enqueue. In `enqueue_many`, each input can be paired with its own."""
+    """The options of `job.using(…)`. None means that an option isn't given."""
 
-    key: str | None
+    key: str | int | UUID | None
     """Prevents duplicates: at most one record with the same job and key is pending or running. 1..1,024 bytes of UTF-8,
-    not blank."""
+    not blank. An int or a UUID is used as its string."""
     run_at: datetime | None
     """When the record is due: a datetime with a time zone, at most 9999-12-31. In the past means now."""
     delay: timedelta | float | None
     """How long until the record is due: a timedelta or seconds, 0..10 years. Give `run_at` or `delay`, not both."""
+    timeout: timedelta | float | str | None
+    """The timeout of each attempt, with the bounds of a job's. A transactional job's own can only be shortened."""
     priority: int | None
     """0..32,767, smaller runs first. The default is the job's own."""
     queue: str | None
@@ -80,6 +84,8 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     lock: str | None = None
     limit: str | None = None
     """The name of the limit, with the value that it counts separately."""
+    timeout_ms: int | None = None
+    """None for the job's own timeout."""
 
 
 _OPTIONS = frozenset(get_type_hints(EnqueueOptions))
@@ -87,8 +93,17 @@ _OTHER_WORDS = {"countdown": "delay", "eta": "run_at", "session": "connection"}
 """What people try first, and what it is called here."""
 
 
-def read_options(options: Mapping[str, object], request: EnqueueRequest) -> None:
-    """Check the options of one enqueue, and write them into `request`. Raises EnqueueValueError, EnqueueTypeError."""
+def using_hint(keywords: Iterable[str]) -> str:
+    """Return advice to append to a message if one of these keywords is an option, else an empty string."""
+    for keyword in keywords:
+        if (option := _OTHER_WORDS.get(keyword, keyword)) in (*_OPTIONS, "connection", "detached"):
+            return f"; options of the enqueue go to using: job.using({option}=…).enqueue(…)"
+    return ""
+
+
+def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> dict[str, Any]:
+    """Return the fields of an `EnqueueRequest` that the options set. Raises EnqueueValueError, EnqueueTypeError."""
+    fields: dict[str, Any] = {}
     if unknown := options.keys() - _OPTIONS:
         option = min(unknown, key=str)
         near = _OTHER_WORDS.get(option) or next(iter(difflib.get_close_matches(str(option), _OPTIONS, n=1)), None)
@@ -98,21 +113,25 @@ def read_options(options: Mapping[str, object], request: EnqueueRequest) -> None
     if run_at is not None and delay is not None:
         raise EnqueueValueError("run_at and delay exclude each other; give one of them")
     if run_at is not None:
-        request.run_at = instant(run_at, what="run_at")
+        fields["run_at"] = instant(run_at, what="run_at")
     if delay is not None:
-        request.delay_ms = _delay_ms(delay, what="delay")
+        fields["delay_ms"] = _delay_ms(delay, what="delay")
     if (key := options.get("key")) is not None:
-        request.key = check_text(key, what="key", high=KEY_BYTES, refuse=ENQUEUEING)
+        key = str(key) if type(key) is int or isinstance(key, UUID) else key
+        fields["key"] = check_text(key, what="key", high=KEY_BYTES, refuse=ENQUEUEING)
     if (own_priority := options.get("priority")) is not None:
-        request.priority = check_int(own_priority, what="priority", low=0, high=PRIORITY_MAX, refuse=ENQUEUEING)
+        fields["priority"] = check_int(own_priority, what="priority", low=0, high=PRIORITY_MAX, refuse=ENQUEUEING)
     if (own_queue := options.get("queue")) is not None:
-        request.queue = check_text(own_queue, what="queue", high=QUEUE_BYTES, refuse=ENQUEUEING)
+        fields["queue"] = check_text(own_queue, what="queue", high=QUEUE_BYTES, refuse=ENQUEUEING)
     if (lock := options.get("lock")) is not None:
-        request.lock = check_text(lock, what="lock", high=KEY_BYTES, refuse=ENQUEUEING)
-    request.batch = _batch(options.get("batch"))
-    headers = options.get("headers")
-    if headers is not None or request.batch is not None:
-        request.headers = headers_text({} if headers is None else headers, request.batch)
+        fields["lock"] = check_text(lock, what="lock", high=KEY_BYTES, refuse=ENQUEUEING)
+    if (timeout := options.get("timeout")) is not None:
+        span = check_span(timeout, what="timeout", low=MILLISECOND, high=max_timeout, refuse=ENQUEUEING)
+        fields["timeout_ms"] = whole_ms(span)
+    batch, headers = _batch(options.get("batch")), options.get("headers")
+    if headers is not None or batch is not None:
+        fields |= {"batch": batch, "headers": headers_text({} if headers is None else headers, batch)}
+    return fields
 
 
 def instant(value: object, *, what: str) -> datetime:
@@ -135,6 +154,10 @@ def instant(value: object, *, what: str) -> datetime:
 
 
 def _delay_ms(value: object, *, what: str) -> int:
+    """A negative delay means now, as a `run_at` in the past does: `delay=start - now` can be either."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(seconds, int | float) and -math.inf < seconds < 0:
+        return 0
     return whole_ms(check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, refuse=ENQUEUEING))
 
 
@@ -153,16 +176,3 @@ def headers_text(value: object, batch: Batch | None) -> str | None:
     if batch is not None:
         headers[HEADER] = str(batch.id)
     return json.dumps(headers, ensure_ascii=False, separators=(",", ":")) if headers else None
-
-
-def split_item(item: object) -> tuple[object, Mapping[str, object]]:
-    """Return the input and the options of one item of `enqueue_many`. A tuple is always a pair."""
-    if not isinstance(item, tuple):
-        return item, {}
-    pair = cast("tuple[object, ...]", item)
-    if len(pair) != 2 or not isinstance(pair[1], Mapping):
-        raise EnqueueTypeError(
-            "a tuple must be a pair of an input and a dict of options; "
-            "if the input itself is a tuple, write (input, {})"
-        )
-    return pair[0], cast("Mapping[str, object]", pair[1])

@@ -2,38 +2,43 @@
 
 from __future__ import annotations
 
+import inspect
 import weakref
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import FrameType, FunctionType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeVar, Unpack, overload
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError, DeclarationTypeError, EnqueueTypeError
+from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
-from rowlock.model.job import Enqueuer, In, Job
+from rowlock.model.job import Enqueuer, In, Job, P
 from rowlock.model.job_options import (
     DeclareOptions,
     JobOptions,
     Policy,
-    ResultOptions,
     database_name,
     job_name,
     read_policy,
 )
-from rowlock.model.outcomes import Outcome
-from rowlock.model.payload.codec import NO_INPUT, WireType, wire_type
-from rowlock.model.payload.versions import Inputs
+from rowlock.model.payload.parameters import Parameters
+from rowlock.model.payload.versions import Versions
 from rowlock.model.queue_table.decorators import BatchSubscriber, Subscriber
 from rowlock.model.queue_table.options import SubscribeOptions
 from rowlock.model.queue_table.queue_table import QueueTable
 from rowlock.model.queue_table.subscription import Subscription, refuse_twice, subscription
 from rowlock.model.results import KeptResult
-from rowlock.model.signature import Signature, names_around, read_signature, require_function
+from rowlock.model.signature import names_around, read_parameters, read_result_type, require_function
 from rowlock.model.source_location import Site, caller, local_names, site_of, site_of_function
 from rowlock.model.validation import shown
 
-Answer: TypeAlias = Outcome | None
-R = TypeVar("R", bound=Answer | Coroutine[Any, Any, Answer])
-T = TypeVar("T")
+R = TypeVar("R")
+
+
+class _Untyped:
+    """No annotation names this class, so only an untyped parameter accepts it.
+
+    Without the overload that uses it, a type checker would take an untyped first parameter for the Context.
+    """
 
 
 class Host(Enqueuer, Protocol):
@@ -97,20 +102,44 @@ class Jobs:
         self.app = app
 
     @overload
-    def job(self, function: None = None, /, **options: Unpack[JobOptions]) -> Declarator: ...
+    def job(
+        self, function: Callable[Concatenate[_Untyped, ...], R], /, **options: Unpack[JobOptions]
+    ) -> Job[..., Callable[..., R]]: ...
     @overload
-    def job(self, function: None = None, /, **options: Unpack[ResultOptions]) -> ResultDeclarator: ...
-    def job(self, function: None = None, /, **options: Any) -> Any:
-        """Declare a function as a job: `@jobs.job(max_attempts=5, timeout=30)`.
+    def job(
+        self, function: Callable[Concatenate[Context, BatchEnded, P], R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Callable[Concatenate[Context, BatchEnded, P], R]]: ...
+    @overload
+    def job(
+        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Callable[Concatenate[Context, P], R]]: ...
+    @overload
+    def job(
+        self, function: Callable[Concatenate[BatchEnded, P], R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Callable[Concatenate[BatchEnded, P], R]]: ...
+    @overload
+    def job(self, function: Callable[P, R], /, **options: Unpack[JobOptions]) -> Job[P, Callable[P, R]]: ...
+    @overload
+    def job(self, function: None = None, /, **options: Unpack[JobOptions]) -> Declarator: ...
+    def job(self, function: Any = None, /, **options: Any) -> Any:
+        """Declare a function as a job: `@app.job`, or `@app.job(max_attempts=5, timeout="30s")`.
 
-        `max_attempts` and `timeout` are required. `JobOptions` has all options with their bounds. The function takes an
-        input, a Context, both or nothing. The input is a single value or a payload class, such as a dataclass. The
-        function returns None or an outcome. With `keep_result="1h"`, it can return anything that an input can be, and
-        `job.result(id)` has it for so long. Raises DeclarationError.
+        Args:
+            function: A sync or async function with any signature. A parameter without an annotation takes a JSON value.
+                One that is annotated with `Context` gets it from the worker; type checkers need it first. The returned
+                value is ignored, unless it is an outcome or the job has `keep_result`.
+            **options: `JobOptions` has them with units and bounds. `max_attempts` and `timeout` must be stated here, on
+                the group, or on the application.
+
+        Returns:
+            The `Job`. Without `function`, a decorator that returns it.
+
+        Raises:
+            DeclarationError: An option is invalid, a parameter's type can't be stored, or the name is taken.
         """
-        if function is not None:  # `@jobs.job` without parentheses
-            refuse_declaration(function)
-        return Declarator(self, options)
+        if function is None:
+            return Declarator(self, options)
+        return self.declare_handler(caller(), function, options)
 
     if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these words, too
 
@@ -121,16 +150,38 @@ class Jobs:
         actor = task
 
     @overload
-    def declare(self, name: str, *, input: type[In], **options: Unpack[DeclareOptions]) -> Job[In, None]: ...
+    def declare(self, name: str, *, signature: Callable[P, Any], **options: Unpack[DeclareOptions]) -> Job[P, None]: ...
     @overload
-    def declare(self, name: str, *, input: None = None, **options: Unpack[DeclareOptions]) -> Job[None, None]: ...
-    def declare(self, name: str, *, input: Any = None, **options: Any) -> Job[Any, Any]:
+    def declare(self, name: str, *, input: type[In], **options: Unpack[DeclareOptions]) -> Job[[In], None]: ...
+    @overload
+    def declare(self, name: str, *, input: None = None, **options: Unpack[DeclareOptions]) -> Job[[], None]: ...
+    def declare(self, name: str, *, signature: Any = None, input: Any = None, **options: Any) -> Job[Any, Any]:
         """Declare a job that this program only enqueues, because its handler lives in another program.
 
-        `input` is the type of its input, for example `int` or a payload class, and None if it takes none. The options
-        are those of `job`.
+        Args:
+            name: The job's name in the other program, 1..1,024 bytes.
+            signature: A function with the handler's parameters. It is never called.
+            input: Instead of `signature`, the type of the handler's first parameter, whatever its name. Without both,
+                the job takes no arguments.
+            **options: `DeclareOptions` has them with units and bounds.
+
+        Returns:
+            A `Job` without a handler.
+
+        Raises:
+            DeclarationError: An option is invalid, a type can't be stored, or the name is taken.
         """
-        return self.declare_at(caller(), name, input, options)
+        frame = caller()
+        site, names = site_of(frame), local_names(frame)
+        name = job_name(name, what=f"a job ({site}): name")
+        where = f"job {shown(name)} ({site})"
+        if signature is None:
+            parameters = Parameters.of_type(input, where=where, names=names)
+        elif input is None:
+            parameters = Parameters(read_parameters(signature, job=where, names=names), where=where, names=names)
+        else:
+            raise DeclarationError(f"{where}: signature and input exclude each other; give one of them")
+        return self._add(where, name, parameters, options, names, None, site)
 
     @overload
     def subscribe(self, table: QueueTable, *, batch: int, **options: Unpack[SubscribeOptions]) -> BatchSubscriber: ...
@@ -149,16 +200,6 @@ class Jobs:
 
     # --- for the decorator and for App --------------------------------------------------------------------
 
-    def declare_at(self, frame: FrameType, name: str, input: Any, options: Mapping[str, object]) -> Job[Any, Any]:
-        """Do what `declare` does. `frame` is the place in the user's code that called it."""
-        site, names = site_of(frame), local_names(frame)
-        name = job_name(name, what=f"a job ({site}): name")
-        where = f"job {shown(name)} ({site})"
-        wire: WireType[Any] = NO_INPUT
-        if input is not None:
-            wire = wire_type(input, where=f"{where}: input", localns=names)
-        return self._add(where, name, wire, options, names, None, None, site)
-
     def declare_handler(
         self, frame: FrameType, handler: Callable[..., Any], options: Mapping[str, object]
     ) -> Job[Any, Any]:
@@ -171,14 +212,9 @@ class Jobs:
         where = f"job {shown(given) if isinstance(given, str) else repr(default)} ({site})"
         name = job_name(default if given is None else given, what=f"{where}: name")
         names = names_around(handler, local_names(frame))
-        keeps_result = options.get("keep_result") is not None
-        signature = read_signature(handler, job=where, names=names, keeps_result=keeps_result)
-        wire: WireType[Any] = NO_INPUT
-        if signature.input_name is not None:
-            parameter = f"{where}: parameter {signature.input_name!r}"
-            wire = wire_type(signature.input_type, where=parameter, localns=names)
+        parameters = Parameters(read_parameters(handler, job=where, names=names), where=where, names=names)
         rest = {option: value for option, value in options.items() if option != "name"}
-        return self._add(where, name, wire, rest, names, handler, signature, site)
+        return self._add(where, name, parameters, rest, names, handler, site)
 
     def subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
         """Return the decorator of `subscribe`. `frame` is the place in the user's code that called it."""
@@ -204,29 +240,18 @@ class Jobs:
         self,
         where: str,
         name: str,
-        wire: WireType[Any],
+        parameters: Parameters,
         options: Mapping[str, object],
         names: Mapping[str, Any],
         handler: Callable[..., Any] | None,
-        signature: Signature | None,
         site: Site,
     ) -> Job[Any, Any]:
         policy = read_policy(options, job=where, name=name, database=self.database)
-        _refuse_schedule(policy, where, wire, handler)
-        _refuse_process(policy, where, handler, signature)
-        inputs = Inputs(wire, where)
-        inputs.accept(policy.accepts, names=names)
-        result = None
-        if policy.keep_result is not None:
-            if signature is None:
-                raise DeclarationError(
-                    f"{where}: keep_result can't be given to a job whose handler lives in another program; declare it "
-                    f"there"
-                )
-            result = KeptResult(signature.result_type, policy.keep_result, job=where, names=names)
-        job: Job[Any, Any] = Job(
-            self, name, policy, inputs, handler=handler, signature=signature, site=site, result=result
-        )
+        _refuse_schedule(policy, where, parameters, handler)
+        _refuse_process(policy, where, handler)
+        versions = Versions(parameters, policy.accepts, job=where, names=names)
+        result = _kept_result(policy, where, handler, names)
+        job: Job[Any, Any] = Job(self, name, policy, versions, handler=handler, site=site, result=result)
         if policy.lock is not None and (why := policy.lock.unknown_field(job.fields)):
             raise DeclarationError(why)
         if self.app is not None:
@@ -236,24 +261,41 @@ class Jobs:
 
 
 def refuse_declaration(function: object) -> NoReturn:
-    """Refuse `@app.job` without options, and the decorators that other libraries have. Name the right way."""
+    """Refuse the decorators that other libraries have. Name the right way."""
     where = ""
     if isinstance(function, FunctionType):
         where = f"function {function.__qualname__.rpartition('.')[2]!r} ({site_of_function(function)}): "
-    raise DeclarationTypeError(
-        f"{where}declare a job with @app.job(max_attempts=5, timeout=30); both options are required, because no "
-        f"default fits every job"
-    )
+    raise DeclarationTypeError(f"{where}declare a job with @app.job, or @app.job(max_attempts=5, timeout=30)")
 
 
-def _refuse_schedule(policy: Policy, where: str, wire: WireType[Any], handler: Callable[..., Any] | None) -> None:
+def _kept_result(
+    policy: Policy, where: str, handler: Callable[..., Any] | None, names: Mapping[str, Any]
+) -> KeptResult | None:
+    if policy.keep_result is None:
+        return None
+    if handler is None:
+        raise DeclarationError(
+            f"{where}: keep_result can't be given to a job whose handler lives in another program; declare it there"
+        )
+    result_type = read_result_type(handler, job=where, names=names)
+    if result_type is None:
+        raise DeclarationError(
+            f"{where}: keep_result is given, but the return annotation names no result; annotate the handler with the "
+            f"type that it returns, or leave keep_result out"
+        )
+    return KeptResult(result_type, policy.keep_result, job=where, names=names)
+
+
+def _refuse_schedule(policy: Policy, where: str, parameters: Parameters, handler: Callable[..., Any] | None) -> None:
     if policy.schedule is None:
         return
-    if wire is not NO_INPUT:
+    try:
+        parameters.bind((), {})
+    except EnqueueTypeError as error:
         raise DeclarationError(
-            f"{where}: schedule={policy.schedule.cron.text!r} can't be given to a job with an input, because the "
-            f"schedule has none to give; schedule a job without input that enqueues this one"
-        )
+            f"{where}: schedule={policy.schedule.cron.text!r} calls the job without arguments, so {error}; give it a "
+            f"default"
+        ) from None
     if handler is None:
         raise DeclarationError(
             f"{where}: schedule={policy.schedule.cron.text!r} can't be given to a job whose handler lives in another "
@@ -261,15 +303,13 @@ def _refuse_schedule(policy: Policy, where: str, wire: WireType[Any], handler: C
         )
 
 
-def _refuse_process(
-    policy: Policy, where: str, handler: Callable[..., Any] | None, signature: Signature | None
-) -> None:
+def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | None) -> None:
     why = None
     if not policy.in_process:
         return
-    if signature is None:
+    if handler is None:
         why = "is for a job with a handler; its handler lives in another program, so declare it there"
-    elif signature.is_async:
+    elif inspect.iscoroutinefunction(handler):
         why = "is for a function that blocks; an async one is cancelled at its deadline, so leave executor out"
     elif policy.transactional:
         why = "can't be combined with transactional=True, because a transaction can't leave its process"
@@ -287,30 +327,21 @@ class Declarator:
         self._options = options
 
     @overload
-    def __call__(self, handler: Callable[[], R], /) -> Job[None, Callable[[], R]]: ...
+    def __call__(self, handler: Callable[Concatenate[_Untyped, ...], R], /) -> Job[..., Callable[..., R]]: ...
     @overload
-    def __call__(self, handler: Callable[[Context], R], /) -> Job[None, Callable[[Context], R]]: ...
+    def __call__(
+        self, handler: Callable[Concatenate[Context, BatchEnded, P], R], /
+    ) -> Job[P, Callable[Concatenate[Context, BatchEnded, P], R]]: ...
     @overload
-    def __call__(self, handler: Callable[[In], R], /) -> Job[In, Callable[[In], R]]: ...
+    def __call__(
+        self, handler: Callable[Concatenate[Context, P], R], /
+    ) -> Job[P, Callable[Concatenate[Context, P], R]]: ...
     @overload
-    def __call__(self, handler: Callable[[In, Context], R], /) -> Job[In, Callable[[In, Context], R]]: ...
+    def __call__(
+        self, handler: Callable[Concatenate[BatchEnded, P], R], /
+    ) -> Job[P, Callable[Concatenate[BatchEnded, P], R]]: ...
     @overload
-    def __call__(self, handler: Callable[[Context, In], R], /) -> Job[In, Callable[[Context, In], R]]: ...
+    def __call__(self, handler: Callable[P, R], /) -> Job[P, Callable[P, R]]: ...
     def __call__(self, handler: Callable[..., Any], /) -> Job[Any, Any]:
         """Declare `handler`."""
         return self._group.declare_handler(caller(), handler, self._options)
-
-
-class ResultDeclarator(Protocol):
-    """The same decorator for a job that keeps its result, so that the function can return any type."""
-
-    @overload
-    def __call__(self, handler: Callable[[], T], /) -> Job[None, Callable[[], T]]: ...
-    @overload
-    def __call__(self, handler: Callable[[Context], T], /) -> Job[None, Callable[[Context], T]]: ...
-    @overload
-    def __call__(self, handler: Callable[[In], T], /) -> Job[In, Callable[[In], T]]: ...
-    @overload
-    def __call__(self, handler: Callable[[In, Context], T], /) -> Job[In, Callable[[In, Context], T]]: ...
-    @overload
-    def __call__(self, handler: Callable[[Context, In], T], /) -> Job[In, Callable[[Context, In], T]]: ...

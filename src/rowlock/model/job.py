@@ -1,25 +1,29 @@
-"""A declared job: its name, its options, its payload type, and how it is enqueued."""
+"""A declared job: its name, its options, its parameters, and how its calls are prepared and enqueued."""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, Unpack, overload
+
+import msgspec
 
 from rowlock.errors import DeclarationError, DirectCall, EncodeError, EnqueueTypeError, EnqueueValueError, NotIncluded
 from rowlock.model.backoff import Backoff
-from rowlock.model.batches import Batch
+from rowlock.model.batches import Batch, BatchEnded
 from rowlock.model.cron.schedule import Schedule
 from rowlock.model.durations import whole_ms
-from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, split_item
+from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
 from rowlock.model.job_options import Policy
-from rowlock.model.limits import Limit, Template, fill, values_of
+from rowlock.model.limits import Limit, Template, fill
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
-from rowlock.model.payload.codec import NO_INPUT, WireType
-from rowlock.model.payload.versions import Inputs
-from rowlock.model.results import KeptResult
-from rowlock.model.signature import Signature
+from rowlock.model.payload.parameters import Arguments
+from rowlock.model.payload.versions import Versions
+from rowlock.model.results import KeptResult, ignore_result
+from rowlock.model.settings.settings import Settings
+from rowlock.model.signature import signature_of
 from rowlock.model.source_location import Site
 from rowlock.model.validation import ENQUEUEING, KEY_BYTES, check_text, did_you_mean, shown
 
@@ -31,12 +35,15 @@ if TYPE_CHECKING:  # this layer does no I/O, and knows connections by type only
     SyncConnection: TypeAlias = Session | scoped_session[Any] | Connection
     AnyAsyncConnection: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
 
+P = ParamSpec("P")
 In = TypeVar("In")
+First = TypeVar("First", contravariant=True)
 H = TypeVar("H", covariant=True)
 Out = TypeVar("Out")
 AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
 
-_MISSING: Any = object()
+_NOT_ENDED = BatchEnded(0, 0, 0, 0, 0)
+"""The placeholder in a prepared batch callback."""
 
 
 class Results(Protocol):
@@ -65,20 +72,21 @@ class Enqueuer(Protocol):
         ...
 
     @property
+    def settings(self) -> Settings:
+        """The settings, complete with defaults."""
+        ...
+
+    @property
     def declared_limits(self) -> Mapping[str, Limit]:
         """The limits by name."""
         ...
 
-    def enqueue(
-        self, job: Job[Any, Any], requests: Sequence[EnqueueRequest], connection: object, detached: bool
-    ) -> list[Enqueued]:
-        """Write `requests` in order, in the caller's transaction or in one of its own."""
+    def enqueue_many(self, calls: Iterable[Call]) -> list[Enqueued]:
+        """Write prepared calls, in the caller's transaction or in one of its own."""
         ...
 
-    def aenqueue(
-        self, job: Job[Any, Any], requests: Sequence[EnqueueRequest], connection: object, detached: bool
-    ) -> Awaitable[list[Enqueued]]:
-        """`enqueue` from a coroutine."""
+    def aenqueue_many(self, calls: Iterable[Call]) -> Awaitable[list[Enqueued]]:
+        """`enqueue_many` from a coroutine."""
         ...
 
 
@@ -91,10 +99,232 @@ class Owner(Protocol):
         ...
 
 
-class Job(Generic[In, H]):
-    """A job: a function whose calls are stored, and run by a worker. Made by `@jobs.job(…)` or `jobs.declare(…)`.
+class Call(msgspec.Struct, frozen=True, gc=False):
+    """A validated call of a job that isn't written yet. Made by `job.prepare(…)`.
 
-    It can't be called. Enqueue it, or call its `handler` in a unit test.
+    Pass it to `app.enqueue_many` or `app.batch(then=…)`. Its arguments are already encoded, so later changes to them
+    have no effect. It can be enqueued more than once. Only `job` is public.
+    """
+
+    job: Job[Any, Any]
+    request: EnqueueRequest
+    options: Mapping[str, Any]
+    """The arguments of `using`, with `connection` and `detached`."""
+    needs_batch: bool = False
+    """Whether the BatchEnded argument is still missing."""
+
+    def __repr__(self) -> str:
+        return f"<Call of job {self.job.name!r}>"
+
+
+class _TakesOne(Protocol[First]):
+    def prepare(self, first: First, /) -> Call: ...
+
+
+class ConfiguredJob(Generic[P]):
+    """A job with options for its enqueues. Made by `job.using(…)`. It is immutable, and can be used many times."""
+
+    def __init__(self, job: Job[Any, Any], options: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
+        self._job = job
+        self._options = options
+        self._fields = fields
+
+    def using(
+        self,
+        connection: SyncConnection | AnyAsyncConnection | None = None,
+        *,
+        detached: bool = False,
+        **options: Unpack[EnqueueOptions],
+    ) -> ConfiguredJob[P]:
+        """Return this job with options for the enqueue: `send_invoice.using(session, delay="5m").enqueue(7)`.
+
+        Args:
+            connection: A SQLAlchemy Session, scoped_session or Connection; for `aenqueue` their async forms. The job is
+                written in its transaction. The default is the connection of `app.bind`, else a short transaction of
+                Rowlock's own.
+            detached: Ignore a bound connection.
+            **options: `key`, `delay`, `run_at`, `timeout`, `priority`, `queue`, `lock`, `headers` and `batch`.
+                `EnqueueOptions` has their units and bounds. Each replaces the same option of an earlier `using`.
+
+        Returns:
+            A new object with `enqueue`, `enqueue_many`, their async forms, `prepare` and `using`.
+
+        Raises:
+            EnqueueValueError: An option is out of bounds.
+            EnqueueTypeError: An option is unknown or has a wrong type.
+            NotIncluded: No application has included the job's group.
+        """
+        job = self._job
+        given: dict[str, Any] = {**self._options, **options}
+        joined = {name: given.pop(name) for name in ("connection", "detached") if name in given}
+        if connection is not None:
+            joined["connection"] = connection
+        if detached:
+            joined["detached"] = detached
+        try:
+            fields = self._read(given) if given else {}
+        except EnqueueValueError as error:
+            error.args = (f"job {job.name!r}: {error}",)
+            raise
+        return ConfiguredJob(job, given | joined, fields)
+
+    def prepare(self, /, *args: P.args, **kwargs: P.kwargs) -> Call:
+        """Validate and encode a call without writing it.
+
+        Args:
+            *args: The function's positional arguments, without its Context. A batch passes the BatchEnded itself.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            A `Call` for `app.enqueue_many` or `app.batch(then=…)`.
+
+        Raises:
+            EnqueueTypeError: An argument is missing or unknown. The message names the parameter.
+            EncodeError: A value doesn't fit its parameter, or the payload is larger than `job.payload_max`.
+            NotIncluded: No application has included the job's group.
+        """
+        return self._prepare(self._app().payload_max, args, kwargs)
+
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
+        """Store a call of the function, for a worker to run. Options go to `using`.
+
+        Args:
+            *args: The function's positional arguments, without its Context.
+            **kwargs: The function's keyword arguments.
+
+        Returns:
+            `Enqueued(id, created, state)`. For a duplicate key, `created` is False and `id` is the existing job's.
+
+        Raises:
+            EnqueueTypeError: An argument is missing or unknown. Nothing is written.
+            EncodeError: A value doesn't fit its parameter. Nothing is written.
+            ConnectionTypeError: The connection is of an unsupported kind.
+            WrongDatabase: The connection leads to another database than the job's.
+            NotIncluded: No application has included the job's group.
+            NotMigrated: Rowlock's tables are missing.
+            EnqueueBusy: An uncommitted enqueue of the same key outlasted `job.enqueue_wait_ms`.
+            TransactionConflict: The database ended the caller's transaction.
+        """
+        app = self._app()
+        return app.enqueue_many([self._prepare(app.payload_max, args, kwargs)])[0]
+
+    async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
+        """`enqueue` from a coroutine."""
+        app = self._app()
+        return (await app.aenqueue_many([self._prepare(app.payload_max, args, kwargs)]))[0]
+
+    @overload
+    def enqueue_many(
+        self: _TakesOne[In], items: Iterable[In | Call], *, connection: SyncConnection | None = None,
+        detached: bool = False, batch: Batch | None = None,
+    ) -> list[Enqueued]: ...  # fmt: skip
+    @overload
+    def enqueue_many(
+        self, items: Iterable[Call | None], *, connection: SyncConnection | None = None,
+        detached: bool = False, batch: Batch | None = None,
+    ) -> list[Enqueued]: ...  # fmt: skip
+    def enqueue_many(
+        self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
+    ) -> list[Enqueued]:
+        """Store many calls of this job, all or none, with one statement for up to 1,000.
+
+        Args:
+            items: The first argument of each call, or calls from `prepare`, whose own options win over those of
+                `using`. For a job without parameters, each item is None.
+            connection: As for `using`.
+            detached: As for `using`.
+            batch: As for `using`.
+
+        Returns:
+            One `Enqueued` for each item, in order.
+
+        Raises:
+            RowlockError: The errors of `enqueue`. The message names the index of an invalid item.
+        """
+        return self._app().enqueue_many(self._prepare_many(items, connection, detached, batch))
+
+    @overload
+    async def aenqueue_many(
+        self: _TakesOne[In], items: Iterable[In | Call], *, connection: AnyAsyncConnection | None = None,
+        detached: bool = False, batch: Batch | None = None,
+    ) -> list[Enqueued]: ...  # fmt: skip
+    @overload
+    async def aenqueue_many(
+        self, items: Iterable[Call | None], *, connection: AnyAsyncConnection | None = None,
+        detached: bool = False, batch: Batch | None = None,
+    ) -> list[Enqueued]: ...  # fmt: skip
+    async def aenqueue_many(
+        self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
+    ) -> list[Enqueued]:
+        """`enqueue_many` from a coroutine."""
+        return await self._app().aenqueue_many(self._prepare_many(items, connection, detached, batch))
+
+    def _app(self) -> Enqueuer:
+        return self._job._app()  # noqa: SLF001 - a job overrides this method
+
+    def _read(self, options: Mapping[str, Any]) -> dict[str, Any]:
+        job = self._job
+        max_timeout = job.timeout  # the lease of a transactional job is derived from it
+        if "timeout" in options and not job.transactional:
+            max_timeout = timedelta(milliseconds=self._app().settings.job.timeout_max_ms)
+        fields = read_options(options, max_timeout=max_timeout)
+        if (lock := fields.get("lock")) and any(f"{{{name}}}" in lock for name in job.fields):
+            raise EnqueueValueError(
+                f"lock is {shown(lock)}, and fields are filled only in the lock of the job itself; write the "
+                f'value, for example lock=f"customer:{{order.customer}}"'
+            )
+        return fields
+
+    def _prepare(self, payload_max: int, args: Sequence[Any], kwargs: Mapping[str, Any], index: int = -1) -> Call:
+        job = self._job
+        parameters = job.parameters
+        try:
+            arguments = parameters.bind(args, kwargs, _NOT_ENDED)
+            payload = parameters.encode(arguments, payload_max)
+            request = EnqueueRequest(payload, parameters.fingerprint, None, None, None, job.priority, job.queue, None)
+            if job.lock is not None or job.limit is not None:
+                request.lock, request.limit = job.limits_of(payload)
+        except (EncodeError, EnqueueValueError) as error:
+            hint = using_hint(name for name in kwargs if name not in parameters.keywords)
+            error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {error}{hint}",)
+            raise
+        if self._fields:
+            request = msgspec.structs.replace(request, **self._fields)
+        ended = parameters.batch_ended
+        return Call(job, request, self._options, ended is not None and arguments.get(ended) is _NOT_ENDED)
+
+    def _prepare_many(self, items: Iterable[Any], connection: Any, detached: bool, batch: Batch | None) -> list[Call]:
+        job, payload_max = self._job, self._app().payload_max
+        if isinstance(items, str | bytes | Mapping):
+            raise EnqueueTypeError(f"job {job.name!r}: enqueue_many takes a list of items; for one call, use enqueue")
+        shared = (
+            self.using(connection, detached=detached)
+            if batch is None
+            else self.using(connection, detached=detached, batch=batch)
+        )
+        prepare, complete, takes_any = shared._prepare, shared._complete, bool(job.parameters.names)  # noqa: SLF001
+        return [
+            complete(item)
+            if type(item) is Call
+            else prepare(payload_max, (item,) if takes_any or item is not None else (), {}, index)
+            for index, item in enumerate(items)
+        ]
+
+    def _complete(self, call: Call) -> Call:
+        """Return a prepared call with those of these options that it doesn't have itself."""
+        if call.job is not self._job:
+            raise EnqueueTypeError(f"job {self._job.name!r}: {call!r} is of another job; use app.enqueue_many")
+        if not self._options:
+            return call
+        both = self.using(**call.options)
+        return Call(call.job, msgspec.structs.replace(call.request, **both._fields), both._options, call.needs_batch)  # noqa: SLF001
+
+
+class Job(ConfiguredJob[P], Generic[P, H]):
+    """A job: a function whose calls are stored, and run by a worker. Made by `@app.job` or `app.declare(…)`.
+
+    It can't be called. Enqueue it, or call its `handler` in a unit test. It has the function's `__name__`, `__doc__`
+    and signature.
     """
 
     def __init__(
@@ -102,16 +332,21 @@ class Job(Generic[In, H]):
         owner: Owner,
         name: str,
         policy: Policy,
-        inputs: Inputs[In],
+        versions: Versions,
         *,
         handler: H | None,
-        signature: Signature | None,
         site: Site,
         result: KeptResult | None = None,
     ) -> None:
+        super().__init__(self, {}, {})
         self._owner = owner
         self._handler = handler
-        self._signature = signature
+        self.__name__: str = name.rpartition(".")[2]
+        if callable(handler):
+            for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
+                setattr(self, attribute, getattr(inspect.unwrap(handler), attribute))
+            self.__signature__ = signature_of(handler)
+        self.is_async: bool = inspect.iscoroutinefunction(handler)
         self.name = name
         self.module, self.file, self.line = site
         self.database: str = policy.database
@@ -130,14 +365,13 @@ class Job(Generic[In, H]):
         self.names: tuple[str, ...] = (name, *policy.aliases)
         """The job's name and its aliases. Records under any of these names are this job's, and share its keys."""
         self.schedule: Schedule | None = policy.schedule
-        self.wire: WireType[In] = inputs.present
-        self.takes_input: bool = inputs.present is not NO_INPUT
+        self.parameters = versions.present
         self.timeout_ms: int = whole_ms(policy.timeout)
         self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock
         self.limit: str | None = policy.limit
         """The name of the job's limit."""
-        self._inputs = inputs
+        self._versions = versions
         self.kept_result = result
         """What is kept of what the handler returns. None if nothing is."""
 
@@ -157,7 +391,7 @@ class Job(Generic[In, H]):
             """Raise DirectCall, because other libraries have this word for `enqueue`."""
             raise DirectCall(
                 f"job {self.name!r}: .delay(…), .send(…), .apply_async(…) and .defer(…) belong to other libraries; "
-                f"write .enqueue(…) or await .aenqueue(…), with delay=60 to run it a minute later"
+                f"write .enqueue(…) or await .aenqueue(…), or .using(delay=60).enqueue(…) to run it a minute later"
             )
 
         send = apply_async = defer = defer_async = delay
@@ -182,53 +416,60 @@ class Job(Generic[In, H]):
         return self._handler is not None
 
     @property
-    def is_async(self) -> bool:
-        """Whether the handler is a coroutine function."""
-        return self._signature is not None and self._signature.is_async
-
-    @property
-    def input_name(self) -> str | None:
-        """The name of the handler's parameter for the input. None without an input, or without a handler."""
-        return None if self._signature is None else self._signature.input_name
-
-    @property
     def wants_context(self) -> bool:
         """Whether the handler takes a Context."""
-        return self._signature is not None and self._signature.wants_context
+        return self.parameters.context is not None
 
-    def arguments(self, input: object, context: object) -> tuple[object, ...]:
-        """Return the handler's arguments in the order in which it takes them."""
-        if self._signature is None:
-            raise DeclarationError(f"job {self.name!r} has no handler to call")
-        return self._signature.arguments(input, context)
+    def caller(self, result_max: int) -> Callable[[Arguments, Any], Any]:
+        """Return the function that every executor calls with decoded arguments and a Context.
+
+        It is async if the handler is, and returns None or an outcome. A kept result can have `result_max` bytes.
+        """
+        handler: Any = self.handler
+        call = self.parameters.call
+        outcome_of = ignore_result if self.kept_result is None else self.kept_result.outcome_of
+
+        async def run_async(arguments: Arguments, context: Any) -> Any:
+            return outcome_of(await call(handler, arguments, context), result_max)
+
+        def run(arguments: Arguments, context: Any) -> Any:
+            return outcome_of(call(handler, arguments, context), result_max)
+
+        return run_async if self.is_async else run
 
     # --- payloads -----------------------------------------------------------------------------------------
 
     @property
     def fields(self) -> tuple[str, ...]:
-        """The names that a lock or a limit can use: the fields of the input, or the name of a single value."""
-        return self.wire.fields or (() if self.input_name is None else (self.input_name,))
+        """The names that a lock or a limit can use: the parameters, and the fields of the first one."""
+        return tuple(dict.fromkeys((*self.parameters.names, *self.parameters.fields)))
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
-        """The fingerprint of the present input type, then those of the types in `accepts`."""
-        return self._inputs.fingerprints
+        """The fingerprint of the present parameters, then those of the signatures in `accepts`."""
+        return tuple(self._versions.declared)
 
-    def knows(self, fingerprint: str) -> bool:
-        """Return whether a payload with this fingerprint can be decoded."""
-        return self._inputs.knows(fingerprint)
+    def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
+        """Return whether payloads with this fingerprint can be decoded, given the stored schemas by fingerprint."""
+        return self._versions.knows(fingerprint, schemas)
 
-    def decode(self, fingerprint: str, payload: bytes | str) -> In:
-        """Decode a stored payload. An earlier input type is converted to the present one.
+    def decode(self, fingerprint: str, payload: bytes | str) -> Arguments:
+        """Return the arguments of a stored payload by name. Those of a signature in `accepts` are converted.
 
-        Raises CorruptPayload; LookupError for an unknown fingerprint; TypeError if an upgrade function returns another
-        type; and whatever an upgrade function raises.
+        Raises CorruptPayload; LookupError unless the job `knows` the fingerprint; TypeError if an upgrade function
+        returns something else than arguments of this job; and whatever an upgrade function raises.
         """
-        return self._inputs.decode(fingerprint, payload)
+        return self._versions.decode(fingerprint, payload, self._encode_upgraded)
+
+    def _encode_upgraded(self, value: object) -> str:
+        if isinstance(value, Call) and value.job is self and not value.needs_batch:
+            return value.request.payload
+        args = (value,) if self.parameters.names or value is not None else ()
+        return self.parameters.encode(self.parameters.bind(args, {}))
 
     def limits_of(self, payload: str) -> tuple[str | None, str | None]:
         """Return the names of the lock and of the limit that a record with this payload gets."""
-        values = values_of(payload, None if self.wire.payload_class else self.input_name)
+        values = self.parameters.template_values(payload)
         lock, limit = self.limit_texts()
         lock, limit = fill(lock, values), fill(limit, values) or self.limit
         for what, name in (("lock", lock), ("limit", limit)):
@@ -256,99 +497,6 @@ class Job(Generic[In, H]):
             return f"{self.where}: there is no limit {self.limit!r}{there}"
         why = None if limit.per is None else limit.per.unknown_field(self.fields)
         return None if why is None else f"{self.where}: {why}"
-
-    # --- enqueueing ---------------------------------------------------------------------------------------
-
-    @overload
-    def enqueue(
-        self: Job[None, Any],
-        input: None = None,
-        *,
-        connection: SyncConnection | None = None,
-        detached: bool = False,
-        **options: Unpack[EnqueueOptions],
-    ) -> Enqueued: ...
-    @overload
-    def enqueue(
-        self,
-        input: In,
-        *,
-        connection: SyncConnection | None = None,
-        detached: bool = False,
-        **options: Unpack[EnqueueOptions],
-    ) -> Enqueued: ...
-    def enqueue(
-        self, input: Any = _MISSING, *more: Any, connection: object = None, detached: bool = False, **options: Any
-    ) -> Enqueued:
-        """Add one record of this job.
-
-        Arguments: `input` is what the handler takes. `connection` is a SQLAlchemy Session, scoped_session or
-        Connection: the record is written in its transaction. Without it the record joins the connection that
-        `app.bind` has bound, or else gets a short transaction of its own. `detached` ignores a bound connection. The
-        other options are those of `EnqueueOptions`.
-
-        Returns `Enqueued`, also for a duplicate. Before anything is written, raises EncodeError, EnqueueValueError,
-        ConnectionTypeError, WrongDatabase, NotIncluded or NotMigrated; while it is written, EnqueueBusy or
-        TransactionConflict.
-        """
-        app = self._app()
-        self._refuse(more)
-        return app.enqueue(self, self._requests(app, [(input, options)], many=False), connection, detached)[0]
-
-    @overload
-    async def aenqueue(
-        self: Job[None, Any],
-        input: None = None,
-        *,
-        connection: AnyAsyncConnection | None = None,
-        detached: bool = False,
-        **options: Unpack[EnqueueOptions],
-    ) -> Enqueued: ...
-    @overload
-    async def aenqueue(
-        self,
-        input: In,
-        *,
-        connection: AnyAsyncConnection | None = None,
-        detached: bool = False,
-        **options: Unpack[EnqueueOptions],
-    ) -> Enqueued: ...
-    async def aenqueue(
-        self, input: Any = _MISSING, *more: Any, connection: object = None, detached: bool = False, **options: Any
-    ) -> Enqueued:
-        """`enqueue` from a coroutine. `connection` is an AsyncSession, async_scoped_session or AsyncConnection."""
-        app = self._app()
-        self._refuse(more)
-        return (await app.aenqueue(self, self._requests(app, [(input, options)], many=False), connection, detached))[0]
-
-    def enqueue_many(
-        self,
-        items: Iterable[In | tuple[In, EnqueueOptions]],
-        *,
-        connection: SyncConnection | None = None,
-        detached: bool = False,
-        batch: Batch | None = None,
-    ) -> list[Enqueued]:
-        """Add any number of records, many with each statement.
-
-        `items` are inputs, or pairs of an input and its `EnqueueOptions`. `batch` is the batch of all of them. Returns
-        one `Enqueued` for each, in order. If one item is invalid, nothing is written, and the error's message names its
-        index. Otherwise as `enqueue`.
-        """
-        app = self._app()
-        return app.enqueue(self, self._requests(app, items, batch=batch), connection, detached)
-
-    async def aenqueue_many(
-        self,
-        items: Iterable[In | tuple[In, EnqueueOptions]],
-        *,
-        connection: AnyAsyncConnection | None = None,
-        detached: bool = False,
-        batch: Batch | None = None,
-    ) -> list[Enqueued]:
-        """`enqueue_many` from a coroutine."""
-        app = self._app()
-        return await app.aenqueue(self, self._requests(app, items, batch=batch), connection, detached)
 
     # --- results ------------------------------------------------------------------------------------------
 
@@ -388,50 +536,3 @@ class Job(Generic[In, H]):
                 f"call app.include(jobs), or name the module in App(include=[…]), and import the application"
             )
         return app
-
-    def _refuse(self, more: tuple[Any, ...]) -> None:
-        if more:
-            raise EnqueueTypeError(
-                f"job {self.name!r}: {len(more) + 1} values are given, and a job takes one input; put them into one "
-                f"payload class, for example a dataclass, and write options by name, as in connection=session"
-            )
-
-    def _requests(
-        self, app: Enqueuer, items: Iterable[Any], *, many: bool = True, batch: Batch | None = None
-    ) -> list[EnqueueRequest]:
-        """Check and encode inputs, or pairs of an input and its options."""
-        requests: list[EnqueueRequest] = []
-        for index, item in enumerate(items):
-            try:
-                value, options = split_item(item)
-                if batch is not None:
-                    options = {"batch": batch, **options}
-                requests.append(self._request(value, options, app.payload_max))
-            except (EncodeError, EnqueueValueError) as error:
-                error.args = (f"job {self.name!r}{f', item {index}' if many else ''}: {error}",)
-                raise
-        return requests
-
-    def _request(self, value: Any, options: Mapping[str, object], payload_max: int) -> EnqueueRequest:
-        wire: WireType[Any] = self.wire
-        if value is _MISSING:
-            if self.takes_input:
-                raise EnqueueTypeError(f"the input is missing; this job takes {wire.name}")
-            value = None
-        elif value is not None and not self.takes_input:
-            raise EnqueueTypeError(
-                f"this job takes no input, but was given a value of type {type(value).__name__}; leave it out, or "
-                f"write connection=… if it is your session"
-            )
-        payload = wire.encode(value, payload_max)
-        request = EnqueueRequest(payload, wire.fingerprint, None, None, None, self.priority, self.queue, None)
-        if self.lock is not None or self.limit is not None:
-            request.lock, request.limit = self.limits_of(payload)
-        if options:
-            read_options(options, request)
-            if (lock := options.get("lock")) and any(f"{{{name}}}" in str(lock) for name in self.fields):
-                raise EnqueueValueError(
-                    f"lock is {shown(lock)}, and fields are filled only in the lock of the job itself; write the "
-                    f'value, for example lock=f"customer:{{order.customer}}"'
-                )
-        return request

@@ -28,7 +28,8 @@ from rowlock.model.validation import (
 MAX_ATTEMPTS = 100
 TIMEOUT_MAX = timedelta(seconds=3600)
 DEDUPE_MAX = timedelta(days=3_650)
-Upgrade = Callable[[Any], Any]
+Earlier = Callable[..., Any] | tuple[Any, Callable[[Any], Any]]
+"""An entry of `accepts`."""
 
 
 class DeclareOptions(TypedDict, total=False):
@@ -43,8 +44,9 @@ class DeclareOptions(TypedDict, total=False):
     """1 ms..3,600 s, counted from the handler's start."""
     aliases: Sequence[str]
     """Earlier names of the job. Records that were stored under them still belong to it."""
-    accepts: Sequence[tuple[type[Any] | None, Upgrade]]
-    """Earlier input types, each with a function that converts them to the present one."""
+    accepts: Sequence[Earlier]
+    """Converters for waiting jobs of earlier signatures. Each is a function with the earlier parameters, or a pair of
+    the only parameter's earlier type and a function. It returns the job's `prepare(…)`, or its first argument."""
     database: str
     """The configured database that keeps the records. If not given, the group's."""
     queue: str
@@ -62,7 +64,7 @@ class DeclareOptions(TypedDict, total=False):
     transactional: bool
     """Run the handler in a transaction that commits together with the settlement, or not at all."""
     lock: str | None
-    """Of all records with the same lock, one runs at a time: "customer:{customer}", with fields of the input."""
+    """Of all records with the same lock, one runs at a time: "customer:{customer}", filled from the arguments."""
     limit: str | None
     """The name of an `app.limit(…)`, which says how many records run at once or start in a window of time."""
     executor: Literal["thread", "process"] | None
@@ -77,7 +79,7 @@ class JobOptions(DeclareOptions, total=False):
     schedule: str | Cron | None
     """Five cron fields in UTC, for example "0 9 * * 1-5", or `Cron("0 9 * * 1-5", zone="Europe/Berlin")`.
 
-    Each matching minute makes a record. The job takes no input.
+    Each matching minute makes a record. All parameters of the job need defaults.
     """
     catch_up: Literal["all", "latest", "none"] | None
     """Which minutes get a record late if no worker ran at the time: all (if not given), the latest or none."""
@@ -85,16 +87,11 @@ class JobOptions(DeclareOptions, total=False):
     """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
     overlap: Literal["allow", "skip"] | None
     """With "skip", no record is made while the previous one is pending or running. "allow" if not given."""
-
-
-class ResultOptions(JobOptions, total=False):
-    """The options of a job whose handler returns a result."""
-
-    keep_result: Required[timedelta | float | str]
+    keep_result: timedelta | float | str | None
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a text such as "1h"."""
 
 
-_OPTIONS = frozenset(get_type_hints(ResultOptions)) - {"name"}
+_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +101,7 @@ class Policy:
     max_attempts: int
     timeout: timedelta
     aliases: tuple[str, ...]
-    accepts: tuple[tuple[Any, Upgrade], ...]
+    accepts: tuple[Earlier, ...]
     database: str
     queue: str
     priority: int
@@ -195,12 +192,15 @@ def _aliases(value: object, *, job: str, name: str) -> tuple[str, ...]:
     return tuple(aliases)
 
 
-def _accepts(value: object, *, job: str) -> tuple[tuple[Any, Upgrade], ...]:
-    usage = "give pairs of an earlier input type and a function that converts it, for example ((Old, upgrade),)"
+def _accepts(value: object, *, job: str) -> tuple[Earlier, ...]:
+    usage = "give functions with the earlier parameters, or pairs of a type and a function: ((Old, upgrade),)"
     if isinstance(value, str) or not isinstance(value, Sequence):
         raise DeclarationTypeError(f"{job}: accepts is {shown(value)}; {usage}")
-    pairs: list[tuple[Any, Upgrade]] = []
+    pairs: list[Earlier] = []
     for pair in cast("Sequence[object]", value):
+        if callable(pair) and not isinstance(pair, type):
+            pairs.append(pair)
+            continue
         if not isinstance(pair, tuple) or len(cast("tuple[object, ...]", pair)) != 2:
             raise DeclarationTypeError(f"{job}: accepts has {shown(cast('object', pair))} in it; {usage}")
         old, upgrade = cast("tuple[Any, object]", pair)

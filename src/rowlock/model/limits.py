@@ -19,7 +19,6 @@ RATE_MAX = 1_000_000
 NAME_MAX = 128
 EVERY_MIN, EVERY_MAX = timedelta(seconds=1), timedelta(days=366)
 _FIELD = re.compile(r"\{([^{}]*)\}")
-_from_json = msgspec.json.Decoder().decode
 
 
 class Template:
@@ -38,7 +37,7 @@ class Template:
         """Say which of its fields the job's input doesn't have, or return None."""
         for name in self.fields:
             if name not in fields:
-                there = f"the input has only {', '.join(fields)}" if fields else "the job's input has no fields"
+                there = f"the job has only {', '.join(fields)}" if fields else "the job has no parameters"
                 return f"{self._what} is {self.text!r}, but {there}"
         return None
 
@@ -48,12 +47,6 @@ def fill(text: str | None, values: Mapping[str, Any]) -> str | None:
     if text is None or any(values.get(name) is None for name in _FIELD.findall(text)):
         return None
     return _FIELD.sub(lambda field: _as_text(values[field[1]]), text)
-
-
-def values_of(payload: str, input_name: str | None = None) -> Mapping[str, Any]:
-    """Return the fields of an encoded input by name. A single value has the name of the handler's parameter."""
-    value = _from_json(payload)
-    return {input_name: value} if input_name is not None else value
 
 
 def _as_text(value: Any) -> str:

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from datetime import timedelta
-from typing import Any
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, cast
 
 from rowlock.errors import CorruptPayload, EncodeError, ResultError
 from rowlock.model.durations import whole_ms
-from rowlock.model.outcomes import Result
+from rowlock.model.outcomes import Outcome, Result
 from rowlock.model.payload.codec import WireType, wire_type
 from rowlock.model.settlement import is_outcome
+
+
+def ignore_result(value: object, _max_bytes: int) -> object:
+    """Return the outcome of a handler whose result nobody keeps: None, which is success, for an ordinary value.
+
+    Two mistakes are passed on, and fail the attempt: a coroutine or generator that never ran, and `return Retry`.
+    """
+    if issubclass(type(value), (Outcome, CoroutineType, GeneratorType, AsyncGeneratorType)):
+        return value
+    return value if issubclass(type(value), type) and issubclass(cast("type", value), Outcome) else None
 
 
 class KeptResult:
@@ -24,31 +34,14 @@ class KeptResult:
         self._wire: WireType[Any] = wire_type(tp, where=f"{job}: the result", localns=names)
         self._keep_ms = whole_ms(keep)
 
-    def kept_from(self, handler: Callable[..., Any], most: int) -> Callable[..., Any]:
-        """Return `handler` in a form that returns its result as an outcome, of at most so many bytes.
-
-        So a result that can't be stored is the handler's own failure: it is logged, undone and tried again like others.
-        """
-
-        def kept(value: Any) -> Any:
-            if is_outcome(value):
-                return value
-            try:
-                return Result(self._wire.encode(value, most), self._keep_ms)
-            except EncodeError as error:
-                raise ResultError(f"the handler's result can't be kept: {error}") from None
-
-        if inspect.iscoroutinefunction(handler):
-
-            async def run_async(*arguments: Any) -> Any:
-                return kept(await handler(*arguments))
-
-            return run_async
-
-        def run(*arguments: Any) -> Any:
-            return kept(handler(*arguments))
-
-        return run
+    def outcome_of(self, value: Any, max_bytes: int) -> Any:
+        """Return what the handler returned as an outcome. Raises `ResultError` if it can't be stored."""
+        if is_outcome(value):
+            return value
+        try:
+            return Result(self._wire.encode(value, max_bytes), self._keep_ms)
+        except EncodeError as error:
+            raise ResultError(f"the handler's result can't be kept: {error}") from None
 
     def decode(self, text: bytes | str) -> Any:
         """Return a stored result. Raises `CorruptPayload` if it doesn't fit the type that the handler returns now."""

@@ -1,4 +1,4 @@
-"""Read a handler's signature: which parameter is the input, which one the Context, and what it may return.
+"""Read a handler's signature: its parameters with their types, and what it returns.
 
 Each refusal happens when the job is declared, and names the job, the parameter and the rule.
 """
@@ -28,15 +28,13 @@ _KINDS = {
 
 @dataclass(frozen=True, slots=True)
 class Signature:
-    """The parameters of a handler. `input_type` has no meaning while `input_name` is None."""
+    """The parameters of a queue table's handler. `input_type` has no meaning while `input_name` is None."""
 
     is_async: bool
     input_name: str | None
     input_type: Any
     wants_context: bool
     context_first: bool
-    result_type: Any = None
-    """What the handler returns beside outcomes. It has a meaning only if the job keeps its result."""
 
     def arguments(self, input: object, context: object) -> tuple[object, ...]:
         """Return the handler's arguments in its own order."""
@@ -47,13 +45,10 @@ class Signature:
         return (context, input) if self.context_first else (input, context)
 
 
-def read_signature(
-    handler: Callable[..., Any], *, job: str, names: Mapping[str, Any], many: bool = False, keeps_result: bool = False
-) -> Signature:
-    """Read the signature of `handler`. `job` begins each message, and `names` are those of `names_around`.
+def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any], many: bool = False) -> Signature:
+    """Read the signature of a queue table's handler. `job` and `names` are as for `read_parameters`.
 
     With `many`, the handler takes a list of records, and may return one outcome for all or a list with one for each.
-    With `keeps_result`, it returns a result, an outcome or both.
     Raises `DeclarationError`, and `DeclarationTypeError` for a wrong type.
     """
     function = require_function(handler, job=job)
@@ -77,7 +72,7 @@ def read_signature(
     if len(contexts) > 1:
         raise DeclarationError(f"{job}: parameters {' and '.join(map(repr, contexts))} are both a Context; {_SHAPE}")
     returned = _resolve(function, "return", signature.return_annotation, names, job=job)
-    result_type = _result_type(returned, job=job) if keeps_result else _require_outcome(returned, job=job, many=many)
+    _require_outcome(returned, job=job, many=many)
     input_name = next(iter(inputs), None)
     return Signature(
         is_async=inspect.iscoroutinefunction(handler),
@@ -85,8 +80,41 @@ def read_signature(
         input_type=None if input_name is None else inputs[input_name],
         wants_context=bool(contexts),
         context_first=bool(contexts) and next(iter(signature.parameters)) == contexts[0],
-        result_type=result_type,
     )
+
+
+def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> list[inspect.Parameter]:
+    """Return the parameters of a job's handler, with annotations resolved. Raises `DeclarationError`.
+
+    `job` begins each message, and `names` are those of `names_around`.
+    """
+    function = require_function(handler, job=job)
+    return [
+        each
+        if each.annotation is inspect.Parameter.empty
+        else each.replace(annotation=_resolve(function, name, each.annotation, names, job=job))
+        for name, each in signature_of(handler).parameters.items()
+    ]
+
+
+def signature_of(handler: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of the wrapped function, or of a wrapper that visibly takes other arguments."""
+    inner = inspect.signature(handler)
+
+    def differs(wrapper: Callable[..., Any]) -> bool:
+        if not isinstance(wrapper, types.FunctionType):
+            return False
+        own = inspect.signature(wrapper, follow_wrapped=False).parameters.values()
+        passes_on = any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own)
+        return not passes_on and len(own) != len(inner.parameters)
+
+    found = inspect.unwrap(handler, stop=differs)
+    return inspect.signature(found, follow_wrapped=False) if hasattr(found, "__wrapped__") else inner
+
+
+def is_annotated_as(cls: type, annotation: Any) -> bool:
+    """Return whether an annotation is `cls` or `cls | None`."""
+    return [plain_type(each) for each in members_of(annotation) if each is not type(None)] == [cls]
 
 
 def names_around(handler: object, local_names: Mapping[str, Any]) -> dict[str, Any]:
@@ -110,7 +138,7 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
 
     Raises `DeclarationTypeError` for anything else.
     """
-    function = inspect.unwrap(handler) if isinstance(handler, types.FunctionType) else handler
+    function = inspect.unwrap(handler) if callable(handler) else handler
     instead = "write a plain function in a module"
     if isinstance(handler, functools.partial):
         what, instead = "a functools.partial", "write a function that calls it"
@@ -123,7 +151,7 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
     elif (owner := function.__qualname__.rpartition(".")[0]) and not owner.endswith("<locals>"):
         what = f"the method {function.__qualname__}"
     elif any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (handler, function)):
-        what, instead = "a generator", _RETURNS
+        what, instead = "a generator", "nothing would iterate it, so write a function without yield"
     elif inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(handler):
         what, instead = "a sync wrapper around an async function", "make the decorator's wrapper async"
     else:
@@ -179,12 +207,12 @@ def name_of(annotation: Any) -> str:
     return annotation.__name__ if isinstance(annotation, type) else str(annotation)
 
 
-def _members(annotation: Any) -> Iterator[Any]:
-    """Yield the types that a return annotation allows: the members of a union, or the only one."""
+def members_of(annotation: Any) -> Iterator[Any]:
+    """Yield the types that an annotation allows: the members of a union, or the only one."""
     plain = plain_type(annotation)
     if get_origin(plain) in (Union, types.UnionType):
         for member in get_args(plain):
-            yield from _members(member)
+            yield from members_of(member)
     elif plain is not NoReturn and plain is not Never:
         yield annotation
 
@@ -196,7 +224,7 @@ def _is_outcome(annotation: Any) -> bool:
 
 def _require_outcome(annotation: Any, *, job: str, many: bool = False) -> None:
     """Check the return annotation. Without one nothing is promised, and the attempt checks the returned value."""
-    for member in _members(annotation):
+    for member in members_of(annotation):
         plain = plain_type(member)
         if plain is None or plain is type(None) or _is_outcome(plain):
             continue
@@ -205,17 +233,18 @@ def _require_outcome(annotation: Any, *, job: str, many: bool = False) -> None:
             continue
         raise DeclarationTypeError(
             f"{job}: the return annotation has {name_of(plain)} in it, but {_RETURNS}"
-            f"{', or a list with one for each record' if many else ''}; to keep a job's result, declare the job with "
-            f'keep_result="1h"'
+            f"{', or a list with one for each record' if many else ''}"
         )
 
 
-def _result_type(annotation: Any, *, job: str) -> Any:
-    """Return what the annotation allows beside outcomes."""
-    results = [member for member in _members(annotation) if not _is_outcome(member)]
+def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> Any:
+    """Return what a handler returns beside outcomes: a type, None for nothing, or Any without an annotation."""
+    function = require_function(handler, job=job)
+    annotation = inspect.signature(function).return_annotation
+    if annotation is inspect.Signature.empty:
+        return Any
+    members = members_of(_resolve(function, "return", annotation, names, job=job))
+    results = [member for member in members if not _is_outcome(member)]
     if all(member is None or member is type(None) for member in results):
-        raise DeclarationError(
-            f"{job}: keep_result is given, but the return annotation names no result; annotate the handler with the "
-            f"type that it returns, or leave keep_result out"
-        )
+        return None
     return Union[tuple(results)]  # noqa: UP007  # the members are known only now

@@ -7,29 +7,24 @@ for. While that one hasn't ended, nobody looks at the others.
 
 from __future__ import annotations
 
-import json
-import secrets
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState, NotFound
 from rowlock.model.batches import BatchEnded
-from rowlock.model.limits import fill, values_of
-from rowlock.model.payload.codec import wire_type
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.fingerprints import stored_form
-from rowlock.store.types import Row, one_of
+from rowlock.store.types import one_of
 
 if TYPE_CHECKING:
-    from rowlock.model.job import Job
     from rowlock.store.db import Db
 
 PAGE = 100
@@ -39,16 +34,18 @@ CHUNK = 1_000
 ENDED = (State.SUCCEEDED, State.DEAD, State.CANCELLED)
 NOT_ENDED = (State.PENDING, State.RUNNING, State.BLOCKED)
 PURGED = "purged"
-PAYLOAD = wire_type(BatchEnded, where="the end of a batch")
 
 
 class Then(NamedTuple):
     """The record that the end of a batch has enqueued."""
 
     batch: int
-    id: int
     job: str
-    queue: str
+    request: EnqueueRequest
+    enqueued: Enqueued
+
+
+EnqueueCallback = Callable[[Connection, "Db", str, BatchEnded], Then]
 
 
 class Look(NamedTuple):
@@ -93,15 +90,9 @@ class BatchStatus:
 # --- making a batch, and adding records --------------------------------------------------------------------------
 
 
-def begin(conn: Connection, db: Db, then: Job[Any, Any]) -> int:
-    """Write a new batch, and return its id. `then` is enqueued when it ends, with the options that it has now."""
-    lock, limit = then.limit_texts()
-    row = Row(
-        then.name, stored_form(PAYLOAD.fingerprint, lock, limit), "", None, then.queue, then.priority, None, None,
-        then.max_attempts, then.timeout_ms, None, "", lock_name=lock, limit_name=limit,
-    )  # fmt: skip
-    # In ASCII: the character set of a caller's session may lack other characters.
-    values = {"job": db.dialect.as_text(then.name), "request": json.dumps(row._asdict())}
+def begin(conn: Connection, db: Db, job: str, callback: str) -> int:
+    """Write a new batch with its encoded callback, and return its id."""
+    values = {"job": db.dialect.as_text(job), "request": callback}
     made = conn.execute(schema.batch.insert().values(created_at=database_now(conn, db), **values))
     key = made.inserted_primary_key
     assert key is not None
@@ -147,25 +138,25 @@ SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.job_id)
 """Count the records of a batch by state. One statement sees all of them at one time."""
 
 
-def end_batches(conn: Connection, db: Db, after: int = 0) -> Look:
+def end_ready(conn: Connection, db: Db, after: int, enqueue: EnqueueCallback) -> Look:
     """End the batches above the id `after` whose records have all ended. Enqueue the last record of each."""
     ids = [row[0] for row in fetch(conn, text(_READY), {"after": after})]
     ended: list[Then] = []
     for id in ids:
         with db.transaction(conn):
-            then = _end(conn, db, id)
+            then = _end(conn, db, id, enqueue)
         if then is not None:
             ended.append(then)
     return Look(ended, ids[-1] if len(ids) == PAGE else 0)
 
 
-def end_empty(conn: Connection, db: Db, id: int) -> Then | None:
+def end_empty(conn: Connection, db: Db, id: int, enqueue: EnqueueCallback) -> Then | None:
     """End a batch of this transaction if it has no record."""
     there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
-    return _end(conn, db, id) if there is None else None
+    return _end(conn, db, id, enqueue) if there is None else None
 
 
-def _end(conn: Connection, db: Db, id: int) -> Then | None:
+def _end(conn: Connection, db: Db, id: int, enqueue: EnqueueCallback) -> Then | None:
     """End a batch, or note which record it waits for. Do nothing if somebody has locked it, or has ended it."""
     c = schema.batch.c
     wanted = select(c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
@@ -187,21 +178,14 @@ def _end(conn: Connection, db: Db, id: int) -> Then | None:
     if any(state in counts for state in NOT_ENDED):  # replayed just now, or added by one that has ended since
         return None
     ended = BatchEnded(id, *(counts[state].number if state in counts else 0 for state in (*ENDED, PURGED)))
-    # A later version of the library may have written more than this one knows.
-    known = {name: value for name, value in json.loads(request).items() if name in Row._fields}
-    row = Row(**known)._replace(payload=PAYLOAD.encode(ended), nonce=secrets.token_hex(16))
-    values = values_of(row.payload)
-    lock = fill(row.lock_name, values)
-    limit = fill(row.limit_name, values) or (row.limit_name and row.limit_name.partition(":")[0])
-    row = row._replace(lock_name=lock, limit_name=limit, fingerprint=stored_form(PAYLOAD.fingerprint, lock, limit))
-    [made] = db.dialect.insert(conn, db, [row])
+    then = enqueue(conn, db, request, ended)
     conn.execute(
         schema.batch.update().where(c.id == id).values(
-            ended_at=database_now(conn, db), waits_for=None, job_id=made.id, succeeded=ended.succeeded, dead=ended.dead,
-            cancelled=ended.cancelled, purged=ended.purged,
+            ended_at=database_now(conn, db), waits_for=None, job_id=then.enqueued.id, succeeded=ended.succeeded,
+            dead=ended.dead, cancelled=ended.cancelled, purged=ended.purged,
         )
     )  # fmt: skip
-    return Then(id, made.id, row.job, row.queue)
+    return then
 
 
 def _counts(conn: Connection, id: int) -> dict[str, _Count]:

@@ -35,6 +35,10 @@ class Db:
         """Whether the next transaction may be in another session. Without the setting, the first connection tells."""
         self.pooler_declared = pooler
         """Whether the settings name a transaction pooler. One that was only found may keep a client in its session."""
+        self.payload_schemas: dict[str, str] = {}
+        """The schemas of payloads that are known to be committed, by fingerprint."""
+        self.save_schemas_after = 0.0
+        """Until then (monotonic), enqueues don't try to store a schema, because the last try failed."""
         self.dialect: Dialect = dialect_for(url)
         """Chosen by the URL at first. From the first connection on, the server's own version text decides."""
         self.hints: dict[Hashable, tuple[int, ...]] = {}

@@ -7,28 +7,27 @@ together, because programs with the old and the new name may run at the same tim
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from msgspec.structs import replace
 from sqlalchemy import ColumnElement, LargeBinary, column, literal_column, select
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
 from rowlock.model.cron.catch_up import plan
 from rowlock.model.cron.schedule import Schedule, floor_minute
-from rowlock.model.durations import whole_ms
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.fingerprints import stored_form
+from rowlock.store.jobs.insert import Insertion
 from rowlock.store.operation import Operation, Step
-from rowlock.store.types import Row
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -66,7 +65,8 @@ class Look(NamedTuple):
 class Made(NamedTuple):
     """The result of one pass of one schedule."""
 
-    ids: list[int]
+    requests: list[EnqueueRequest]
+    enqueued: list[Enqueued]
     """The records that it made."""
     left_out: int
     """The number of missed minutes that `catch_up` skips."""
@@ -153,7 +153,12 @@ def _insert(conn: Connection, db: Database, rows: list[dict[str, Any]]) -> None:
 
 
 def materialise(
-    conn: Connection, db: Database, job: AnyJob, look: Look, advanced: Callable[[], None] = lambda: None
+    conn: Connection,
+    db: Database,
+    job: AnyJob,
+    look: Look,
+    new_request: Callable[[], EnqueueRequest],
+    advanced: Callable[[], None] = lambda: None,
 ) -> Made | None:
     """Make the due records of one schedule. `look` has its cursors, and `advanced` is called before the commit.
 
@@ -171,10 +176,11 @@ def materialise(
         minutes = planned.minutes
         if _schedule(job).overlap == "skip" and minutes:
             minutes = [] if _is_active(conn, last.last_id) else minutes[:1]
-        ids = [made.id for made in db.dialect.insert(conn, db, _rows(job, minutes))] if minutes else []
-        _advance(conn, db, cursors, planned.cursor, now, (minutes[-1], ids[-1]) if minutes else None)
+        requests = [replace(new_request(), run_at=minute) for minute in minutes]
+        enqueued = _enqueue(conn, db, job, requests)
+        _advance(conn, db, cursors, planned.cursor, now, (minutes[-1], enqueued[-1].id) if minutes else None)
         advanced()
-    return Made(ids, planned.left_out, len(planned.minutes) - len(minutes), last.last_minute)
+    return Made(requests, enqueued, planned.left_out, len(planned.minutes) - len(minutes), last.last_minute)
 
 
 def _lock(conn: Connection, db: Database, job: AnyJob, look: Look) -> list[Cursor]:
@@ -190,17 +196,10 @@ def _is_active(conn: Connection, id: int | None) -> bool:
     return conn.execute(select(schema.job.c.state).where(schema.job.c.id == id)).scalar() in ACTIVE
 
 
-def _rows(job: AnyJob, minutes: Sequence[datetime]) -> list[Row]:
-    payload, nonce = job.wire.encode(None), secrets.token_hex(12)
-    lock, limit = job.limits_of(payload)
-    fingerprint = stored_form(job.wire.fingerprint, lock, limit)
-    return [
-        Row(
-            job.name, fingerprint, payload, None, job.queue, job.priority, minute, None, job.max_attempts,
-            whole_ms(job.timeout), None, f"{nonce}{n:08x}", exact=True, lock_name=lock, limit_name=limit,
-        )
-        for n, minute in enumerate(minutes)
-    ]  # fmt: skip
+def _enqueue(conn: Connection, db: Database, job: AnyJob, requests: Sequence[EnqueueRequest]) -> list[Enqueued]:
+    insertion = Insertion(db, job, requests, exact=True)
+    insertion.join(conn)
+    return insertion.results()
 
 
 def _advance(
@@ -228,9 +227,9 @@ def forget(db: Database, name: str, by: str | None) -> Operation[None]:
     yield Step(lambda conn: _forget(conn, db, name, by))
 
 
-def run_now(db: Database, job: AnyJob, by: str | None) -> Operation[int]:
-    """Make one extra record, due now, and return its id. The cursor stays where it is."""
-    made: int = yield Step(lambda conn: _run_now(conn, db, job, by))
+def run_now(db: Database, job: AnyJob, request: EnqueueRequest, by: str | None) -> Operation[Enqueued]:
+    """Make one extra record, due now. The cursor stays where it is."""
+    made: Enqueued = yield Step(lambda conn: _run_now(conn, db, job, request, by))
     return made
 
 
@@ -246,10 +245,10 @@ def resume(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
     return changed
 
 
-def _run_now(conn: Connection, db: Database, job: AnyJob, by: str | None) -> int:
-    [made] = db.dialect.insert(conn, db, _rows(job, [database_now(conn, db)]))
+def _run_now(conn: Connection, db: Database, job: AnyJob, request: EnqueueRequest, by: str | None) -> Enqueued:
+    [made] = _enqueue(conn, db, job, [replace(request, run_at=database_now(conn, db))])
     audit.note(conn, db, audit.Action.RUN, detail={"schedule": job.name}, by=by)
-    return made.id
+    return made
 
 
 def _set_paused(conn: Connection, db: Database, job: AnyJob, by: str | None, *, pause: bool) -> bool:

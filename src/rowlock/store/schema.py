@@ -191,6 +191,14 @@ known_job = Table(
     Column("announced_at", Instant, nullable=False),
 )
 
+payload_schema = Table(
+    "rowlock_payload_schema",
+    metadata,
+    Column("fingerprint", String(64), primary_key=True),
+    Column("definition", Text, nullable=False),
+)
+"""The schema behind each fingerprint, as JSON."""
+
 cancel = Table(
     "rowlock_cancel",
     metadata,

@@ -18,7 +18,7 @@ MOST = 10
 
 
 def wrong_number(
-    job: Job[Any, Any], wanted: Wanted, count: int | None, found: Sequence[EnqueuedRecord[Any]],
+    job: Job[Any, Any], wanted: Wanted, count: int | None, found: Sequence[EnqueuedRecord],
     numbers: Mapping[str, int], now: datetime,
 ) -> str:  # fmt: skip
     """Say that not `count` records match (None: at least one). `numbers` counts the records of each job."""
@@ -38,7 +38,7 @@ def wrong_number(
     return "\n".join(lines)
 
 
-def unwanted(job: Job[Any, Any], wanted: Wanted, found: Sequence[EnqueuedRecord[Any]], now: datetime) -> str:
+def unwanted(job: Job[Any, Any], wanted: Wanted, found: Sequence[EnqueuedRecord], now: datetime) -> str:
     """Say that these records should not be there."""
     return "\n".join([f"expected no record of job {job.name!r}{wanted}, but found {len(found)}:", *_listed(found, now)])
 
@@ -55,7 +55,7 @@ def unseen(failures: Sequence[tuple[Record, BaseException]]) -> str:
     return "\n".join([*lines, "If they are expected, assert them, or allow them: allow_failures=True."])
 
 
-def _listed(found: Sequence[EnqueuedRecord[Any]], now: datetime, wanted: Wanted | None = None) -> list[str]:
+def _listed(found: Sequence[EnqueuedRecord], now: datetime, wanted: Wanted | None = None) -> list[str]:
     """Describe each record in a line. With `wanted`, a second line says where it differs."""
     lines: list[str] = []
     for each in found[:MOST]:

@@ -37,7 +37,6 @@ from rowlock.testing.work import AtWork
 from rowlock.worker.registry import jobs_of
 from rowlock.worker.worker import Worker
 
-In = TypeVar("In")
 T = TypeVar("T")
 
 MOST = 10_000
@@ -256,17 +255,17 @@ class TestApp:
                 raise AssertionError(said) from new[0].exception
             error.add_note(said)
 
-    def enqueued(self, job: Job[In, Any]) -> list[EnqueuedRecord[In]]:
-        """Return all records of a job in the order of their enqueueing. Each has its `input` and its `record`."""
+    def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedRecord]:
+        """Return all records of a job in the order of their enqueueing. Each has its `arguments` and its `record`."""
         return finding.of_job(self._of(job), job)
 
     def assert_enqueued(
-        self, job: Job[In, Any], *, where: Mapping[str, Any] | None = None, count: int | None = None,
+        self, job: Job[Any, Any], *, where: Mapping[str, Any] | None = None, count: int | None = None,
         key: str | None = None, queue: str | None = None, state: State | str | None = None,
-    ) -> list[EnqueuedRecord[In]]:  # fmt: skip
+    ) -> list[EnqueuedRecord]:  # fmt: skip
         """Assert that records of the job match, and return them: `count` of them, or at least one.
 
-        `where` names fields of the input and their values. Records in every state count, also those that have already
+        `where` names arguments, or fields of the first one. Records in every state count, also those that have already
         run, unless `state` is given. The message of the AssertionError shows the closest records.
         """
         db, wanted = self._of(job), finding.wanted(job, where, key, queue, state)

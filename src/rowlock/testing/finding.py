@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from sqlalchemy.engine import Connection
 
@@ -14,39 +13,46 @@ from rowlock.errors import KitTypeError, KitValueError
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.validation import shown
+from rowlock.store import payload_schemas
 from rowlock.store.admin import records
 from rowlock.store.admin.records import Filter, Record
 from rowlock.store.database import Database
-
-In = TypeVar("In")
 
 PAGE = 1_000
 
 
 @dataclass(frozen=True)
-class EnqueuedRecord(Generic[In]):
-    """A record of a job, with its decoded `input`."""
+class EnqueuedRecord:
+    """A record of a job, with its decoded `arguments`."""
 
     record: Record
-    _job: Job[In, Any] = field(repr=False, compare=False)
+    _job: Job[Any, Any] = field(repr=False, compare=False)
     _payload: bytes = field(repr=False, compare=False)
+    _schemas: Mapping[str, str] = field(repr=False, compare=False)
 
     @property
-    def input(self) -> In:
-        """The decoded input. Raises `CorruptPayload`, or LookupError if the job doesn't know this input type."""
-        if not self._job.knows(self.record.fingerprint):
-            raise LookupError(f"record {self.record.id} has an input type that job {self._job.name!r} does not know")
-        return self._job.decode(self.record.fingerprint, self._payload)
+    def arguments(self) -> dict[str, Any]:
+        """The arguments by name, with defaults. Raises `CorruptPayload`, or LookupError for an unknown signature."""
+        if not self._job.knows(self.record.fingerprint, self._schemas):
+            raise LookupError(f"record {self.record.id} has a signature that job {self._job.name!r} does not know")
+        parameters = self._job.parameters
+        values = parameters.defaults | self._job.decode(self.record.fingerprint, self._payload)
+        return {name: values[name] for name in parameters.names if name in values}
 
     @property
-    def is_single_value(self) -> bool:
-        """Whether the input has no fields."""
-        return self._job.wire.payload_class is None
+    def input(self) -> Any:
+        """The first argument, or None if there is none. Raises what `arguments` raises."""
+        return next(iter(self.arguments.values()), None)
+
+    def value_of(self, name: str) -> Any:
+        """Return an argument, or a field of the first one."""
+        return _get(self.input, name) if self._job.parameters.is_field(name) else self.arguments.get(name)
 
     def shown_input(self) -> str:
         """Return the input as text, or say that it can't be read."""
         try:
-            return repr(self.input)
+            arguments = self.arguments
+            return repr(self.input) if len(arguments) <= 1 else ", ".join(f"{n}={v!r}" for n, v in arguments.items())
         except Exception as error:  # noqa: BLE001 - this also calls the user's upgrade functions
             return f"its input can't be read ({type(error).__name__})"
 
@@ -56,12 +62,12 @@ class Wanted:
     """What a test asks for. None means anything."""
 
     where: Mapping[str, Any]
-    """Fields of the input. A single value goes by the name of the handler's parameter."""
+    """Arguments, or fields of the first one."""
     key: str | None
     queue: str | None
     state: str | None
 
-    def differences(self, found: EnqueuedRecord[Any]) -> list[str]:
+    def differences(self, found: EnqueuedRecord) -> list[str]:
         """Say where a record differs. Empty if it matches."""
         record = found.record
         own = {"key": record.key, "queue": record.queue, "state": str(record.state)}
@@ -73,13 +79,11 @@ class Wanted:
         if not self.where:
             return differences
         try:
-            input = found.input
+            values = {name: found.value_of(name) for name in self.where}
         except Exception:  # noqa: BLE001 - this also calls the user's upgrade functions
             return [*differences, found.shown_input()]
         return differences + [
-            f"{name} is {have!r}, not {want!r}"
-            for name, want in self.where.items()
-            if (have := input if found.is_single_value else _get(input, name)) != want
+            f"{name} is {have!r}, not {want!r}" for name, want in self.where.items() if (have := values[name]) != want
         ]
 
     def __str__(self) -> str:
@@ -92,23 +96,26 @@ def wanted(
     job: Job[Any, Any], where: Mapping[str, Any] | None, key: str | None, queue: str | None, state: State | str | None
 ) -> Wanted:
     """Check what a test asks for: a misspelt field must not make `refute_enqueued` pass. Raises `KitValueError`."""
-    names = _fields(job)
+    names = job.fields
     for name in where or {}:
         if name not in names:
-            there = f"only the fields {', '.join(names)}" if names else "no fields"
-            raise KitValueError(f"where names {name!r}, and the input of job {job.name!r} has {there}")
+            there = f"only {', '.join(names)}" if names else "no parameters"
+            raise KitValueError(f"where names {name!r}, and job {job.name!r} has {there}")
     if state is not None and state not in tuple(State):
         raise KitValueError(f"state is {shown(state)}; the states are {', '.join(State)}")
     return Wanted(where or {}, key, queue, None if state is None else str(state))
 
 
-def of_job(db: Database, job: Job[In, Any]) -> list[EnqueuedRecord[In]]:
+def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedRecord]:
     """Return the records of a job, under its name or an alias, in the order of their enqueueing."""
 
-    def read(conn: Connection, db: Database) -> list[EnqueuedRecord[In]]:
+    def read(conn: Connection, db: Database) -> list[EnqueuedRecord]:
         rows = [record for name in job.names for record in _all(conn, db, Filter(job=name))]
+        payload_schemas.load(conn, db, {record.fingerprint for record in rows})
         rows.sort(key=lambda record: record.id)
-        return [EnqueuedRecord(record, job, records.payload(conn, db, record.id)) for record in rows]
+        return [
+            EnqueuedRecord(record, job, records.payload(conn, db, record.id), db.payload_schemas) for record in rows
+        ]
 
     return db.run(read)
 
@@ -132,14 +139,6 @@ def _all(conn: Connection, db: Database, filter: Filter) -> Iterator[Record]:
         if page.next is None:
             return
         after = page.next
-
-
-def _fields(job: Job[Any, Any]) -> list[str]:
-    kind = job.wire.payload_class
-    if kind is None:
-        return [job.input_name] if job.input_name else []
-    # The names are enough. The annotations of a local class could not be evaluated here.
-    return list(dict.fromkeys(name for base in reversed(kind.__mro__) for name in inspect.get_annotations(base)))
 
 
 def _get(input: Any, name: str) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from rowlock.app import App
 from rowlock.errors import KitError
@@ -17,14 +17,12 @@ from rowlock.testing.crashes import Crashes
 from rowlock.testing.finding import require_job
 from rowlock.testing.snapshot import snapshot
 
-In = TypeVar("In")
-
 MOST = 10
 ROUNDS = 100
 """A record that is delayed this often counts as one that never ends."""
 
 
-def assert_idempotent(job: Job[In, Any], input: In, observe: Callable[[], object]) -> None:
+def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], object]) -> None:
     """Assert that a crash during the handler changes nothing in the end.
 
     First, the record runs once without a crash. Then it runs again and again, and each time the handler dies at another
@@ -32,15 +30,16 @@ def assert_idempotent(job: Job[In, Any], input: In, observe: Callable[[], object
     what `observe()` returns must equal what it returned after the first run.
 
     Use it inside a test case, whose tables have the same rows at the beginning of each run. What the handler does
-    elsewhere isn't undone, so let `observe` return it and clear it. Leave out times and generated ids. `input` is None
-    for a job without one. Call it from a sync test, also for an async handler. Raises an AssertionError with each point
+    elsewhere isn't undone, so let `observe` return it and clear it. Leave out times and generated ids. `input` is the
+    job's first argument, `job.prepare(…)` for several, or None for a job without any.
+
+    Call it from a sync test, also for an async handler. Raises an AssertionError with each point
     that makes a difference.
     """
     require_job(job)
     with ExitStack() as stack:
         t = _case_of(job, stack)
-        untyped: Any = job
-        id_: int = (untyped.enqueue(input) if job.takes_input else untyped.enqueue()).id
+        id_ = job.enqueue_many([input])[0].id
         restores = [stack.enter_context(snapshot(t.engine(name))) for name in t.databases]
         clean, points = Crashes(job), list[str]()
         expected = _run(t, job, id_, clean, observe)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from copy import copy
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -39,7 +40,7 @@ class JobHandler(HandlerSpec):
     ) -> None:  # fmt: skip
         self.job = job
         self.name = job.name
-        self.handler = job.handler if job.kept_result is None else job.kept_result.kept_from(job.handler, result_max)
+        self.handler = job.caller(result_max)
         self.is_async = job.is_async
         self.wants = job.wants_context
         self.transactional = job.transactional
@@ -48,13 +49,12 @@ class JobHandler(HandlerSpec):
         self.backoff = backoff
         self.lease_s = lease.total_seconds()
         self.overrun_s = overrun_s
-        self.arguments = job.arguments
         self.decode = _decoder(job, fingerprint)
 
 
 def _decoder(job: Job[Any, Any], fingerprint: str) -> Callable[[bytes | str], Any]:
-    if fingerprint == job.wire.fingerprint:
-        return job.wire.decode
+    if fingerprint == job.parameters.fingerprint:
+        return job.parameters.decode
     return lambda payload: job.decode(fingerprint, payload)
 
 
@@ -95,20 +95,22 @@ class JobRegistry:
     """Handlers of jobs take one record each."""
 
     def learn(self, found: Iterable[Pair]) -> set[Pair]:
-        """Add those of the pairs whose records can run here, because they lack only fields that have defaults now.
+        """Add those of the pairs whose records can run here, because their stored schema fits.
 
         Returns the new ones. They aren't known from the start, as each of them costs every claim a search.
         """
         new = {pair for pair in found if self.can_run(pair)} - self.pairs
         for pair in new:
-            plan = self.plans[pair] = self.plans[pair.job, self.names[pair.job].wire.fingerprint]
+            job = self.names[pair.job]
+            plan = self.plans[pair] = copy(self.plans[pair.job, job.parameters.fingerprint])
+            plan.decode = _decoder(job, pair.fingerprint)
             self.branches += (Branch(pair.job, pair.fingerprint, round(plan.lease_s * 1000)),)
         self.pairs = self.pairs | new
         return new
 
     def can_run(self, pair: Pair) -> bool:
         """Return whether a job here can read payloads of this pair."""
-        return pair.job in self.names and self.names[pair.job].knows(pair.fingerprint)
+        return pair.job in self.names and self.names[pair.job].knows(pair.fingerprint, self.db.payload_schemas)
 
     def plan_of(self, record: Claimed) -> HandlerSpec:
         """Return how to run the record. Raise `Refused` if its job isn't known here, or its limits make no sense."""
@@ -170,7 +172,10 @@ def pairs_of(app: Program, db: Database) -> dict[Pair, Job[Any, Any]]:
 
 
 class KnownPairs(Mapping[Pair, Known]):
-    """The jobs of `pairs_of`, with what operators' calls need to know. A lookup also finds earlier inputs of a job."""
+    """The jobs of `pairs_of`, with what operators' calls need to know.
+
+    After `payload_schemas.load`, a lookup also finds other signatures of a job that fit.
+    """
 
     def __init__(self, app: Program, db: Database) -> None:
         self._db = db
@@ -180,7 +185,7 @@ class KnownPairs(Mapping[Pair, Known]):
 
     def __getitem__(self, pair: Pair) -> Known:
         job = self._jobs[pair.job]
-        if not job.knows(pair.fingerprint):
+        if not job.knows(pair.fingerprint, self._db.payload_schemas):
             raise KeyError(pair)
         covers = self._db.writes_alone and job.has_handler and job.transactional
         lease_ms = round(lease_of(job, self._lease, self._db).total_seconds() * 1000) if covers else None

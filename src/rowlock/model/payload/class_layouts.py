@@ -19,21 +19,25 @@ from rowlock.model.payload.class_shape import Layout
 Locals = Mapping[str, Any] | None
 
 
+def reader_of(cls: Any) -> Callable[[Any, Any, Place, Locals], Layout] | None:
+    """Return the function that reads the layout of this kind of payload class; None for other classes."""
+    if dataclasses.is_dataclass(cls):
+        return _dataclass
+    if issubclass(cls, msgspec.Struct):
+        return _struct
+    if dict in cls.__mro__ and hasattr(cls, "__required_keys__"):
+        return _typed_dict
+    if hasattr(cls, "__attrs_attrs__"):
+        return _attrs
+    if (pydantic := sys.modules.get("pydantic")) is not None and issubclass(cls, pydantic.BaseModel):
+        return _pydantic
+    return None
+
+
 def layout_of(tp: Any, cls: type, place: Place, localns: Locals) -> Layout | None:
     """Return the layout of a payload class or of a closed generic of one; None for other classes."""
-    read: Callable[[Any, Any, Place, Locals], Layout]
-    known: Any = cls
-    if dataclasses.is_dataclass(known):
-        read = _dataclass
-    elif issubclass(known, msgspec.Struct):
-        read = _struct
-    elif dict in known.__mro__ and hasattr(known, "__required_keys__"):
-        read = _typed_dict
-    elif hasattr(known, "__attrs_attrs__"):
-        read = _attrs
-    elif (pydantic := sys.modules.get("pydantic")) is not None and issubclass(known, pydantic.BaseModel):
-        read = _pydantic
-    else:
+    read = reader_of(cls)
+    if read is None:
         return None
     generic: dict[str, Any] | None = getattr(cls, "__pydantic_generic_metadata__", None)
     open_parameters = generic["parameters"] if generic else getattr(cls, "__parameters__", ())

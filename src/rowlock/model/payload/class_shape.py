@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from rowlock.model.payload.fingerprint import Schema
-from rowlock.model.payload.shape import Misfit, Outer, Shape, wrong_json, wrong_kind
+from rowlock.model.payload.fingerprint import ABSENT, DEFAULT, Schema
+from rowlock.model.payload.shape import MARK_DEFAULTS, Misfit, Outer, Shape, wrong_json, wrong_kind
 
 _Convert = Callable[[Any], Any]
 
@@ -145,9 +145,10 @@ class ClassShape:
             # Inside itself: how many classes up. The fingerprint doesn't depend on its name.
             return ["record above", len(outer) - outer.index(self)]
         inside = (*outer, self)
-        fields: dict[str, Schema] = {
-            name: shape.schema(inside) for name, shape in self._fields.items() if (self, name) not in outer
-        }
+        fields: dict[str, Schema] = {name: shape.schema(inside) for name, shape in self._fields.items()}
         for name in self._layout.optional & fields.keys():
-            fields[name] = ["may be absent", fields[name]]
+            fields[name] = [ABSENT, fields[name]]
+        if MARK_DEFAULTS in outer:
+            for name in self._layout.defaults & fields.keys():
+                fields[name] = [DEFAULT, fields[name]]
         return ["record", fields]

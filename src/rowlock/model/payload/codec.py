@@ -1,27 +1,24 @@
 """The codec of payloads: it compiles the input type of a job, encodes its values and decodes stored payloads.
 
 Each annotation is compiled once into a tree of shapes. Encoding goes from the value to plain JSON to text, and decoding
-goes back. It is strict: every field is written, only one with a default may be missing, nothing else is allowed, and no
-type stands for another.
+goes back. It is strict: every field is written, only one with a default may be missing, and nothing else is allowed.
 Errors name a path and a rule, never a value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from functools import cached_property
-from itertools import chain, combinations, islice
+from collections.abc import Mapping
 from typing import Any, Generic, TypeVar, get_origin, overload
 from weakref import WeakValueDictionary
 
 import msgspec
 
-from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EncodeTypeError
+from rowlock.errors import CorruptPayload, EncodeError, EncodeTypeError
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import refuse_depth
-from rowlock.model.payload.fingerprint import fingerprint
-from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
+from rowlock.model.payload.fingerprint import canonical, fingerprint
+from rowlock.model.payload.shape import Misfit, Shape
 from rowlock.model.signature import plain_type
 
 T = TypeVar("T")
@@ -29,26 +26,21 @@ T = TypeVar("T")
 _to_json = msgspec.json.Encoder().encode
 _from_json = msgspec.json.Decoder().decode
 
-MOST_EARLIER = 1_000
-"""The most earlier schemas that are recognised for a type. These are all, if up to 9 of its fields have defaults."""
-
 
 class WireType(Generic[T]):
     """The compiled codec of one input type. Made by `wire_type`. Any thread may use it.
 
-    `payload_class` is None for a single value and for no input. `name` is its name in messages, and `fingerprint` that
+    `payload_class` is None for a single value. `name` is its name in messages, and `fingerprint` that
     of its schema.
     """
 
     def __init__(
         self, payload_class: type | None, name: str, shape: Shape, *, recursive: bool = False, runs_code: bool = False,
-        spare: Sequence[tuple[object, str]] = (),
     ) -> None:  # fmt: skip
         self.payload_class = payload_class
         self.name = name
-        self.fingerprint = fingerprint(shape.schema(()))
-        self._schema = shape.schema
-        self._spare = spare
+        self.schema = canonical(shape.schema(()))
+        self.fingerprint = fingerprint(self.schema)
         self._encode = shape.encode
         self._decode = shape.decode
         self._recursive = recursive
@@ -57,28 +49,12 @@ class WireType(Generic[T]):
     def __repr__(self) -> str:
         return f"WireType({self.name}, {self.fingerprint[:12]}…)"
 
-    @cached_property
-    def earlier(self) -> frozenset[str]:
-        """The fingerprints that this type can have had before fields with defaults were added.
+    def _path(self, misfit: Misfit) -> str:
+        return misfit.path(self.name)
 
-        `decode` reads their payloads, too. A fingerprint doesn't show which fields it was made of. So this computes the
-        fingerprints without some of these fields: first without the last ones, then without fields that stand side by
-        side, because those were often added together, then without others.
-        """
-        spare, count = self._spare, len(self._spare)
-        last = (spare[start:] for start in reversed(range(count)))
-        together = (spare[start : start + size] for size in range(1, count) for start in range(count - size))
-        few: Iterable[Sequence[tuple[object, str]]] = chain.from_iterable(
-            combinations(spare, size) for size in range(2, count)
-        )
-        left = islice(chain(last, together, few), MOST_EARLIER)
-        return frozenset(fingerprint(self._schema(tuple(fields))) for fields in left)
-
-    @property
-    def fields(self) -> tuple[str, ...]:
-        """The names of the payload class's fields."""
-        schema = self._schema(())
-        return tuple(schema[1]) if isinstance(schema, list) and isinstance(schema[1], dict) else ()
+    def _largest(self, plain: Any) -> str:
+        """Return the name of the part that makes a payload too large."""
+        return self.name
 
     def encode(self, value: T, most: int | None = None) -> str:
         """Return the value as JSON text of at most `most` bytes, with its fields in declared order.
@@ -96,7 +72,7 @@ class WireType(Generic[T]):
             text = _to_json(plain)
         except Misfit as misfit:
             error = EncodeTypeError if misfit.kind else EncodeError
-            raise error(f"{misfit.path(self.name)}: {misfit.rule}") from None
+            raise error(f"{self._path(misfit)}: {misfit.rule}") from None
         except RecursionError:
             raise EncodeError(
                 f"{self.name}: the value contains itself, or is nested too deeply for this place in the program; "
@@ -104,8 +80,8 @@ class WireType(Generic[T]):
             ) from None
         if most is not None and len(text) > most:
             raise EncodeError(
-                f"{self.name}: the value has {len(text):,} bytes, more than job.payload_max of {most:,}; store "
-                f"the data elsewhere, and put its id here"
+                f"{self._largest(plain)}: the payload has {len(text):,} bytes, more than job.payload_max of {most:,}; "
+                f"store the data elsewhere, and put its id here"
             )
         return text.decode()
 
@@ -117,7 +93,7 @@ class WireType(Generic[T]):
                 refuse_depth(raw)
             return self._decode(raw)
         except Misfit as misfit:
-            path, rule = misfit.path(self.name), misfit.rule
+            path, rule = self._path(misfit), misfit.rule
         except UnicodeError:
             path, rule = self.name, "the text isn't valid UTF-8"
         except msgspec.MsgspecError as exc:
@@ -145,20 +121,6 @@ def bytes_of(payload: Any) -> bytes:
     raise Misfit("no text is stored")
 
 
-def _no_input() -> Shape:
-    def encode(value: Any) -> None:
-        if value is not None:
-            raise wrong_kind("nothing, as the job takes no input", value)
-
-    def decode(raw: Any) -> None:
-        if raw is not None:
-            raise wrong_json("null, as the job takes no input", raw)
-
-    return Shape("none", encode, decode, lambda _outer: "none")
-
-
-NO_INPUT: WireType[None] = WireType(None, "input", _no_input())
-
 # Weak, so that a class that was made in a function can go together with its job.
 _compiled: WeakValueDictionary[Any, WireType[Any]] = WeakValueDictionary()
 
@@ -168,15 +130,13 @@ def wire_type(tp: type[T], *, where: str, localns: Mapping[str, Any] | None = No
 @overload
 def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]: ...
 def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]:
-    """Return the codec of a job's input type. Each type is compiled once.
+    """Return the codec of a result, or of a queue table's payload. Each type is compiled once.
 
-    `tp` is a payload class, a closed generic of one, the type of a single value, or None for no input. `where` begins
+    `tp` is a payload class, a closed generic of one, or the type of a single value. `where` begins
     each message, as in "job news.publish". `localns` has names of an enclosing function that annotations use.
 
     Raises `DeclarationError`, and `DeclarationTypeError` for a refused type, with the path to the field.
     """
-    if tp is None or tp is type(None):
-        return NO_INPUT
     try:
         known = _compiled.get(tp)
     except TypeError:  # an Annotated with extras that can't be hashed
@@ -188,14 +148,8 @@ def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) 
 
 def _compile(tp: Any, where: str, localns: Mapping[str, Any] | None) -> WireType[Any]:
     name = getattr(tp, "__name__", None) or str(tp)
-    place = Place(where, name)
-    try:
-        compiler = Compiler(localns)
-        shape = compiler.shape(tp, place)
-    except RecursionError:
-        raise DeclarationError(f"{where}: {name}: the type never ends; flatten it") from None
+    compiler = Compiler(localns)
+    shape = compiler.compile(tp, Place(where, name))
     plain = plain_type(tp)
     payload_class = (get_origin(plain) or plain) if shape.kind == "payload class" else None
-    return WireType(
-        payload_class, name, shape, recursive=compiler.recursive, runs_code=compiler.runs_code, spare=compiler.spare
-    )
+    return WireType(payload_class, name, shape, recursive=compiler.recursive, runs_code=compiler.runs_code)

@@ -2,48 +2,50 @@
 
 from __future__ import annotations
 
-import collections.abc
 import enum
 import sys
 import types
-from collections.abc import Callable, Mapping
+from collections import abc
+from collections.abc import Mapping
 from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
 
 from rowlock.model.payload.annotations import Place
-from rowlock.model.payload.class_layouts import layout_of
+from rowlock.model.payload.class_layouts import layout_of, reader_of
 from rowlock.model.payload.class_shape import ClassShape
+from rowlock.model.payload.compatibility import json_types
 from rowlock.model.payload.containers import (
     dict_shape,
     enum_shape,
     fixed_tuple_shape,
     id_shape,
+    int_key_shape,
     literal_shape,
     optional_shape,
     recursive_shape,
     sequence_shape,
+    set_shape,
 )
-from rowlock.model.payload.model_id import ModelId, Secret, identity, is_mapped, resolve_key
+from rowlock.model.payload.json_value import JSON
+from rowlock.model.payload.model_id import ModelId, identity, resolve_key, why_forbidden
+from rowlock.model.payload.pydantic_types import constrained_shape, is_constraint, is_pydantic_type, pydantic_shape
 from rowlock.model.payload.scalars import INT_MAX, INT_MIN, SCALARS
 from rowlock.model.payload.shape import Shape
+from rowlock.model.payload.unions import Member, union_shape
+from rowlock.model.signature import members_of, plain_type
 
 _DEPTH_LIMIT = 100
 _ACCEPTED = (
-    "use bool, int, float, str, bytes, Decimal, UUID, datetime, date, time, timedelta, Literal, Enum, Id[Model], "
-    "optionals, list, tuple, dict[str, …] or payload classes of these"
+    "use bool, int, float, str, bytes, Decimal, UUID, Path, datetime, date, time, timedelta, Literal, Enum, Id[Model], "
+    "Any, or unions, collections and payload classes of these"
 )
-_SECRETS = {("pydantic.types", "SecretStr"), ("pydantic.types", "SecretBytes"), ("pydantic.types", "Secret")}
 _REFUSED: dict[Any, str] = {
-    Any: "Any says nothing about the value; name its type",
-    object: "object says nothing about the value; name its type",
-    set: "a set has no order, so it can't be stored; use list[…] or tuple[…, ...]",
-    frozenset: "a frozenset has no order, so it can't be stored; use tuple[…, ...]",
-    get_origin(Callable[..., Any]): "a callable can't be stored; pass a name that the handler knows",
-    type(None): "None alone has no value to store; leave the field out, or make it optional",
-    None: "None alone has no value to store; leave the field out, or make it optional",
-    list: "a list must say what it holds, as in list[int]",
-    tuple: "a tuple must say what it holds, as in tuple[int, ...]",
-    dict: "a dict must say what it holds, as in dict[str, int]",
+    abc.Callable: "a callable can't be stored; pass a name that the handler knows",
+    type(None): "None alone has no value to store; leave it out, or make it optional",
+    None: "None alone has no value to store; leave it out, or make it optional",
 }
+_SEQUENCES = (abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
+_SETS = (set, frozenset, abc.Set, abc.MutableSet)
+_MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
 
 
 class Compiler:
@@ -55,72 +57,105 @@ class Compiler:
         self._unfinished: set[Any] = set()
         self.recursive = False  # a payload class contains itself
         self.runs_code = False  # decoding runs the user's code
+        self.loosely_typed: list[tuple[str, str]] = []
+        """The code ("untyped" or "union") and the path of each type that `rowlock check --strict` reports."""
 
-    @property
-    def spare(self) -> list[tuple[object, str]]:
-        """Return the fields that a payload may lack, each with its class, in the order of their declaration."""
-        return [(shape, name) for shape in self._classes.values() for name in shape.spare]
+    def compile(self, tp: Any, place: Place) -> Shape:
+        """Return the shape of a parameter, a result or a row. Raises `DeclarationError` with the path."""
+        try:
+            return self.shape(tp, place)
+        except RecursionError:
+            raise place.error("the type never ends; flatten it") from None
 
     def shape(self, tp: Any, place: Place, module: str = "") -> Shape:
-        """Return the shape of an annotation in a class of `module`. Raises `DeclarationError` with the path."""
+        """Return the shape of an annotation in a class of `module`, or outside of any class."""
         if place.depth > _DEPTH_LIMIT:
             raise place.error(f"the type is nested more than {_DEPTH_LIMIT} levels deep, or never ends; flatten it")
-        origin, args = get_origin(tp), get_args(tp)
+        origin = get_origin(tp)
         if origin is Annotated:
-            for marker in tp.__metadata__:
-                if isinstance(marker, ModelId):
-                    return self._id(marker, place, module)
+            return self._annotated(tp, place, module)
+        if tp is Any or tp is object or tp is getattr(sys.modules.get("pydantic.types"), "JsonValue", Any):
+            self.loosely_typed.append(("untyped", place.path))
+            return JSON
         inner = _unwrapped(tp, origin)
         if inner is not tp:
-            return self.shape(inner, Place(place.where, place.path, place.depth + 1), module)
+            return self.shape(inner, place.under(""), module)
         if isinstance(tp, TypeVar):
             raise place.kind(f"{tp} is open; close the generic, as in Box[int]")
         if origin is Literal:
-            return literal_shape([_constant(value, "a literal", place) for value in args])
-        if origin in (Union, types.UnionType, list, tuple, dict) and args:
-            return self._container(origin, args, place, module)
+            return literal_shape([_constant(value, "a literal", place) for value in get_args(tp)])
+        if origin in (Union, types.UnionType):
+            return self._union(tp, place, module)
         cls: Any = tp if origin is None else origin
-        rule = _REFUSED.get(cls) if isinstance(cls, collections.abc.Hashable) else None
-        if rule is not None:
-            raise place.kind(rule)
-        if isinstance(cls, type):
+        if cls in (list, tuple, *_SEQUENCES, *_SETS, *_MAPPINGS):
+            return self._collection(cls, get_args(tp), place, module)
+        rule = _REFUSED.get(cls) if isinstance(cls, abc.Hashable) else None
+        if rule is None and isinstance(cls, type):
             return self._class(tp, cls, place)
-        raise place.kind(f"{tp} can't be stored; {_ACCEPTED}")
+        raise place.kind(rule or f"{tp} can't be stored; {_ACCEPTED}")
 
-    def _container(self, origin: Any, args: tuple[Any, ...], place: Place, module: str) -> Shape:
-        if origin is list or (origin is tuple and args[1:] == (...,)):
-            return sequence_shape(origin, self.shape(args[0], place.under("[]"), module))
-        if origin is tuple:
+    def _annotated(self, tp: Any, place: Place, module: str) -> Shape:
+        for marker in tp.__metadata__:
+            if isinstance(marker, ModelId):
+                return self._id(marker, place, module)
+        inner = self.shape(tp.__origin__, place.under(""), module)
+        # Inside a class, constraints are up to the class: a pydantic model checks them, a dataclass doesn't.
+        if not module and "pydantic" in sys.modules and any(map(is_constraint, tp.__metadata__)):
+            return constrained_shape(tp, inner, place)
+        return inner
+
+    def _union(self, tp: Any, place: Place, module: str) -> Shape:
+        every = list(members_of(tp))
+        if literals := [value for each in every if get_origin(each) is Literal for value in get_args(each)]:
+            every = [*(each for each in every if get_origin(each) is not Literal), Literal[tuple(literals)]]
+        members = [
+            Member(_label(each), get_origin(plain_type(each)) or plain_type(each), self.shape(each, place, module))
+            for each in every
+            if each is not type(None)
+        ]
+        if len(members) > 1:
+            self.loosely_typed.append(("union", place.path))
+        shape = members[0].shape if len(members) == 1 else union_shape(members, place)
+        return optional_shape(shape) if len(members) < len(every) else shape
+
+    def _collection(self, cls: Any, args: tuple[Any, ...], place: Place, module: str) -> Shape:
+        if cls in _MAPPINGS:
+            if len(args) not in (0, 2):
+                raise place.kind("a dict has a type of keys and a type of values, as in dict[str, int]")
+            key, value = args or (str, Any)
+            return dict_shape(self.shape(value, place.under("{}"), module), self._key(key, place, module))
+        if cls is tuple and args and args[1:] != (...,):
             return fixed_tuple_shape([self.shape(arg, place.under(f"[{n}]"), module) for n, arg in enumerate(args)])
-        if origin is dict:
-            if args[0] is not str:
-                raise place.kind("the keys of a dict must be str; use dict[str, …], or a list of payload classes")
-            return dict_shape(self.shape(args[1], place.under("{}"), module))
-        others = [arg for arg in args if arg is not type(None)]
-        if len(others) != 1 or len(others) == len(args):
-            raise place.kind("a union other than X | None is refused; use one payload class with optional fields")
-        return optional_shape(self.shape(others[0], place, module))
+        item = self.shape(args[0] if args else Any, place.under("[]"), module)
+        if cls in _SETS:
+            return set_shape(frozenset if cls is frozenset else set, item)
+        return sequence_shape(list, item, (cls,)) if cls in _SEQUENCES else sequence_shape(cls, item)
+
+    def _key(self, tp: Any, place: Place, module: str) -> Shape:
+        key = self.shape(str if tp is Any else tp, place, module)
+        stored_as = json_types(key.schema(()))
+        if stored_as == {"string"}:
+            return key
+        if stored_as == {"number"} and key.kind != "float":
+            return int_key_shape(key)
+        raise place.kind("the keys of a dict must be stored as str or as int; use such a type, or a list of pairs")
 
     def _class(self, tp: Any, cls: Any, place: Place) -> Shape:
         scalar = SCALARS.get(cls)
         if scalar is not None:
             return scalar
-        if issubclass(cls, Secret) or any((base.__module__, base.__name__) in _SECRETS for base in cls.__mro__):
-            name = f"{cls.__module__.partition('.')[0]}.{cls.__name__}"
-            raise place.kind(f"{name} is a secret, and payloads are readable; pass a reference to it instead")
-        if is_mapped(cls):
-            raise place.kind(
-                f"{cls.__name__} is an ORM-mapped class, and its row may have changed when the handler runs; pass "
-                f"Id[{cls.__name__}] and load it in the handler"
-            )
+        if why := why_forbidden(cls):
+            raise place.kind(why)
         if issubclass(cls, enum.Enum):
             return _enum(cls, place)
         if tuple in cls.__mro__:
             raise place.kind(f"{cls.__name__} is a NamedTuple; use a frozen dataclass")
+        if reader_of(cls) is None and is_pydantic_type(cls):
+            return pydantic_shape(tp, _label(tp), place)
         return self._payload_class(tp, cls, place)
 
     def _payload_class(self, tp: Any, cls: type, place: Place) -> Shape:
-        key = tp if isinstance(tp, collections.abc.Hashable) else repr(tp)
+        key = tp if isinstance(tp, abc.Hashable) else repr(tp)
         known = self._classes.get(key)
         if known is not None:
             if key not in self._unfinished:
@@ -156,10 +191,21 @@ class Compiler:
         return id_shape(identity(model), SCALARS[key])
 
 
+def _label(tp: Any) -> str:
+    """Return the name of a type in a payload or a schema. It has no module, and is the same in every Python."""
+    for marker in getattr(tp, "__metadata__", ()):
+        if isinstance(marker, ModelId):
+            return repr(marker)
+    tp = plain_type(tp)
+    origin, args = get_origin(tp), [_label(arg) for arg in get_args(tp)]
+    if origin in (Union, types.UnionType):
+        return " | ".join(sorted(args))
+    name = getattr(origin or tp, "__name__", None) or repr(tp)
+    return f"{name}[{', '.join(args)}]" if args and origin is not Literal else name
+
+
 def _unwrapped(tp: Any, origin: Any) -> Any:
-    """Remove one layer that only names or decorates a type: Annotated, NewType, Final or a type alias."""
-    if origin is Annotated:
-        return tp.__origin__
+    """Remove one layer that only names or decorates a type: NewType, Final or a type alias."""
     if origin is Final:
         return get_args(tp)[0]
     if isinstance(tp, NewType):

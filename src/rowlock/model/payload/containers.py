@@ -1,4 +1,4 @@
-"""The shapes of types with parts or fixed values: optional, list, tuple, dict, Enum, Literal and Id.
+"""The shapes of types with parts or fixed values: optional, list, tuple, set, dict, Enum, Literal and Id.
 
 A path is built only if something doesn't fit: each level adds its part to the `Misfit` that passes through it.
 """
@@ -9,11 +9,13 @@ A path is built only if something doesn't fit: each level adds its part to the `
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Sequence
-from typing import Any
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from typing import Any, cast
 
 from rowlock.model.payload.fingerprint import Schema
-from rowlock.model.payload.scalars import decode_str, encode_str
+from rowlock.model.payload.scalars import SCALARS
 from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
 
 # The most levels of objects and arrays within each other in the payload of a recursive type. The limit is the same in
@@ -21,11 +23,12 @@ from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
 NESTING_LIMIT = 100
 
 _Convert = Callable[[Any], Any]
+_NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable, but a mistake where items are expected
 
 
 def optional_shape(inner: Shape) -> Shape:
     """`X | None`. An optional optional is one optional."""
-    if inner.kind == "optional":
+    if inner.kind in ("optional", "json"):
         return inner
     encode_inner, decode_inner = inner.encode, inner.decode
 
@@ -38,24 +41,43 @@ def optional_shape(inner: Shape) -> Shape:
     return Shape("optional", encode, decode, lambda outer: ["optional", inner.schema(outer)])
 
 
-def sequence_shape(kind: type[list[Any] | tuple[Any, ...]], item: Shape) -> Shape:
-    """`list[X]` or `tuple[X, ...]`."""
+def sequence_shape(kind: type[Any], item: Shape, takes: tuple[type, ...] = (list, tuple)) -> Shape:
+    """`list[X]`, `tuple[X, ...]` and abstract sequences. Instances of `takes` come back as a `kind`."""
     encode_item, decode_item = item.encode, item.decode
     name = kind.__name__
 
     def encode(value: Any) -> Any:
-        if type(value) is not kind:
+        if type(value) is not kind and (not isinstance(value, takes) or isinstance(value, _NO_SEQUENCES)):
             raise wrong_kind(f"a {name}", value)
-        return _each(encode_item, value)
+        return each_item(encode_item, cast("Iterable[Any]", value))
 
     def decode(raw: Any) -> Any:
         if type(raw) is not list:
             raise wrong_json("an array", raw)
-        done = _each(decode_item, raw)
-        return done if kind is list else tuple(done)
+        done = each_item(decode_item, raw)
+        return done if kind is list else kind(done)
 
     word = "list" if kind is list else "tuple of"
     return Shape(name, encode, decode, lambda outer: [word, item.schema(outer)])
+
+
+def set_shape(kind: type[Any], item: Shape) -> Shape:
+    """`set[X]` or `frozenset[X]`, as an array. It is sorted, so that equal sets have equal payloads."""
+    array = sequence_shape(kind, item, (AbstractSet,))
+
+    def decode(raw: Any) -> Any:
+        try:
+            return array.decode(raw)
+        except TypeError:
+            raise Misfit("has an item that isn't hashable once it is stored; annotate the items' type") from None
+
+    def encode(value: Any) -> Any:
+        plain = sorted(array.encode(value), key=repr)
+        if any(isinstance(each, list | dict) for each in plain):
+            decode(plain)
+        return plain
+
+    return Shape("set", encode, decode, lambda outer: ["set", item.schema(outer)])
 
 
 def fixed_tuple_shape(items: Sequence[Shape]) -> Shape:
@@ -67,14 +89,14 @@ def fixed_tuple_shape(items: Sequence[Shape]) -> Shape:
             raise wrong_kind("a tuple", value)
         if len(value) != size:
             raise Misfit(f"needs a tuple of {size} items, not of {len(value)}", kind=True)
-        return _each(_own, [(item.encode, part) for item, part in zip(items, value, strict=True)])
+        return each_item(_own, [(item.encode, part) for item, part in zip(items, value, strict=True)])
 
     def decode(raw: Any) -> Any:
         if type(raw) is not list:
             raise wrong_json("an array", raw)
         if len(raw) != size:
             raise Misfit(f"needs an array of {size} items, found {len(raw)}")
-        return tuple(_each(_own, [(item.decode, part) for item, part in zip(items, raw, strict=True)]))
+        return tuple(each_item(_own, [(item.decode, part) for item, part in zip(items, raw, strict=True)]))
 
     return Shape("tuple", encode, decode, lambda outer: ["tuple", [item.schema(outer) for item in items]])
 
@@ -84,7 +106,8 @@ def _own(pair: tuple[_Convert, Any]) -> Any:
     return convert(value)
 
 
-def _each(convert: _Convert, values: Sequence[Any]) -> list[Any]:
+def each_item(convert: _Convert, values: Iterable[Any]) -> list[Any]:
+    """Convert the items of a collection."""
     done: list[Any] = []
     try:
         for value in values:
@@ -95,24 +118,37 @@ def _each(convert: _Convert, values: Sequence[Any]) -> list[Any]:
     return done
 
 
-def dict_shape(item: Shape) -> Shape:
-    """`dict[str, X]`. Its keys are data, so a path has the number of an entry and never its key."""
+def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
+    """`dict[K, X]` or `Mapping[K, X]`. Its keys are data, so a path has the number of an entry and never its key."""
     encode_item, decode_item = item.encode, item.decode
 
     def encode(value: Any) -> Any:
-        if type(value) is not dict:
+        if type(value) is not dict and not isinstance(value, Mapping):
             raise wrong_kind("a dict", value)
-        return _each_entry(encode_str, encode_item, value)
+        return each_entry(key.encode, encode_item, value)
 
     def decode(raw: Any) -> Any:
         if type(raw) is not dict:
             raise wrong_json("an object", raw)
-        return _each_entry(decode_str, decode_item, raw)
+        return each_entry(key.decode, decode_item, raw)
 
-    return Shape("dict", encode, decode, lambda outer: ["dict", item.schema(outer)])
+    keys = [] if key.kind == "str" else [key.schema(())]
+    return Shape("dict", encode, decode, lambda outer: ["dict", item.schema(outer), *keys])
 
 
-def _each_entry(key: _Convert, item: _Convert, values: dict[Any, Any]) -> dict[str, Any]:
+def int_key_shape(key: Shape) -> Shape:
+    """An int as the key of a dict, which JSON needs as a string."""
+
+    def decode(raw: str) -> Any:
+        if not re.fullmatch(r"0|-?[1-9][0-9]{0,18}", raw):
+            raise Misfit("the key isn't an integer")
+        return key.decode(int(raw))
+
+    return Shape(key.kind, lambda value: str(key.encode(value)), decode, key.schema)
+
+
+def each_entry(key: _Convert, item: _Convert, values: Mapping[Any, Any]) -> dict[str, Any]:
+    """Convert the keys and values of a mapping."""
     done: dict[str, Any] = {}
     part = ""
     try:

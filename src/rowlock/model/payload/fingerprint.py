@@ -17,10 +17,17 @@ Schema: TypeAlias = "str | int | list[Schema] | dict[str, Schema]"
 _FORMAT = b"rowlock-wire-1\n"
 
 
-def fingerprint(schema: Schema) -> str:
-    """Return the SHA-256 of a schema as 64 hexadecimal digits.
+ABSENT = "may be absent"
+"""Marks a field that a payload may lack: a parameter with a default, or an optional key of a TypedDict."""
+DEFAULT = "has a default"
+"""Marks a field that is always written, but isn't needed for reading. It is never part of a stored schema."""
 
-    Names are sorted and the text is ASCII, so it depends neither on the order of fields nor on the Python version.
-    """
-    text = json.dumps(schema, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False)
-    return hashlib.sha256(_FORMAT + text.encode("ascii")).hexdigest()
+
+def canonical(schema: Schema) -> str:
+    """Return a schema as it is stored: ASCII with sorted names, the same for any order of fields and any Python."""
+    return json.dumps(schema, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False)
+
+
+def fingerprint(text: str) -> str:
+    """Return the SHA-256 of a canonical schema as 64 hexadecimal digits."""
+    return hashlib.sha256(_FORMAT + text.encode()).hexdigest()

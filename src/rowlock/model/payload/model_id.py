@@ -9,6 +9,7 @@ from rowlock.errors import DeclarationTypeError
 
 KEY_TYPES: tuple[type, ...] = (int, str, UUID)
 _HIDDEN = "**********"
+_SECRETS = {("pydantic.types", "SecretStr"), ("pydantic.types", "SecretBytes"), ("pydantic.types", "Secret")}
 
 
 class Secret:
@@ -160,6 +161,20 @@ def identity(model: type) -> str:
 def is_mapped(cls: type) -> bool:
     """Return whether SQLAlchemy maps this class or one of its bases."""
     return hasattr(cls, "_sa_class_manager")
+
+
+def why_forbidden(cls: type) -> str | None:
+    """Say why a secret or an ORM object is never stored. Return None for other classes."""
+    bases = {(base.__module__, base.__name__) for base in cls.__mro__}
+    if issubclass(cls, Secret) or bases & _SECRETS:
+        name = f"{cls.__module__.partition('.')[0]}.{cls.__name__}"
+        return f"{name} is a secret, and payloads are readable; pass a reference to it instead"
+    if is_mapped(cls) or ("django.db.models.base", "Model") in bases:
+        return (
+            f"{cls.__name__} is an ORM-mapped class, and its row may have changed when the handler runs; pass "
+            f"Id[{cls.__name__}] and load it in the handler"
+        )
+    return None
 
 
 def _annotated_key(model: type) -> type | None:

@@ -13,6 +13,8 @@ from base64 import b64encode
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal, InvalidOperation
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from pathlib import Path, PurePath, PurePosixPath, PureWindowsPath
 from typing import Annotated, Any
 from uuid import UUID
 
@@ -212,6 +214,25 @@ def _by_msgspec(tp: Any, needed: str) -> Callable[[Any], Any]:
     return decode
 
 
+def _as_string(cls: type, name: str) -> tuple[str, Callable[[Any], Any], Callable[[Any], Any]]:
+    """Return the codec of a class whose constructor reads its own `str`."""
+
+    def encode(value: Any) -> str:
+        if not isinstance(value, cls):
+            raise wrong_kind(f"a {cls.__name__}", value)
+        text = encode_str(str(value))
+        decode(text)  # a subclass may print more, as an IPv4Interface does
+        return text
+
+    def decode(raw: Any) -> Any:
+        try:
+            return cls(decode_str(raw))
+        except ValueError:
+            raise Misfit(f"isn't a valid {cls.__name__}") from None
+
+    return name, encode, decode
+
+
 _AwareDatetime = Annotated[datetime, msgspec.Meta(tz=True)]
 _CODECS: dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {
     bool: ("bool", _encode_bool, _decode_bool),
@@ -225,6 +246,8 @@ _CODECS: dict[type, tuple[str, Callable[[Any], Any], Callable[[Any], Any]]] = {
     date: ("date", _encode_date, _by_msgspec(date, "a date")),
     time: ("time", _encode_time, _by_msgspec(time, "a time")),
     timedelta: ("timedelta", _encode_timedelta, _by_msgspec(timedelta, "an ISO 8601 duration")),
+    **{cls: _as_string(cls, "path") for cls in (Path, PurePath, PurePosixPath, PureWindowsPath)},
+    **{cls: _as_string(cls, cls.__name__.lower()) for cls in (IPv4Address, IPv6Address, IPv4Network, IPv6Network)},
 }
 
 

@@ -8,9 +8,10 @@ from typing import Any, TypeAlias
 
 from rowlock.model.payload.fingerprint import Schema
 
-# The surroundings that a schema depends on. First come the fields to leave out, each with its class, then the payload
-# classes around the shape, the outermost first. A recursive class finds itself among them.
+# The payload classes around a shape, the outermost first. A recursive class finds itself among them.
 Outer: TypeAlias = "tuple[object, ...]"
+MARK_DEFAULTS = object()
+"""As the first item of an `Outer`, asks for a schema in which fields with defaults are marked."""
 
 _PATH_SHOWN = 12
 _JSON_NAMES: dict[type, str] = {

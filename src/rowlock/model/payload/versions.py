@@ -1,62 +1,96 @@
-"""The input types of a job, the present one and earlier ones, and how to decode their payloads."""
+"""The signatures that a job has had, and which of them reads a stored payload."""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping
-from typing import Any, Generic, TypeVar, cast
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
 
-from rowlock.errors import DeclarationError, EncodeError
-from rowlock.model.job_options import Upgrade
-from rowlock.model.payload.codec import WireType, wire_type
+from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EnqueueTypeError
+from rowlock.model.job_options import Earlier
+from rowlock.model.payload.parameters import UNNAMED, Arguments, Parameters
+from rowlock.model.signature import names_around, read_parameters
 
-In = TypeVar("In")
+
+class SchemaMismatch(CorruptPayload):
+    """A payload of another signature has a value that doesn't fit the type that its parameter has now."""
 
 
-class Inputs(Generic[In]):
-    """The present input type, and the accepted earlier ones by fingerprint."""
+class _Upgrade(NamedTuple):
+    parameters: Parameters
+    function: Callable[..., Any]
 
-    def __init__(self, present: WireType[In], job: str) -> None:
+
+class Versions:
+    """The present parameters of a job, the earlier ones in `accepts`, and the stored schemas that fit one of these.
+
+    Raises `DeclarationError` for an invalid entry of `accepts`.
+    """
+
+    def __init__(self, present: Parameters, accepts: Iterable[Earlier], *, job: str, names: Mapping[str, Any]) -> None:
         self.present = present
         self._job = job
-        self._earlier: dict[str, tuple[WireType[Any], Upgrade]] = {}
+        self._upgrades: dict[str, _Upgrade] = {}
+        self.declared = {present.fingerprint: present}
+        """The declared signatures by fingerprint, the present one first."""
+        for each in accepts:
+            self._accept(each, names)
+        self._readers: dict[str, str | None] = {each: each for each in self.declared}
 
-    @property
-    def fingerprints(self) -> tuple[str, ...]:
-        """The fingerprints of all types, the present one's first."""
-        return (self.present.fingerprint, *self._earlier)
+    def _accept(self, earlier: Earlier, names: Mapping[str, Any]) -> None:
+        where = f"{self._job}: accepts"
+        function = earlier[1] if isinstance(earlier, tuple) else earlier
+        if inspect.iscoroutinefunction(function):
+            raise DeclarationError(f"{where} has an async function as an upgrade; make it sync")
+        if isinstance(earlier, tuple):
+            old = Parameters.of_type(earlier[0], self.present.first or UNNAMED, where=where, names=names)
+            upgrade = _Upgrade(old, function if old.names else lambda: function(None))
+        else:
+            names = names_around(function, names)
+            old = Parameters(read_parameters(function, job=where, names=names), where=where, names=names)
+            upgrade = _Upgrade(old, function)
+        if old.context is not None:
+            raise DeclarationError(f"{where}: an upgrade gets no Context; remove parameter {old.context!r}")
+        if old.fingerprint in self.declared:
+            raise DeclarationError(
+                f"{where} has {_name(function)!r}, but another signature of the job has the same schema and already "
+                f"reads these jobs; remove it"
+            )
+        self.declared[old.fingerprint] = old
+        self._upgrades[old.fingerprint] = upgrade
 
-    def knows(self, fingerprint: str) -> bool:
-        """Return whether a payload that is stored under `fingerprint` can be decoded.
+    def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
+        """Return whether a declared signature reads these payloads. `schemas` are the stored ones by fingerprint."""
+        if fingerprint not in self._readers and fingerprint in schemas:
+            stored = json.loads(schemas[fingerprint])
+            fitting = (each for each, parameters in self.declared.items() if parameters.can_read(stored))
+            self._readers[fingerprint] = next(fitting, None)
+        return self._readers.get(fingerprint) is not None
 
-        That is also one that lacks only fields which have defaults now.
-        """
-        return fingerprint in self.fingerprints or fingerprint in self.present.earlier
-
-    def accept(self, earlier: Iterable[tuple[Any, Upgrade]], *, names: Mapping[str, Any]) -> None:
-        """Add earlier types, each with a schema of its own. Raises `DeclarationError`."""
-        for old, upgrade in earlier:
-            if inspect.iscoroutinefunction(upgrade):
-                raise DeclarationError(f"{self._job}: accepts has an async function as an upgrade; make it sync")
-            wire: WireType[Any] = wire_type(old, where=f"{self._job}: accepts", localns=names)
-            if wire.fingerprint in self.fingerprints:
-                raise DeclarationError(
-                    f"{self._job}: accepts names {wire.name}, but another input type of the job has the same schema "
-                    f"and already decodes its records; remove the pair"
-                )
-            self._earlier[wire.fingerprint] = (wire, upgrade)
-
-    def decode(self, fingerprint: str, payload: bytes | str) -> In:
-        """Return the input of a stored payload. An earlier type is converted to the present one."""
-        if fingerprint not in self._earlier and self.knows(fingerprint):
-            return self.present.decode(payload)
-        wire, upgrade = self._earlier[fingerprint]
-        upgraded = upgrade(wire.decode(payload))
+    def decode(self, fingerprint: str, payload: bytes | str, encode_upgraded: Callable[[Any], str]) -> Arguments:
+        """Return the arguments of a stored payload. `encode_upgraded` makes a payload of what an upgrade returns."""
+        reader = self._readers.get(fingerprint)
+        if reader is None:
+            raise LookupError(f"{self._job} can't read payloads with the fingerprint {fingerprint}")
         try:
-            self.present.encode(upgraded)
-        except EncodeError as error:
+            arguments = self.declared[reader].decode(payload)
+        except CorruptPayload as error:
+            if reader == fingerprint:
+                raise
+            raise SchemaMismatch(*error.args) from None
+        upgrade = self._upgrades.get(reader)
+        if upgrade is None:
+            return arguments
+        upgraded = upgrade.parameters.call(upgrade.function, arguments, None)
+        try:
+            return self.present.decode(encode_upgraded(upgraded))
+        except (EncodeError, EnqueueTypeError) as error:
             raise TypeError(
-                f"{self._job}: the upgrade {getattr(upgrade, '__name__', 'function')!r} must return the present input "
-                f"type: {error}"
+                f"{self._job}: the upgrade {_name(upgrade.function)!r} must return this job's prepare(…), or its "
+                f"first argument: {error}"
             ) from None
-        return cast("In", upgraded)
+
+
+def _name(function: object) -> str:
+    return getattr(function, "__name__", "function")

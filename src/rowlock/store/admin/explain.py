@@ -186,7 +186,7 @@ def _unknown(record: Record, program: Program, silent: timedelta | None, unknown
         return None
     return (
         f"this program knows job {record.job!r} with another input; a worker that knows this one was there "
-        f"{about(silent)} ago: if a deploy has replaced it, add the input's type to the job's accepts=…"
+        f"{about(silent)} ago: if a deploy has replaced it, add the earlier signature to the job's accepts=…"
     )
 
 

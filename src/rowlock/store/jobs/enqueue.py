@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
@@ -15,72 +15,86 @@ from rowlock.model.job import Job
 from rowlock.store import batches
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.operation import On, Operation, Step
+from rowlock.store.payload_schemas import save_for_enqueue
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 
+Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
+
+
 def enqueue(
-    db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], caller: Connection | None = None
-) -> Operation[list[Enqueued]]:
-    """Write records, in the transaction of `caller` if it is given. It is never committed nor rolled back here.
+    db: Database, requests: Requests, caller: Connection | None = None
+) -> Operation[dict[Job[Any, Any], list[Enqueued]]]:
+    """Write records, all or none, in the transaction of `caller` if it is given. That is never ended here.
 
     Without a caller the records are durable at the end. Raises EnqueueBusy, and what `operate.run` raises. For records
     of a batch, also NotFound and InvalidState.
     """
-    for request in requests:
-        if request.batch is not None:
-            return (yield from _enqueue_members(db, job, requests, caller))
-    insertion = Insertion(db, job, requests)
-    # If each statement on the caller's connection commits, a record could not be taken back.
-    if caller is None or (insertion.windowed and (yield Step(db.dialect.is_autocommit))):
-        yield Step(insertion.write_alone, On.OWN)
-        return insertion.results()
-    error: DBAPIError | None = None
-    try:
-        if insertion.has_keys and db.dialect.checks_keys_on_own_connection:
-            error = yield Step(lambda own: insertion.join_in_turn(own, caller), On.BESIDE)
-        if error is None and (yield Step(insertion.join)):
-            error = yield Step(lambda own: insertion.judge_beside(own, caller), On.BESIDE)
-        if error is not None:
-            raise error
-    except (RowlockError, DBAPIError) as failure:
-        if insertion.leaves_part(failure):
-            yield Step(insertion.undo)
-        raise
-    return insertion.results()
+    open_batches = _batches_of(db, requests)
+    yield from save_for_enqueue(db, {job.parameters.fingerprint: job.parameters.schema for job in requests}, caller)
+    insertions = _insertions(db, requests)
+    several = bool(open_batches) or len(insertions) > 1
 
-
-def _enqueue_members(
-    db: Database, job: Job[Any, Any], requests: Sequence[EnqueueRequest], caller: Connection | None
-) -> Operation[list[Enqueued]]:
-    """Write records of batches. Duplicates belong to the batch, too, so that it waits for them."""
-    given = {request.batch for request in requests if request.batch is not None}
-    if others := [batch for batch in given if batch.database != db.name]:
-        raise WrongDatabase(
-            f"job {job.name!r} is on database {db.name!r}, and batch {others[0].id} in {others[0].database!r}; all "
-            f"records of a batch are in one database"
-        )
-
-    def keep_open(conn: Connection) -> None:
-        batches.keep_open(conn, db, [batch.id for batch in given])
-
-    def add(conn: Connection, results: Sequence[Enqueued]) -> None:
-        pairs = zip(requests, results, strict=True)
+    def add_members(conn: Connection) -> None:
+        """Duplicates belong to the batch, too, so that it waits for them."""
+        pairs = (pair for job, each in insertions.items() for pair in zip(requests[job], each.results(), strict=True))
         batches.add(conn, db, [(request.batch.id, each.id) for request, each in pairs if request.batch is not None])
 
-    def write(conn: Connection) -> list[Enqueued]:
+    def write_together(conn: Connection) -> None:
+        insertions.update(_insertions(db, requests))  # this may be a second try, after a rollback
         with db.transaction(conn):
-            keep_open(conn)
-            insertion = Insertion(db, job, requests)
-            insertion.write_alone(conn)
-            add(conn, insertion.results())
-        return insertion.results()
+            batches.keep_open(conn, db, open_batches)
+            for each in insertions.values():
+                each.write_alone(conn)
+            add_members(conn)
 
-    if caller is None or (yield Step(db.dialect.is_autocommit)):
-        return (yield Step(write, On.OWN))
-    yield Step(keep_open)
-    plain = [msgspec.structs.replace(request, batch=None) for request in requests]
-    results = yield from enqueue(db, job, plain, caller)
-    yield Step(lambda conn: add(conn, results))
-    return results
+    first = next(iter(insertions.values()))
+    # If each statement on the caller's connection commits, a record could not be taken back.
+    if caller is None or ((several or first.windowed) and (yield Step(db.dialect.is_autocommit))):
+        yield Step(write_together if several else first.write_alone, On.OWN)
+    else:
+        if open_batches:
+            yield Step(lambda conn: batches.keep_open(conn, db, open_batches))
+        yield from _join_all(db, insertions.values(), caller)
+        if open_batches:
+            yield Step(add_members)
+    return {job: each.results() for job, each in insertions.items()}
+
+
+def _insertions(db: Database, requests: Requests) -> dict[Job[Any, Any], Insertion]:
+    """Jobs are written in one order everywhere, so that two enqueues with keys can't deadlock."""
+    return {job: Insertion(db, job, requests[job]) for job in sorted(requests, key=attrgetter("name"))}
+
+
+def _batches_of(db: Database, requests: Requests) -> set[int]:
+    given = {each.batch: job for job, of_job in requests.items() for each in of_job if each.batch is not None}
+    for batch, job in given.items():
+        if batch.database != db.name:
+            raise WrongDatabase(
+                f"job {job.name!r} is on database {db.name!r}, and batch {batch.id} in {batch.database!r}; all "
+                f"records of a batch are in one database"
+            )
+    return {batch.id for batch in given}
+
+
+def _join_all(db: Database, insertions: Collection[Insertion], caller: Connection) -> Operation[None]:
+    try:
+        for insertion in insertions:
+            yield from _join(db, insertion, caller)
+    except (RowlockError, DBAPIError) as failure:
+        for insertion in insertions:
+            if insertion.leaves_part(failure):
+                yield Step(insertion.undo)
+        raise
+
+
+def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[None]:
+    error: DBAPIError | None = None
+    if insertion.has_keys and db.dialect.checks_keys_on_own_connection:
+        error = yield Step(lambda own: insertion.join_in_turn(own, caller), On.BESIDE)
+    if error is None and (yield Step(insertion.join)):
+        error = yield Step(lambda own: insertion.judge_beside(own, caller), On.BESIDE)
+    if error is not None:
+        raise error

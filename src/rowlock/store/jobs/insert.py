@@ -9,14 +9,13 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Protocol
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, RowlockError
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.store.fingerprints import marked
 from rowlock.store.jobs.freed_keys import freed
@@ -31,10 +30,23 @@ CHUNK_CHARACTERS = 1 << 20
 """The most characters of payload in one INSERT of several rows: servers bound the length of a statement."""
 
 
-class Insertion:
-    """The records of one enqueue. It remembers which keys have a record, found or inserted, and which don't yet."""
+class JobPolicy(Protocol):
+    """What an insert needs of a job. A batch stores it, because any worker may enqueue its callback."""
 
-    def __init__(self, db: Db, job: Job[Any, Any], requests: Sequence[EnqueueRequest]) -> None:
+    name: str
+    names: tuple[str, ...]
+    max_attempts: int
+    timeout_ms: int
+    dedupe_ms: int
+
+
+class Insertion:
+    """The records of one enqueue. It remembers which keys have a record, found or inserted, and which don't yet.
+
+    Every job is written here, also those of schedules and batches. With `exact`, a `run_at` in the past is kept.
+    """
+
+    def __init__(self, db: Db, job: JobPolicy, requests: Sequence[EnqueueRequest], *, exact: bool = False) -> None:
         self._db = db
         self._job = job
         self._deadline = time.monotonic() + db.wait_ms / 1000
@@ -43,7 +55,8 @@ class Insertion:
             Row(  # most have no lock, and pay for no call of `stored_form`
                 job.name, each.fingerprint if each.lock is each.limit is None else marked(each.fingerprint),
                 each.payload, each.key, each.queue, each.priority, each.run_at, each.delay_ms, job.max_attempts,
-                job.timeout_ms, each.headers, f"{prefix}{number:08x}", lock_name=each.lock, limit_name=each.limit,
+                each.timeout_ms or job.timeout_ms, each.headers, f"{prefix}{number:08x}", exact=exact,
+                lock_name=each.lock, limit_name=each.limit,
             )
             for number, each in enumerate(requests)
         ]  # fmt: skip
@@ -234,7 +247,8 @@ def _chunks(rows: Sequence[Row]) -> list[list[Row]]:
     characters = 0
     for row in rows:
         characters += len(row.payload)
-        if not chunks or len(chunks[-1]) >= CHUNK or characters > CHUNK_CHARACTERS:
+        full = not chunks or len(chunks[-1]) >= CHUNK or characters > CHUNK_CHARACTERS
+        if full or row.timeout_ms != chunks[-1][0].timeout_ms:  # an INSERT has one timeout
             chunks.append([])
             characters = len(row.payload)
         chunks[-1].append(row)

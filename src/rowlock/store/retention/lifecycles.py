@@ -53,6 +53,7 @@ OWN: Mapping[str, Lifecycle] = {
     "rowlock_rate": _RECORD,  # deleted by the next claim that writes one
     "rowlock_wait_list": _RECORD,  # deleted by the claim that finds it empty
     "rowlock_schedule": _RECORD,
+    "rowlock_payload_schema": _RECORD,  # one row for each signature; a dead job may need it years later
     "rowlock_meta": _RECORD,
     "rowlock_pause": _RECORD,
     "rowlock_sweep": _RECORD,

@@ -10,6 +10,7 @@ from rowlock.errors import CorruptPayload
 from rowlock.model.backoff import Backoff
 from rowlock.model.locks import Lease
 from rowlock.model.outcomes import Dead, Retry
+from rowlock.model.payload.versions import SchemaMismatch
 from rowlock.model.settlement import Blocked, Category, Raised, Returned, State, decide_row
 from rowlock.store.queue_tables.candidates import UNREADABLE
 from rowlock.store.sessions.protocols import Given
@@ -34,7 +35,6 @@ class HandlerSpec:
     """Everything about a handler that is looked up once, and not for each record."""
 
     __slots__ = (
-        "arguments",
         "decode",
         "handler",
         "in_process",
@@ -48,7 +48,8 @@ class HandlerSpec:
 
     name: str
     """The name of the job or subscription."""
-    handler: Callable[..., Any]
+    handler: Callable[[Any, Any], Any]
+    """Calls the user's function with what `decode` returns, and the Context."""
     is_async: bool
     in_process: bool
     """Whether the handler runs in a process of its own."""
@@ -58,8 +59,6 @@ class HandlerSpec:
     leased: bool
     """Whether a lease holds the record, and not a connection or this process."""
     overrun_s: float
-    arguments: Callable[[Any, Any], tuple[Any, ...]]
-    """Returns the handler's arguments for an input and a context."""
     decode: Callable[[Any], Any]
     """Returns the input for a stored payload. Raises `CorruptPayload`, and whatever the user's code does."""
 
@@ -72,6 +71,8 @@ def decode(plan: HandlerSpec, payload: bytes | str) -> Any:
     """
     try:
         return plan.decode(payload)
+    except SchemaMismatch:
+        raise Refused(Blocked(Category.SCHEMA_MISMATCH)) from None
     except (CorruptPayload, RecursionError):
         raise Refused(Blocked(Category.CORRUPT_PAYLOAD)) from None
     except BaseException as error:  # noqa: BLE001 - also a SystemExit only fails the attempt
@@ -107,14 +108,13 @@ class RowHandler(HandlerSpec):
 
     def __init__(self, subscription: Subscription[Any], overrun_s: float) -> None:
         self.name = subscription.name
-        self.handler = subscription.handler
+        self.handler = lambda row, context: subscription.handler(*subscription.arguments(row, context))
         self.is_async = subscription.is_async
         self.wants = subscription.wants_context
         self.transactional = subscription.transactional
         self.in_process = False
         self.leased = isinstance(subscription.table.claim, Lease)
         self.overrun_s = overrun_s
-        self.arguments = subscription.arguments
         self.decode = _reader(subscription)
 
 

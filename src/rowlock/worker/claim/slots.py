@@ -191,7 +191,7 @@ class Slots:
             attempt.task = asyncio.Task(self.processes.run(attempt), loop=self.resources.loop, name=plan.name)
             self.running[attempt.token] = attempt
             return
-        attempt.arguments = plan.arguments(value, attempt.context() if plan.wants else None)
+        attempt.arguments = (value, attempt.context() if plan.wants else None)
         run = TransactionalRun(attempt, self.transactions) if plan.transactional else attempt
         if plan.is_async:
             # Not by the loop's task factory, which is for tasks that handlers start.

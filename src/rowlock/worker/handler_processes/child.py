@@ -96,8 +96,8 @@ class Handlers:
         record = SimpleNamespace(job=call.record_job, id=context.id)
         here: Any = SimpleNamespace(record=record, transaction=None, ended=None)
         current.set(here)
-        handler = job.handler if job.kept_result is None else job.kept_result.kept_from(job.handler, result_max)
-        answer = handler(*job.arguments(job.decode(call.fingerprint, call.payload), context))
+        job.knows(call.fingerprint, call.schemas)
+        answer = job.caller(result_max)(job.decode(call.fingerprint, call.payload), context)
         if answer is not None:  # to return an outcome and to raise it mean the same
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 

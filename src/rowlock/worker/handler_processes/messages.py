@@ -26,6 +26,8 @@ class Call(NamedTuple):
     record_job: str
     """The name that the record has, which can be an earlier one of the job."""
     fingerprint: str
+    schemas: dict[str, str]
+    """The stored schema of this fingerprint, if the worker has read it."""
     payload: bytes | str
     context: Mapping[str, Any]
 

@@ -77,9 +77,11 @@ class HandlerProcess:
         record, context = attempt.record, attempt.context()
         fields = {name: getattr(context, name) for name in _FIELDS}
         fields |= {"headers": dict(context.headers), "database": attempt.owner.db.name}
+        schema = attempt.owner.db.payload_schemas.get(record.fingerprint)
+        schemas = {} if schema is None else {record.fingerprint: schema}
         attempt.on_stop = self._tell_stop
         try:
-            await self._ask(Call(context.job, record.job, record.fingerprint, record.payload, fields), attempt)
+            await self._ask(Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields), attempt)
         finally:
             attempt.on_stop = None
 

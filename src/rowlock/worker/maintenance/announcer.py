@@ -5,13 +5,14 @@ It blocks those that no running program has known for long.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING
 
 from rowlock.model.validation import counted
+from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare
-from rowlock.store.jobs.known_jobs import announce, block_unknown, left_behind, runnable_blocked, strangers
+from rowlock.store.jobs.known_jobs import Pair, announce, block_unknown, left_behind, runnable_blocked, strangers
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import log
@@ -67,13 +68,11 @@ class Announcer(Service):
                     )  # fmt: skip
             self._announced_at = monotonic() - 0.001  # the next round may come early by the timer's resolution
         if not self._listed:
-            blocked_pairs = await self.ask(db.aread(runnable_blocked, registry.names))
-            self._say_runnable(sum(count for pair, count in blocked_pairs if registry.can_run(pair)))
+            await self._first_round()
             self._listed = True
         found = await self.ask(db.aread(strangers, registry.pairs, 0))
-        if learned := registry.learn(found):
-            self._on_learned()
-            await self.ask(db.arun(announce, learned))
+        await self._load_schemas(found)
+        learned = await self._learn(found)
         if unknown := {pair.job for pair in found if pair not in learned}:
             if unknown - self._warned:
                 self._warn(await self.ask(db.aread(left_behind, registry.pairs, registry.names)))
@@ -86,6 +85,30 @@ class Announcer(Service):
                 )  # fmt: skip
                 self._resources.events.tell_moved(blocked, db.name, self._resources.tally)
         return min(self._pause_s, LOOK_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
+
+    async def _first_round(self) -> None:
+        db, registry = self.db, self._registry
+        blocked = await self.ask(db.aread(runnable_blocked, registry.names))
+        # A program with `declare(input=…)` goes on enqueueing, so its jobs shouldn't wait for a later round.
+        unnamed = {Pair(name, job.parameters.unnamed_fingerprint) for name, job in registry.names.items()}
+        await self._load_schemas({*registry.pairs, *unnamed, *(pair for pair, _ in blocked)})
+        own = {job.parameters.fingerprint: job.parameters.schema for job in registry.jobs}
+        if not own.keys() <= db.payload_schemas.keys():  # schedules rely on this
+            await self.ask(db.arun(payload_schemas.save, own))
+            db.payload_schemas.update(own)
+        await self._learn(unnamed)
+        self._say_runnable(sum(count for pair, count in blocked if registry.can_run(pair)))
+
+    async def _load_schemas(self, pairs: Iterable[Pair]) -> None:
+        wanted = {pair.fingerprint for pair in pairs if pair.job in self._registry.names}
+        if not wanted <= self.db.payload_schemas.keys():
+            await self.ask(self.db.aread(payload_schemas.load, wanted))
+
+    async def _learn(self, pairs: Iterable[Pair]) -> set[Pair]:
+        if learned := self._registry.learn(pairs):
+            self._on_learned()
+            await self.ask(self.db.arun(announce, learned))
+        return learned
 
     def _say_runnable(self, count: int) -> None:
         if count:

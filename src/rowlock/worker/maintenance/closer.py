@@ -7,11 +7,9 @@ from collections.abc import Callable, Collection
 from time import monotonic
 from typing import TYPE_CHECKING
 
-from rowlock.model.settlement import State
-from rowlock.store.batches import Then, end_batches
+from rowlock.store.jobs.callbacks import end_batches
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.events import Event
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -60,13 +58,7 @@ class Closer(Service):
         self._soon_s = min(LONGEST_PAUSE_S, max(SOON_S, REST * (monotonic() - begun)))
         self._after = look.next
         for then in look.ended:
-            self._tell(then)
+            self._events.enqueued(self._meter, then.job, self.db.name, [then.request], [then.enqueued])
         if look.ended:
-            self._on_made({then.queue for then in look.ended})
+            self._on_made({then.request.queue for then in look.ended})
         return 0.0 if look.next else LONGEST_PAUSE_S
-
-    def _tell(self, then: Then) -> None:
-        self._meter.enqueued(then.queue, then.job, 1, 0)
-        if self._events.wanted("enqueued"):
-            about = (then.id, then.job, then.queue)
-            self._events.tell(Event("enqueued", *about, state=State.PENDING, database=self.db.name))

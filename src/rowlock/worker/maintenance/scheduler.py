@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from datetime import datetime, timedelta
-from functools import lru_cache
+from functools import lru_cache, partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -12,13 +12,12 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.cron.schedule import due_at, floor_minute
 from rowlock.model.job import Job
-from rowlock.model.settlement import State
 from rowlock.store import schedules
 from rowlock.store.schedules import Look, Made
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import log
-from rowlock.worker.monitoring.events import Event, Events
+from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.metrics import Meter
 
 if TYPE_CHECKING:
@@ -115,8 +114,9 @@ class Scheduler(Service):
         for job in due:
             if self._is_draining():
                 break
+            new_request = partial(self._events.enqueuing, job.prepare())
             try:
-                made = await self.ask(self.db.arun(schedules.materialise, job, look, _hit_fault))
+                made = await self.ask(self.db.arun(schedules.materialise, job, look, new_request, _hit_fault))
             except DBAPIError as error:
                 if not self.db.dialect.is_statement_fault(error):
                     raise
@@ -137,13 +137,8 @@ class Scheduler(Service):
         if made.skipped:
             log.info("job %r: %d runs since %s are skipped, because the previous one hasn't ended",
                      job.name, made.skipped, since)  # fmt: skip
-        if made.ids:
-            self._meter.enqueued(job.queue, job.name, len(made.ids), 0)
-            if self._events.wanted("enqueued"):
-                for id_ in made.ids:
-                    self._events.tell(
-                        Event("enqueued", id_, job.name, job.queue, state=State.PENDING, database=self.db.name)
-                    )
+        if made.enqueued:
+            self._events.enqueued(self._meter, job.name, self.db.name, made.requests, made.enqueued)
             self._on_made({job.queue})
 
 

@@ -7,8 +7,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec.structs import replace
+
 from rowlock.model.context import Context, headers_of
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, headers_text
+from rowlock.model.job import Call
 from rowlock.model.settlement import State
 from rowlock.store.types import Rescued
 from rowlock.worker.monitoring.error_log import log_failure
@@ -102,16 +105,17 @@ class Events:
                 series.settled[outcome] += 1
                 tell("settled", outcome)
 
-    def enqueuing(self, job: str, requests: Sequence[EnqueueRequest]) -> None:
-        """Let hooks add headers to records that aren't written yet."""
+    def enqueuing(self, call: Call) -> EnqueueRequest:
+        """Return the request of a call with the headers that hooks add. The call itself stays as it is."""
+        request = call.request
         for hook in self.hooks.before_enqueue:
-            for request in requests:
-                headers = dict(headers_of(request.headers))
-                try:
-                    hook(job, headers)
-                    request.headers = headers_text(headers, request.batch)
-                except Exception as error:  # noqa: BLE001 - a failing hook never fails the record
-                    self.complain(hook, error, "before_enqueue hook")
+            headers = dict(headers_of(request.headers))
+            try:
+                hook(call.job.name, headers)
+                request = replace(request, headers=headers_text(headers, request.batch))
+            except Exception as error:  # noqa: BLE001 - a failing hook never fails the record
+                self.complain(hook, error, "before_enqueue hook")
+        return request
 
     def enqueued(
         self, meter: Meter, job: str, database: str, requests: Sequence[EnqueueRequest], answers: list[Enqueued]

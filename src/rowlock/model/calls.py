@@ -1,0 +1,61 @@
+"""Checks of prepared calls: that several can be written together, and that one can be a batch's callback."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from rowlock.errors import EnqueueTypeError, EnqueueValueError, WrongDatabase
+from rowlock.model.job import Call, ConfiguredJob, Job
+
+
+def shared_connection(
+    calls: Sequence[Call],
+    declared: Mapping[str, Job[Any, Any]],
+    connection: Any,
+    detached: bool,
+    *,
+    who: str = "enqueue_many",
+) -> tuple[Any, bool]:
+    """Check that one transaction can write all calls, and return its `connection` and `detached`."""
+    job = options = None
+    for index, call in enumerate(calls):
+        if type(call) is not Call:
+            raise EnqueueTypeError(f"{who}: item {index} is a {type(call).__name__}; give what job.prepare(…) returns")
+        if call.needs_batch:
+            raise EnqueueTypeError(
+                f"job {call.job.name!r}: parameter {call.job.parameters.batch_ended!r} is missing; only the end of a "
+                f"batch fills it: app.batch(then=…)"
+            )
+        if call.job is job and call.options is options:
+            continue
+        job, options, first = call.job, call.options, calls[0].job
+        if declared.get(job.name) is not job:
+            raise EnqueueTypeError(f"{who}: job {job.name!r} belongs to another application")
+        if job.database != first.database:
+            raise WrongDatabase(
+                f"{who}: job {first.name!r} is on database {first.database!r}, and job {job.name!r} on "
+                f"{job.database!r}. They can't commit together; enqueue them separately"
+            )
+        own = options.get("connection", connection)
+        differs = not detached and options.get("detached") != calls[0].options.get("detached")
+        if differs or (connection is not None and own is not connection):
+            raise EnqueueValueError(
+                f"{who}: item {index} (job {job.name!r}) was prepared for another transaction; give connection or "
+                f"detached once, to {who}"
+            )
+        connection = own
+    return connection, detached or "detached" in calls[0].options
+
+
+def callback_of(then: object) -> Call:
+    """Return the `then` of a batch as a call. Raises EnqueueTypeError, EnqueueValueError."""
+    call = cast("ConfiguredJob[...]", then).prepare() if isinstance(then, ConfiguredJob) else then
+    if not isinstance(call, Call):
+        raise EnqueueTypeError(f"app.batch: then is a {type(call).__name__}; give a job, or job.prepare(…)")
+    if call.request.key is not None or call.request.batch is not None:
+        raise EnqueueValueError(
+            f"app.batch: the callback {call.job.name!r} is enqueued exactly once, after the batch, so it can't have a "
+            f"key or a batch"
+        )
+    return Call(call.job, call.request, call.options)

@@ -1,0 +1,133 @@
+"""Compare schemas: can a payload that was stored under one be read under another, with the same meaning?"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from rowlock.model.payload.fingerprint import ABSENT, DEFAULT
+
+_PLAIN = frozenset({"bool", "int", "float", "str", "json", "literal"})
+_ORDERED = ("list", "tuple of")
+_ARRAYS = (*_ORDERED, "set")
+_TYPES_OF_KIND = {
+    "bool": {"boolean"},
+    **{kind: {"number"} for kind in ("int", "float")},
+    **{kind: {"array"} for kind in (*_ARRAYS, "tuple")},
+    **{kind: {"object"} for kind in ("dict", "record", "record above", "tagged")},
+    **{kind: {"boolean", "number", "string", "array", "object"} for kind in ("json", "pydantic", "union", "optional")},
+}
+
+
+def fits(stored: Any, wanted: Any) -> bool:
+    """Return whether payloads of the `stored` schema can be read as `wanted`, whose fields with defaults are marked.
+
+    An untyped value fits nearly every type here. Decoding then checks the value itself.
+    """
+    return _Comparison().fits(stored, wanted, (), ())
+
+
+def is_plain_json(schema: Any) -> bool:
+    """Return whether the values of a schema are the same in Python as in JSON."""
+    kind = _kind(schema)
+    if kind == "id":
+        return schema[2] in _PLAIN
+    if kind in ("optional", "list", "dict", "union"):
+        return len(schema) == 2 and all(map(is_plain_json, _parts(schema)))  # a third item is a key type other than str
+    return kind in _PLAIN
+
+
+def json_types(schema: Any) -> set[str]:
+    """Return the JSON types that values of a schema can be stored as."""
+    kind = _kind(schema)
+    if kind == "id":
+        return json_types(schema[2])
+    if kind in ("literal", "enum"):
+        values = schema[1].values() if kind == "enum" else schema[1]
+        return {"string" if isinstance(value, str) else "number" for value in values}
+    return _TYPES_OF_KIND.get(kind, {"string"})
+
+
+def _kind(schema: Any) -> str:
+    return schema if isinstance(schema, str) else schema[0]
+
+
+def _parts(schema: Any) -> list[Any]:
+    kind = _kind(schema)
+    if kind in ("record", "tagged"):
+        return list(schema[1].values())
+    if kind in ("union", "tuple"):
+        return schema[1]
+    return schema[1:] if kind in (*_ARRAYS, "dict", "optional", ABSENT, DEFAULT) else []
+
+
+def _reads_untyped(schema: Any) -> bool:
+    """Return False if an untyped value would be misread: a string isn't base64, and an object names no member."""
+    return _kind(schema) not in ("bytes", "tagged") and all(map(_reads_untyped, _parts(schema)))
+
+
+def _unmarked(field: Any) -> Any:
+    return field[1] if _kind(field) in (ABSENT, DEFAULT) else field
+
+
+def _resolved(schema: Any, above: tuple[Any, ...]) -> tuple[Any, tuple[Any, ...]]:
+    """Follow the reference of a class that contains itself. `above` are the records around the schema."""
+    if _kind(schema) != "record above":
+        return schema, above
+    levels = cast("int", schema[1])
+    return above[-levels], above[:-levels]
+
+
+def _leaf_fits(old: Any, new: Any) -> bool:
+    match _kind(old), _kind(new):
+        case "int", "float":
+            return True
+        case "enum", "enum":
+            return old[1].items() <= new[1].items()
+        case "literal", "literal":
+            return set(old[1]) <= set(new[1])
+        case "literal", "str" | "int":
+            return json_types(old) == json_types(new)
+        case _:
+            return old == new
+
+
+class _Comparison:
+    def __init__(self) -> None:
+        self._open: set[tuple[int, int]] = set()  # pairs of records that are being compared; this ends recursion
+
+    def fits(self, old: Any, new: Any, above_old: tuple[Any, ...], above_new: tuple[Any, ...]) -> bool:
+        old, above_old = _resolved(old, above_old)
+        new, above_new = _resolved(new, above_new)
+
+        def part(old: Any, new: Any) -> bool:
+            return self.fits(old, new, above_old, above_new)
+
+        was, now = _kind(old), _kind(new)
+        if "json" in (was, now):
+            return _reads_untyped(new) if was == "json" else is_plain_json(old)
+        if now == "optional":
+            return part(old[1] if was == "optional" else old, new[1])
+        if was == "union":
+            return all(part(member, new) for member in old[1])
+        if now == "union":
+            return any(part(old, member) for member in new[1])
+        if (was in _ARRAYS and now in _ORDERED) or (was == now and was in ("set", "dict", "tuple")):
+            return len(_parts(old)) == len(_parts(new)) and all(map(part, _parts(old), _parts(new)))
+        if was == now == "tagged":
+            return all(name in new[1] and part(member, new[1][name]) for name, member in old[1].items())
+        if was == now == "record":
+            return self._record_fits(old, new, (*above_old, old), (*above_new, new))
+        return _leaf_fits(old, new)
+
+    def _record_fits(self, old: Any, new: Any, above_old: tuple[Any, ...], above_new: tuple[Any, ...]) -> bool:
+        pair = id(old), id(new)
+        if pair in self._open:
+            return True
+        always_stored = {name for name, field in old[1].items() if _kind(field) != ABSENT}
+        required = {name for name, field in new[1].items() if _kind(field) not in (ABSENT, DEFAULT)}
+        if not (required <= always_stored and old[1].keys() <= new[1].keys()):
+            return False
+        self._open.add(pair)
+        result = all(self.fits(_unmarked(old[1][n]), _unmarked(new[1][n]), above_old, above_new) for n in old[1])
+        self._open.remove(pair)
+        return result

@@ -1,0 +1,85 @@
+"""The shape of a value without a declared type: any JSON value."""
+
+# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable
+from functools import partial
+from typing import Any
+
+from rowlock.model.payload.class_layouts import reader_of
+from rowlock.model.payload.containers import NESTING_LIMIT, each_entry, each_item
+from rowlock.model.payload.model_id import why_forbidden
+from rowlock.model.payload.pydantic_types import is_pydantic_type
+from rowlock.model.payload.scalars import SCALARS, encode_str
+from rowlock.model.payload.shape import Misfit, Shape
+
+_SCALARS = {cls: SCALARS[cls].encode for cls in (bool, int, float, str)}
+
+
+class _NotJson(Misfit):
+    """A value isn't JSON. The advice is added at the top, where the whole value is known."""
+
+
+def _encode(value: Any) -> Any:
+    try:
+        return _plain(0, value)
+    except _NotJson as misfit:
+        annotation = _annotation(value, 0)
+        misfit.rule += f"; annotate it as {annotation}, or pass JSON" if annotation else "; pass JSON or an id"
+        raise
+
+
+def _plain(depth: int, value: Any) -> Any:
+    if encode := _SCALARS.get(type(value)):
+        return encode(value)
+    if value is None:
+        return None
+    if depth >= NESTING_LIMIT:
+        raise Misfit(f"contains itself, or is nested more than {NESTING_LIMIT} levels deep; flatten it")
+    cls = type(value)
+    if cls not in (dict, list, tuple) and (why := why_forbidden(cls)):
+        raise Misfit(why, kind=True)
+    if issubclass(cls, dict):
+        return each_entry(_key, partial(_plain, depth + 1), value)
+    if issubclass(cls, list) or cls is tuple:
+        return each_item(partial(_plain, depth + 1), value)
+    for base, encode in _SCALARS.items():
+        if issubclass(cls, base):
+            return encode(value)
+    raise _NotJson(f"a value of type {cls.__qualname__} isn't JSON", kind=True)
+
+
+def _key(key: Any) -> str:
+    if not isinstance(key, str):
+        raise _NotJson(f"the keys of a JSON object are strings, not {type(key).__qualname__}", kind=True)
+    return encode_str(key)
+
+
+def _annotation(value: Any, depth: int) -> str | None:
+    """Return an annotation under which the value can be stored, or None if there is no simple one."""
+
+    def union(values: Iterable[Any]) -> str | None:
+        names = dict.fromkeys(_annotation(each, depth + 1) for each in values)
+        return None if None in names else " | ".join(map(str, names)) or "Any"
+
+    cls = type(value)
+    if value is None:
+        return "None"
+    if depth > 5 or why_forbidden(cls):
+        return None
+    if issubclass(cls, dict):
+        keys, items = union(value), union(value.values())
+        return keys and items and f"dict[{keys}, {items}]"
+    if cls in (list, tuple, set, frozenset):
+        items = union(value)
+        return items and f"{cls.__name__}[{items}{', ...' if cls is tuple else ''}]"
+    if issubclass(cls, enum.Enum) or reader_of(cls) or is_pydantic_type(cls):
+        return cls.__name__
+    return next((base.__name__ for base in cls.__mro__ if base in SCALARS), None)
+
+
+JSON = Shape("json", _encode, lambda raw: raw, lambda _outer: "json")

@@ -1,0 +1,256 @@
+"""The parameters of a job as its payload: one JSON object, by name.
+
+Only arguments that were given are stored. A default belongs to the function, and may be a sentinel or a secret.
+`*args` is stored as an array and `**kwargs` as an object, each under its own name.
+"""
+
+# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from inspect import Parameter
+from typing import Any
+
+import msgspec
+
+from rowlock.errors import EnqueueTypeError
+from rowlock.model.batches import BatchEnded
+from rowlock.model.context import Context
+from rowlock.model.payload.annotations import Place
+from rowlock.model.payload.codec import WireType
+from rowlock.model.payload.compatibility import fits
+from rowlock.model.payload.compiler import Compiler
+from rowlock.model.payload.containers import dict_shape, optional_shape, sequence_shape
+from rowlock.model.payload.fingerprint import ABSENT, Schema, canonical, fingerprint
+from rowlock.model.payload.shape import MARK_DEFAULTS, Misfit, Outer, Shape, wrong_json
+from rowlock.model.signature import is_annotated_as
+from rowlock.model.validation import counted, did_you_mean
+
+Arguments = dict[str, Any]
+
+UNNAMED = "_input"
+"""The parameter of a job that was declared by a type alone. It stands for the first parameter of the handler."""
+
+_POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+_KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
+
+
+class Parameters(WireType[Arguments]):
+    """Binds, encodes and decodes the arguments of a job, and calls a function with them.
+
+    `parameters` have resolved annotations. With `any_name`, the only parameter also reads a value that was stored under
+    another name. Raises `DeclarationError` for a type that can't be stored.
+    """
+
+    def __init__(
+        self, parameters: Sequence[Parameter], *, where: str, names: Mapping[str, Any], any_name: bool = False
+    ) -> None:
+        self._any_name = any_name
+        self.context = _annotated_as(Context, parameters, where)
+        """The name of the parameter that gets the Context."""
+        self.batch_ended = _annotated_as(BatchEnded, parameters, where)
+        """The name of the parameter that the end of a batch fills."""
+        stored = [each for each in parameters if each.name != self.context]
+        self.first = stored[0].name if stored else None
+        self.defaults = {each.name: each.default for each in stored if each.default is not Parameter.empty}
+        self._call_order = [each for each in parameters if each.kind in _POSITIONAL]
+        self._positional = [each.name for each in stored if each.kind in _POSITIONAL and each.name != self.batch_ended]
+        self.keywords = frozenset(each.name for each in stored if each.kind in _KEYWORD)
+        self._var_args = next((each.name for each in stored if each.kind is Parameter.VAR_POSITIONAL), None)
+        self._var_kwargs = next((each.name for each in stored if each.kind is Parameter.VAR_KEYWORD), None)
+        compiler = Compiler(names)
+        self._shapes = {each.name: _shape_of(each, compiler, where) for each in stored}
+        self.names = tuple(self._shapes)
+        self._required = self._shapes.keys() - {*self.defaults, self._var_args, self._var_kwargs}
+        self.loosely_typed = compiler.loosely_typed
+        first = self._shapes[self.first].schema(()) if self.first else None
+        self.unnamed_fingerprint = fingerprint(canonical(["record", {UNNAMED: first} if first else {}]))
+        """The fingerprint in a program that declares this job by the type of its first parameter."""
+        self.fields: tuple[str, ...] = ()
+        """The fields of the first parameter, if it is a payload class."""
+        if isinstance(first, list) and first[0] == "record" and isinstance(first[1], dict):
+            self.fields = tuple(first[1])
+        shape = Shape("parameters", self._encode_arguments, self._decode_arguments, self._schema)
+        super().__init__(None, "the arguments", shape, recursive=compiler.recursive, runs_code=compiler.runs_code)
+
+    @classmethod
+    def of_type(cls, tp: Any, name: str = UNNAMED, *, where: str, names: Mapping[str, Any]) -> Parameters:
+        """Return the parameters of a job that takes one value of this type, or nothing if `tp` is None."""
+        one = [] if tp is None or tp is type(None) else [Parameter(name, Parameter.POSITIONAL_ONLY, annotation=tp)]
+        return cls(one, where=where, names=names, any_name=bool(one))
+
+    # --- from a call to arguments by name, and back -------------------------------------------------------
+
+    def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], ended: BatchEnded | None = None) -> Arguments:
+        """Return the arguments of a call by name. `ended` replaces a missing BatchEnded. Raises `EnqueueTypeError`."""
+        # `inspect.Signature.bind` takes several times as long, and doesn't suggest a name for a misspelt one.
+        arguments: Arguments = {}
+        if self.batch_ended is not None:
+            arguments = {self.batch_ended: each for each in args if isinstance(each, BatchEnded)}
+            args = [each for each in args if not isinstance(each, BatchEnded)]
+        positional = self._positional
+        arguments.update(zip(positional, args, strict=False))
+        if len(args) > len(positional):
+            if self._var_args is None:
+                raise EnqueueTypeError(
+                    f"takes {counted(len(positional), 'positional argument')}, but got {len(args)}{self._listed()}"
+                )
+            arguments[self._var_args] = list(args[len(positional) :])
+        for name, value in kwargs.items():
+            if name not in self.keywords:
+                if self._var_kwargs is None or name == self.context:
+                    raise EnqueueTypeError(self._why_no_keyword(name))
+                arguments.setdefault(self._var_kwargs, {})[name] = value
+            elif name in arguments:
+                raise EnqueueTypeError(f"parameter {name!r} is given twice, by position and by name")
+            else:
+                arguments[name] = value
+        if ended is not None and self.batch_ended in self._required:
+            arguments.setdefault(self.batch_ended, ended)
+        if not self._required <= arguments.keys():
+            raise EnqueueTypeError(f"parameter {self._missing(arguments)!r} is missing")
+        return arguments
+
+    def call(self, function: Callable[..., Any], arguments: Arguments, context: object) -> Any:
+        """Call `function`, by position where possible, because a decorator's wrapper may have other names."""
+        kwargs = dict(arguments)
+        if self.context is not None:
+            kwargs[self.context] = context
+        more_args = kwargs.pop(self._var_args, ()) if self._var_args else ()
+        more_kwargs = kwargs.pop(self._var_kwargs, None) if self._var_kwargs else None
+        args: list[Any] = []
+        for each in self._call_order:
+            if each.name not in kwargs and not more_args and each.kind is not Parameter.POSITIONAL_ONLY:
+                break
+            args.append(kwargs.pop(each.name, each.default))
+        if more_kwargs:
+            kwargs.update(more_kwargs)
+        return function(*args, *more_args, **kwargs)
+
+    def template_values(self, payload: str) -> Arguments:
+        """Return the JSON values that fill a lock or a limit: arguments, defaults, and the first argument's fields."""
+        values: Arguments = msgspec.json.decode(payload)
+        for name in self.defaults.keys() - values.keys():
+            try:
+                values[name] = self._shapes[name].encode(self.defaults[name])
+            except Misfit:  # a sentinel means "no value"
+                values[name] = None
+        if self.first and self.fields:
+            first = values[self.first] or {}
+            values |= {name: first.get(name) for name in self.fields if self.is_field(name)}
+        return values
+
+    def is_field(self, name: str) -> bool:
+        """Return whether a name means a field of the first argument, and not another parameter."""
+        return name in self.fields and (name == self.first or name not in self._shapes)
+
+    def _missing(self, arguments: Arguments) -> str:
+        return next(name for name in self.names if name in self._required and name not in arguments)
+
+    def _listed(self) -> str:
+        return f"; its parameters are {', '.join(self.names)}" if self.names else ""
+
+    def _why_no_keyword(self, name: str) -> str:
+        if name == self.context:
+            return f"parameter {name!r} is the Context, which the worker passes; leave it out"
+        if name in self._positional:
+            return f"parameter {name!r} is positional-only; pass it without its name"
+        return f"there is no parameter {name!r}{did_you_mean(name, self.keywords) or self._listed()}"
+
+    # --- the payload --------------------------------------------------------------------------------------
+
+    def can_read(self, stored: Any) -> bool:
+        """Return whether payloads with the stored schema fit these parameters."""
+        return fits([stored[0], self._renamed(stored[1])], self._schema((MARK_DEFAULTS,)))
+
+    def _renamed(self, stored: Arguments) -> Arguments:
+        if self.first and len(stored) == 1 and (self._any_name or UNNAMED in stored):
+            return {self.first: next(iter(stored.values()))}
+        return stored
+
+    def _schema(self, outer: Outer) -> Schema:
+        fields = {name: shape.schema(outer) for name, shape in self._shapes.items()}
+        return ["record", {name: each if name in self._required else [ABSENT, each] for name, each in fields.items()}]
+
+    def _encode_arguments(self, arguments: Arguments) -> Arguments:
+        plain: Arguments = {}
+        name = ""
+        try:
+            for name, shape in self._shapes.items():
+                if name in arguments:
+                    plain[name] = shape.encode(arguments[name])
+        except Misfit as misfit:
+            misfit.under(name)
+            raise
+        except RecursionError:
+            raise Misfit("the value contains itself, or is nested too deeply; flatten it").under(name) from None
+        return plain
+
+    def _decode_arguments(self, raw: Any) -> Arguments:
+        if type(raw) is not dict:
+            raise wrong_json("an object", raw)
+        shapes = self._shapes
+        if raw.keys() != self._required:
+            raw = self._renamed(raw)
+            if not self._required <= raw.keys():
+                raise Misfit("is missing").under(self._missing(raw))
+            if unknown := len(raw.keys() - shapes.keys()):  # the names are data, so only their number is told
+                raise Misfit(f"the job has no parameter for {counted(unknown, 'stored value')}")
+        arguments: Arguments = {}
+        name = ""
+        try:
+            for name, value in raw.items():
+                arguments[name] = shapes[name].decode(value)
+            if self._var_kwargs in arguments:
+                # A keyword that went to **kwargs at the enqueue may have a parameter of its own by now.
+                for name in self.keywords & arguments[self._var_kwargs].keys():
+                    arguments[name] = shapes[name].decode(shapes[name].encode(arguments[self._var_kwargs].pop(name)))
+        except Misfit as misfit:
+            misfit.under(name)
+            raise
+        return arguments
+
+    def _path(self, misfit: Misfit) -> str:
+        path = misfit.path("")
+        return f"parameter {path}" if path else self.name
+
+    def _largest(self, plain: Any) -> str:
+        largest = max(plain, key=lambda name: len(msgspec.json.encode(plain[name])), default=None)
+        return self.name if largest is None else f"parameter {largest}"
+
+
+def _annotated_as(cls: type, parameters: Sequence[Parameter], where: str) -> str | None:
+    found = [each for each in parameters if is_annotated_as(cls, each.annotation)]
+    if len(found) > 1 or any(each.kind not in (*_POSITIONAL, *_KEYWORD) for each in found):
+        raise Place(where, f"parameter {found[-1].name}").error(f"a job takes at most one {cls.__name__}")
+    return found[0].name if found else None
+
+
+def _shape_of(parameter: Parameter, compiler: Compiler, where: str) -> Shape:
+    annotation = Any if parameter.annotation is Parameter.empty else parameter.annotation
+    shape = compiler.compile(annotation, Place(where, f"parameter {parameter.name}"))
+    if parameter.kind is Parameter.VAR_POSITIONAL:
+        return sequence_shape(list, shape)
+    if parameter.kind is Parameter.VAR_KEYWORD:
+        return _keywords_shape(shape)
+    return optional_shape(shape) if parameter.default is None else shape  # `size: int = None` is common in older code
+
+
+def _keywords_shape(item: Shape) -> Shape:
+    """`**kwargs`. Unlike the keys of a dict, keywords are named in messages."""
+    entries = dict_shape(item)
+
+    def encode(kwargs: Arguments) -> Any:
+        try:
+            return entries.encode(kwargs)
+        except Misfit:
+            for name, value in kwargs.items():
+                try:
+                    item.encode(value)
+                except Misfit as misfit:
+                    raise misfit.under(f"[{name!r}]") from None
+            raise
+
+    return Shape(entries.kind, encode, entries.decode, entries.schema)

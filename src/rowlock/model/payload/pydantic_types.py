@@ -1,0 +1,79 @@
+"""Types and constraints that pydantic implements, such as `EmailStr`, `HttpUrl` and `PositiveInt`.
+
+pydantic is imported only when a declaration uses one of them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from rowlock.model.payload.annotations import Place
+from rowlock.model.payload.shape import Misfit, Shape
+
+
+def is_pydantic_type(cls: type) -> bool:
+    """Return whether pydantic knows how to validate and serialize this class."""
+    return hasattr(cls, "__get_pydantic_core_schema__")
+
+
+def is_constraint(marker: object) -> bool:
+    """Return whether this extra of an `Annotated` is meant for pydantic."""
+    return type(marker).__module__.partition(".")[0] in ("pydantic", "annotated_types")
+
+
+def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
+    """Return the shape of a type that pydantic converts to JSON and back."""
+    if name == "ImportString":
+        raise place.kind("an ImportString would let a payload import code; pass a name that the handler knows")
+    adapter = _adapter(tp, place)
+
+    def decode(raw: Any) -> Any:
+        try:
+            return adapter.validate_json(msgspec.json.encode(raw))
+        except (ValueError, TypeError):
+            raise Misfit(f"isn't a valid {name}") from None
+
+    def encode(value: Any) -> Any:
+        valid = _validated(adapter, value, f"isn't a valid {name}")
+        try:
+            plain = msgspec.json.decode(adapter.dump_json(valid, warnings="error"))
+        except ValueError:
+            raise Misfit(f"pydantic can't write this {name} as JSON") from None
+        if decode(plain) != valid:
+            raise Misfit(f"this {name} would come back from JSON as another value; pass its parts")
+        return plain
+
+    return Shape("pydantic", encode, decode, lambda _outer: ["pydantic", name])
+
+
+def constrained_shape(tp: Any, inner: Shape, place: Place) -> Shape:
+    """Return `inner` with the constraints of `Annotated[…]` checked at the enqueue. They aren't in the schema."""
+    adapter = _adapter(tp, place)
+
+    def encode(value: Any) -> Any:
+        plain = inner.encode(value)
+        _validated(adapter, value, "violates a constraint")
+        return plain
+
+    return replace(inner, encode=encode)
+
+
+def _validated(adapter: Any, value: Any, rule: str) -> Any:
+    from pydantic import ValidationError
+
+    try:
+        return adapter.validate_python(value)
+    except ValidationError as error:  # only the code, because pydantic's message contains the value
+        raise Misfit(f"{rule} ({error.errors()[0]['type']})") from None
+
+
+def _adapter(tp: Any, place: Place) -> Any:
+    try:
+        from pydantic import TypeAdapter
+
+        return TypeAdapter[Any](tp)
+    except (ImportError, TypeError, RuntimeError) as error:
+        raise place.error(f"pydantic can't validate this type: {error}") from error

@@ -1,0 +1,71 @@
+"""The shape of a union.
+
+If JSON alone tells the members apart (`int | str`), the payload has the plain value. Otherwise (`str | UUID`, two
+dataclasses) it also names the member, as in `{"UUID": "…"}`, so that the handler gets the type that was enqueued.
+"""
+
+# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import combinations
+from typing import Any, NamedTuple
+
+from rowlock.model.payload.annotations import Place
+from rowlock.model.payload.compatibility import is_plain_json, json_types
+from rowlock.model.payload.fingerprint import canonical
+from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
+
+
+class Member(NamedTuple):
+    """One type of a union. `cls` is the class of its values."""
+
+    name: str
+    cls: object
+    shape: Shape
+
+
+def union_shape(members: Sequence[Member], place: Place) -> Shape:
+    """Return the shape of a union without None."""
+    wanted = " | ".join(member.name for member in members)
+    schemas = [member.shape.schema(()) for member in members]
+    if not any(_are_ambiguous(*pair) for pair in combinations(schemas, 2)):
+        return Shape(
+            "union",
+            lambda value: _first_match(members, value, lambda member: member.shape.encode(value), wanted),
+            lambda raw: _first_match(members, raw, lambda member: member.shape.decode(raw), wanted),
+            lambda outer: ["union", sorted((member.shape.schema(outer) for member in members), key=canonical)],
+        )
+    by_name = {member.name: member.shape for member in members}
+    if len(by_name) < len(members):
+        raise place.kind(f"two members of {wanted} have the same name; rename one of them")
+
+    def encode(value: Any) -> Any:
+        return _first_match(members, value, lambda member: {member.name: member.shape.encode(value)}, wanted)
+
+    def decode(raw: Any) -> Any:
+        if type(raw) is not dict or len(raw) != 1 or (name := next(iter(raw))) not in by_name:
+            raise wrong_json(f"an object that names one of {wanted}", raw)
+        return by_name[name].decode(raw[name])
+
+    return Shape(
+        "union", encode, decode, lambda outer: ["tagged", {name: each.schema(outer) for name, each in by_name.items()}]
+    )
+
+
+def _are_ambiguous(one: Any, other: Any) -> bool:
+    return bool(json_types(one) & json_types(other)) and not (is_plain_json(one) and is_plain_json(other))
+
+
+def _first_match(members: Sequence[Member], value: Any, convert: Callable[[Member], Any], wanted: str) -> Any:
+    """Convert with the first member that accepts the value. Its own class goes first, since `float` accepts an int."""
+    closest = None
+    for member in sorted(members, key=lambda member: member.cls is not type(value)):
+        try:
+            return convert(member)
+        except Misfit as misfit:
+            if member.cls is type(value):
+                closest = misfit
+    raise closest or wrong_kind(wanted, value)

@@ -1,0 +1,107 @@
+"""The stored schemas of payloads, by fingerprint. A later version of a job compares them with its own parameters.
+
+A row never changes and is never deleted, so each process caches the committed ones in `db.payload_schemas`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from time import monotonic
+from typing import TYPE_CHECKING, TypeVar
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import select
+from sqlalchemy.engine import Connection, Transaction
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+
+from rowlock.errors import RowlockError
+from rowlock.model.payload.fingerprint import fingerprint as fingerprint_of
+from rowlock.store import schema
+from rowlock.store.operation import On, Operation, Step
+
+if TYPE_CHECKING:
+    from rowlock.store.db import Db
+
+log = logging.getLogger("rowlock")
+
+T = TypeVar("T")
+RETRY_S = 60.0
+_INSERT = "INSERT INTO rowlock_payload_schema (fingerprint, definition) VALUES (:fingerprint, :definition)"
+_uncommitted: WeakKeyDictionary[Transaction, set[str]] = WeakKeyDictionary()
+"""The fingerprints that were written in a caller's transaction or savepoint."""
+
+
+def load(conn: Connection, db: Db, fingerprints: Collection[str] | None = None) -> None:
+    """Cache the schemas with these fingerprints, or all. `conn` must be Rowlock's own, and see only committed rows."""
+    c = schema.payload_schema.c
+    statement = select(c.fingerprint, c.definition)
+    if fingerprints is not None:
+        # SQLite lets somebody write invalid text into a job's row, and that can't be a parameter.
+        missing = [each for each in fingerprints if each not in db.payload_schemas and str(each).isalnum()]
+        if not missing:
+            return
+        if len(missing) <= 500:
+            statement = statement.where(c.fingerprint.in_(missing))
+    for fingerprint, definition in conn.execute(statement):
+        if fingerprint_of(str(definition)) == fingerprint:  # an edited row is ignored
+            db.payload_schemas[fingerprint] = definition
+
+
+def with_schemas(db: Db, operation: Operation[T]) -> Operation[T]:
+    """Load all schemas, and then run an operation that asks which jobs this program can run."""
+    joined = (yield Step(lambda conn: load(conn, db), On.BESIDE)) is None
+    if not joined:  # without a caller, the first step is skipped
+        yield Step(lambda conn: load(conn, db), On.OWN)
+    return (yield from operation)
+
+
+def save(conn: Connection, db: Db, schemas: Mapping[str, str]) -> None:
+    """Write the schemas that aren't stored yet."""
+    c = schema.payload_schema.c
+    stored = set(conn.execute(select(c.fingerprint).where(c.fingerprint.in_(schemas))).scalars())
+    for fingerprint in sorted(schemas.keys() - stored):
+        db.dialect.insert_new(conn, _INSERT, {"fingerprint": fingerprint, "definition": schemas[fingerprint]})
+
+
+def save_for_enqueue(db: Db, schemas: Mapping[str, str], caller: Connection | None) -> Operation[None]:
+    """Store the schemas of jobs that are about to be written. Sends nothing once they are known to be committed.
+
+    They are written on Rowlock's own connection. In the caller's transaction, the row would make every other enqueue of
+    this job wait for that transaction.
+    """
+    if schemas.keys() <= db.payload_schemas.keys() or monotonic() < db.save_schemas_after:
+        return
+    if caller is not None and db.dialect.one_writer:
+        yield from _save_in_transaction(db, schemas, caller)
+        return
+    try:
+        yield Step(lambda conn: save(conn, db, schemas), On.OWN)
+    except (RowlockError, SQLAlchemyError) as error:
+        if caller is None and (not isinstance(error, DBAPIError) or db.dialect.is_lock_timeout(error)):
+            raise  # the insert would wait as long again, and then fail in the same way
+        db.save_schemas_after = monotonic() + RETRY_S
+        log.warning(
+            "database %r: can't write to rowlock_payload_schema (%s). Jobs are still enqueued, but until a worker or a "
+            "later enqueue stores their schema, they run only under the same signature", db.name, type(error).__name__,
+        )  # fmt: skip
+    else:
+        db.payload_schemas.update(schemas)
+
+
+def _save_in_transaction(db: Db, schemas: Mapping[str, str], caller: Connection) -> Operation[None]:
+    """With a single writer, another connection would wait. So each transaction writes, until one has committed."""
+
+    def written() -> set[str]:
+        transaction = caller.get_nested_transaction() or caller.get_transaction()
+        return set() if transaction is None else _uncommitted.setdefault(transaction, set())
+
+    def write(conn: Connection) -> None:
+        # No read first: SQLite can't wait for the write lock in a transaction that has read.
+        for fingerprint in schemas.keys() - db.payload_schemas.keys():
+            db.dialect.insert_new(conn, _INSERT, {"fingerprint": fingerprint, "definition": schemas[fingerprint]})
+
+    if not schemas.keys() <= written():
+        yield Step(lambda conn: load(conn, db, schemas), On.BESIDE)
+        yield Step(write)
+        written().update(schemas)
