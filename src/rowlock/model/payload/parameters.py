@@ -88,7 +88,7 @@ class Parameters(WireType[Arguments]):
         # `inspect.Signature.bind` takes several times as long, and doesn't suggest a name for a misspelt one.
         arguments: Arguments = {}
         if self.batch_ended is not None:
-            arguments = {self.batch_ended: each for each in args if isinstance(each, BatchEnded)}
+            arguments.update((self.batch_ended, each) for each in args if isinstance(each, BatchEnded))
             args = [each for each in args if not isinstance(each, BatchEnded)]
         positional = self._positional
         arguments.update(zip(positional, args, strict=False))

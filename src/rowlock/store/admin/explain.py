@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import about
 from rowlock.model.settlement import Category, State
-from rowlock.store import schema
+from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import Record, get
 from rowlock.store.admin.release import Program, own_jobs, why_not
@@ -79,6 +79,7 @@ def explain(
 ) -> Explanation:
     """Explain why record `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
     record = get(conn, db, id)
+    payload_schemas.load(conn, db, [record.fingerprint])
     if record.error_summary and not error_text:
         record = replace(record, error_summary=HIDDEN)
     now = database_now(conn, db)
