@@ -20,7 +20,7 @@ from rowlock.errors import NotFound
 from rowlock.model.cron.catch_up import plan
 from rowlock.model.cron.schedule import Schedule, floor_minute
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Job
+from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.admin import audit
@@ -153,13 +153,9 @@ def _insert(conn: Connection, db: Database, rows: list[dict[str, Any]]) -> None:
 
 
 def materialise(
-    conn: Connection,
-    db: Database,
-    job: AnyJob,
-    look: Look,
-    new_request: Callable[[], EnqueueRequest],
-    advanced: Callable[[], None] = lambda: None,
-) -> Made | None:
+    conn: Connection, db: Database, job: AnyJob, look: Look, advanced: Callable[[], None] = lambda: None,
+    with_hooks: Callable[[Call], EnqueueRequest] = lambda call: call.request,
+) -> Made | None:  # fmt: skip
     """Make the due records of one schedule. `look` has its cursors, and `advanced` is called before the commit.
 
     Returns None if another process has locked a cursor, if it was changed or deleted, or if nothing is due.
@@ -176,7 +172,7 @@ def materialise(
         minutes = planned.minutes
         if _schedule(job).overlap == "skip" and minutes:
             minutes = [] if _is_active(conn, last.last_id) else minutes[:1]
-        requests = [replace(new_request(), run_at=minute) for minute in minutes]
+        requests = [replace(with_hooks(job.prepare()), run_at=minute) for minute in minutes]
         enqueued = _enqueue(conn, db, job, requests)
         _advance(conn, db, cursors, planned.cursor, now, (minutes[-1], enqueued[-1].id) if minutes else None)
         advanced()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from datetime import datetime, timedelta
-from functools import lru_cache, partial
+from functools import lru_cache
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -114,9 +114,8 @@ class Scheduler(Service):
         for job in due:
             if self._is_draining():
                 break
-            new_request = partial(self._events.enqueuing, job.prepare())
             try:
-                made = await self.ask(self.db.arun(schedules.materialise, job, look, new_request, _hit_fault))
+                made = await self.ask(self.db.arun(schedules.materialise, job, look, _hit_fault, self._events.enqueuing))
             except DBAPIError as error:
                 if not self.db.dialect.is_statement_fault(error):
                     raise
