@@ -12,11 +12,11 @@ else:
         The command `rowlock` listens for signals and answers `--help` before that, because SQLAlchemy takes half a
         second to import.
         """
-        if name != "__all__" and not name[0].isupper():  # a module of the package, which Python imports by itself
+        if name not in {"__all__", "current_context"} and not name[0].isupper():  # Python imports modules by itself
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from rowlock import public
 
-        names = {each: value for each, value in vars(public).items() if each[0].isupper()}
+        names = {each: value for each, value in vars(public).items() if each[0].isalpha()}
         globals().update(names, __all__=sorted(names))
         if name not in globals():
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

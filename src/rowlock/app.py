@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from os import PathLike
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal
 
 from sqlalchemy.engine import Connection
@@ -29,9 +30,11 @@ from rowlock.declare.hooks import HookDecorators
 from rowlock.declare.retention import Retaining
 from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError, WrongDatabase
 from rowlock.model.batches import BatchEnded
+from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.group import Jobs, groups
 from rowlock.model.job import Job
+from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit
 from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settings.settings import Settings
@@ -47,6 +50,7 @@ from rowlock.store.retention.lifecycles import Lifecycles
 from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here
 from rowlock.worker.lifespan import opener
+from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Meter, Metric
@@ -82,6 +86,9 @@ class App:
     mariadb://), an Engine or an AsyncEngine. `databases` has others by name. `settings` is the path of the settings
     file, or its content as a dict. `include` has groups of jobs, or names of modules that contain groups.
 
+    `max_attempts` (1..100) and `timeout` (seconds, a timedelta, or a string such as "30s") hold for every job that
+    doesn't state its own, if its group doesn't either.
+
     `lifespan` opens what handlers share, such as an HTTP client: a function that returns an async context manager. Each
     worker enters it before its first claim, and leaves it after its last attempt. Handlers find what it yields at
     `ctx.state`.
@@ -100,18 +107,23 @@ class App:
         databases: Mapping[str, Target] | None = None,
         settings: Settings | Mapping[str, Any] | str | PathLike[str] | None = None,
         include: Iterable[Jobs | str] = (),
+        max_attempts: int | EllipsisType = ...,
+        timeout: Duration | EllipsisType = ...,
         errors: Literal["safe", "full"] | None = None,
         lifespan: Callable[[], AbstractAsyncContextManager[Any]] | None = None,
     ) -> None:
         self._site = site_of(caller())
+        self.loaded_from: str | None = None
+        """The APP that the command line loaded, for example "shop:create_app()"."""
         loaded = Settings.load(settings).with_errors(errors)
-        self._parts = Parts(loaded, configured(url_or_engine, databases, loaded))
+        self._parts = Parts(loaded, self._configure(url_or_engine, databases, loaded))
         self._binding = Binding()
         self.open_state = opener(lifespan)
 
         # What the application declares. Some of its methods are those of the parts that collect it.
         self.lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names)
-        declared = self._declared = Declarations(self.lifecycles)
+        defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "App")
+        declared = self._declared = Declarations(self.lifecycles, defaults, loaded.job)
         self.queue, self.adopt, self.adopt_subscriptions = declared.queue, declared.adopt, declared.adopt_subscriptions
         self.limit = declared.limit
         own = Jobs()
@@ -123,7 +135,7 @@ class App:
         self._events = Events(hooks.hooks)
         self.on, self.on_failure = hooks.on, hooks.on_failure
         self.before_enqueue = hooks.before_enqueue
-        self.before_attempt, self.after_attempt = hooks.before_attempt, hooks.after_attempt
+        self.middleware = hooks.middleware
         retaining = Retaining(self.lifecycles)
         self.lifecycle = retaining.lifecycle
         self.retention_floor, self.retention_guard = retaining.retention_floor, retaining.retention_guard
@@ -140,6 +152,10 @@ class App:
         self.audit = Audit(self)
         self.include(own, *groups_of(include))
 
+    def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
+        """Return the databases. An integration overrides this if its framework has them."""
+        return configured(default, others, settings)
+
     def __repr__(self) -> str:
         return f"<App ({self._site}), {len({id(job) for job in self.jobs.values()})} jobs>"
 
@@ -151,9 +167,9 @@ class App:
         return self._parts.settings
 
     @property
-    def module(self) -> str:
-        """The module that makes this application."""
-        return self._site.module
+    def imports(self) -> Sequence[str]:
+        """The references and modules that a handler process loads, to get this application with its middleware."""
+        return [*filter(None, [self.loaded_from]), self._site.module, *self.hooks.modules]
 
     @property
     def databases(self) -> Mapping[str, Database]:
@@ -283,6 +299,19 @@ class App:
         return databases[job.database]
 
     # --- the life cycle -----------------------------------------------------------------------------------
+
+    def _set_concurrency(self, slots: int) -> None:
+        """Apply `rowlock run --concurrency`. The settings win."""
+        settings = self.settings
+        if not settings.given("job.workers"):
+            self._parts = replace(self._parts, settings=settings.with_workers(slots))
+        elif slots != settings.job.workers:
+            log.warning(
+                "--concurrency %d is ignored, because job.workers is %d in %s",
+                slots,
+                settings.job.workers,
+                settings.origin,
+            )
 
     def findings(self) -> list[Finding]:
         """Return what `rowlock check` reports of this application. Touches no table."""

@@ -38,6 +38,10 @@ class Databases:
                     self._made = self._make()
         return self._made
 
+    def has(self, db: Database) -> bool:
+        """Return whether `db` is one of them, without creating any."""
+        return db in (self._made or {}).values()
+
     def close(self) -> None:
         """Return the connections of this process to the server."""
         for db in (self._made or {}).values():
@@ -49,7 +53,9 @@ class Databases:
             await db.aclose()
 
 
-def configured(default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
+def configured(
+    default: Target | None, others: Mapping[str, Target] | None, settings: Settings, *, lazy: bool = False
+) -> Databases:
     """Return the databases that are given in code or in the settings.
 
     Raises DeclarationError or SettingsError if one is given twice, or not at all.
@@ -64,7 +70,7 @@ def configured(default: Target | None, others: Mapping[str, Target] | None, sett
             attach_telemetry({name: _database(name, targets.get(name), settings) for name in names})
         ),
     )
-    if not settings.database:
+    if not (settings.database or lazy):
         databases.all()  # they are all given in code, so an error in a URL shows where it was written
     return databases
 

@@ -6,15 +6,19 @@ The names follow OpenTelemetry's conventions for messaging, which can still chan
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
-from contextvars import ContextVar, Token
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from opentelemetry import context, metrics, propagate, trace
 from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode, TracerProvider
 
-from rowlock.model.context import Context
+from rowlock.errors import HandlerKilled
+from rowlock.model.context import Context, StopReason
+from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
+from rowlock.worker import process_name
+from rowlock.worker.attempts.middleware import flush_before_deadline
 
 if TYPE_CHECKING:
     from rowlock.app import App
@@ -24,7 +28,7 @@ if TYPE_CHECKING:
 FAILURES = frozenset({"failed", "timed_out", "dead", "exhausted", "blocked"})
 _RECORDED = frozenset({"rowlock_queue_latency_seconds", "rowlock_handler_seconds"})
 """These are recorded as they happen."""
-_outer: ContextVar[Token[Any] | None] = ContextVar("rowlock_otel", default=None)
+_OUTCOMES = {Ack: "ack", Drop: "drop", Retry: "retry", Snooze: "snooze", Dead: "dead", BaseException: "failed"}
 
 
 def instrument(
@@ -33,13 +37,15 @@ def instrument(
 ) -> None:  # fmt: skip
     """Make a span for each enqueue and each attempt, and report the application's metrics. Call it once.
 
-    An attempt has a trace of its own, with a link to the enqueue. With `one_trace`, it belongs to the enqueue's trace.
-    The providers are the global ones if none are given.
+    Args:
+        app: The application.
+        one_trace: Put an attempt into the trace of its enqueue. Otherwise it has its own, with a link to the enqueue.
+        tracer_provider: The global one if not given.
+        meter_provider: The global one if not given.
     """
-    spans = _Spans(trace.get_tracer("rowlock", tracer_provider=tracer_provider), one_trace=one_trace)
+    spans = _Spans(tracer_provider, one_trace=one_trace)
     app.before_enqueue(spans.create)
-    app.before_attempt(spans.begin)
-    app.after_attempt(spans.end)
+    app.middleware(spans.around)
     app.on_failure(spans.fail)
     app.on("settled")(spans.settle)
     app.on("lost")(spans.settle)
@@ -58,8 +64,9 @@ def _about(job: str, operation: str) -> dict[str, str]:
 class _Spans:
     """An attempt's span ends when its outcome is known, at the time at which the handler had ended."""
 
-    def __init__(self, tracer: trace.Tracer, *, one_trace: bool) -> None:
-        self._tracer = tracer
+    def __init__(self, provider: TracerProvider | None, *, one_trace: bool) -> None:
+        self._provider = provider
+        self._tracer = trace.get_tracer("rowlock", tracer_provider=provider)
         self._one_trace = one_trace
         self._open: dict[tuple[object, ...], tuple[Span, int | None]] = {}
         """By database, queue, record and attempt: the span, and when the handler ended."""
@@ -70,7 +77,24 @@ class _Spans:
         ):
             propagate.inject(headers)
 
-    def begin(self, ctx: Context) -> None:
+    @contextmanager
+    def around(self, ctx: Context) -> Generator[None]:
+        outer = context.attach(self._begin(ctx))
+        raised = None
+        try:
+            yield
+        except BaseException as error:
+            raised = error
+            raise
+        finally:
+            context.detach(outer)
+            if process_name.is_of_handler:
+                self._end_in_process(ctx, getattr(ctx, "answer", None) if raised is None else raised)
+            elif (found := self._open.get(_attempt_of(ctx))) is not None:
+                self._open[_attempt_of(ctx)] = found[0], time.time_ns()
+
+    def _begin(self, ctx: Context) -> context.Context:
+        """Start the attempt's span. Return a context with that span and the baggage of the enqueue."""
         nothing = context.Context()  # whatever the worker was started in has no part in this
         creator = propagate.extract(dict(ctx.headers), nothing)
         link = trace.get_current_span(creator).get_span_context()
@@ -83,26 +107,33 @@ class _Spans:
             | {"messaging.message.id": str(ctx.id), "rowlock.queue": ctx.queue, "rowlock.attempt": ctx.attempt},
         )
         self._open[_attempt_of(ctx)] = span, None
-        _outer.set(context.attach(trace.set_span_in_context(span)))
+        return trace.set_span_in_context(span, creator)
 
-    def end(self, ctx: Context) -> None:
-        if (outer := _outer.get()) is not None:
-            context.detach(outer)
-            _outer.set(None)
-        if (found := self._open.get(_attempt_of(ctx))) is not None:
-            self._open[_attempt_of(ctx)] = found[0], time.time_ns()
+    def _end_in_process(self, ctx: Context, answer: Any) -> None:
+        """End and export the span now. A handler process sees no settlement, and can be killed while it is idle."""
+        outcome = next((name for kind, name in _OUTCOMES.items() if isinstance(answer, kind)), "ack")
+        if outcome == "failed":
+            self.fail(answer, ctx)
+        self._end(_attempt_of(ctx), outcome)
+        if flush := getattr(self._provider or trace.get_tracer_provider(), "force_flush", None):
+            flush_before_deadline(flush, ctx)
 
     def fail(self, error: BaseException, ctx: Context) -> None:
+        killed = isinstance(error, HandlerKilled) or ctx.stop_reason is StopReason.DEADLINE
+        if killed and _attempt_of(ctx) not in self._open:  # the span died with the handler's process
+            self._begin(ctx)
         if (found := self._open.get(_attempt_of(ctx))) is not None:
             found[0].record_exception(error)
             found[0].set_attribute("error.type", type(error).__qualname__)
 
     def settle(self, event: Event) -> None:
-        found = self._open.pop((event.database, event.queue, event.id, event.attempt), None)
+        self._end((event.database, event.queue, event.id, event.attempt), event.outcome or event.name)
+
+    def _end(self, attempt: tuple[object, ...], outcome: str) -> None:
+        found = self._open.pop(attempt, None)
         if found is None:
             return
         span, ended_at = found
-        outcome = event.outcome or event.name
         span.set_attribute("rowlock.outcome", outcome)
         if outcome in FAILURES:
             span.set_status(Status(StatusCode.ERROR))

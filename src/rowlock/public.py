@@ -100,6 +100,7 @@ from rowlock.store.admin.records import Record as Record
 from rowlock.store.batches import BatchStatus as BatchStatus
 from rowlock.store.failed_attempts import FailedAttempt as FailedAttempt
 from rowlock.web.access import Access as Access
+from rowlock.worker.attempts.stray_tasks import current_context as current_context
 from rowlock.worker.monitoring.events import Event as Event
 from rowlock.worker.monitoring.health import HealthReport as HealthReport
 from rowlock.worker.monitoring.health import LoopReport as LoopReport

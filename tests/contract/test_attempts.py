@@ -15,6 +15,7 @@ import pytest
 
 from rowlock import Ack, App, Backoff, Context, Snooze, StopReason
 from rowlock.worker.worker import Worker
+from support import middleware
 from support.databases import Database
 from support.live import Live
 from support.waiting import Signals, wait_until_async
@@ -297,8 +298,8 @@ async def test_hooks_that_fail_fail_no_record_and_end_nothing(
 
         return hook
 
-    live.app.before_attempt(trap("before"))
-    live.app.after_attempt(trap("after"))
+    live.app.middleware(middleware.before(trap("before")))
+    live.app.middleware(middleware.after(trap("after")))
     live.app.on_failure(trap("failure"))
     for event in ("claimed", "settled"):
         live.app.on(event)(trap(event))
@@ -320,7 +321,8 @@ async def test_hooks_that_fail_fail_no_record_and_end_nothing(
             wanted.clear()
             wanted[place] = ValueError("S3CR3T")
             for job in (fine, thread):
-                assert (await live.ended(job.enqueue())).state == "succeeded", (place, job.name)
+                expected = "dead" if place in {"before", "after"} else "succeeded"  # middleware is part of the attempt
+                assert (await live.ended(job.enqueue())).state == expected, (place, job.name)
             assert (await live.ended(fails.enqueue())).error_class == "ValueError"
             wanted[place] = SystemExit(4)
             for job in (fine, thread):
@@ -346,8 +348,8 @@ async def test_a_failure_is_a_warning_while_there_are_attempts_left(
     async with live.worker():
         assert (await live.ended(fails.enqueue())).state == "dead"
     failures = [line for line in caplog.records if line.exc_info]
-    assert [(line.levelname, line.getMessage()[-21:]) for line in failures] == [
-        ("WARNING", "attempt 1 of 2 failed"), ("ERROR", "attempt 2 of 2 failed"),
+    assert [(line.levelname, line.getMessage().rpartition(": ")[2]) for line in failures] == [
+        ("WARNING", "attempt 1 of 2 failed"), ("ERROR", "attempt 2 of 2 failed; the job is dead"),
     ]  # fmt: skip
 
 
@@ -400,8 +402,8 @@ async def test_hooks_and_handler_share_a_thread_or_a_task_and_a_context(make: Ca
     def note(what: str, ctx: Context) -> None:
         seen.append((what, threading.get_ident(), here(), ctx))
 
-    live.app.before_attempt(lambda ctx: note("before", ctx))
-    live.app.after_attempt(lambda ctx: note("after", ctx))
+    live.app.middleware(middleware.before(lambda ctx: note("before", ctx)))
+    live.app.middleware(middleware.after(lambda ctx: note("after", ctx)))
 
     @live.app.on_failure
     def failed(exc: BaseException, ctx: Context) -> None:

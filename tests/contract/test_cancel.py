@@ -11,6 +11,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import Ack, App, Context, Dead, Drop, Retry, Snooze, State, StopReason
+from support import middleware
 from support.databases import Database
 from support.jobtable import failing
 from support.live import Live
@@ -238,7 +239,8 @@ async def test_a_cancel_between_the_handlers_end_and_its_settlement(make: Callab
     async def job(ctx: Context) -> None:
         raise ValueError
 
-    @live.app.after_attempt
+    @live.app.middleware
+    @middleware.after
     def cancel(ctx: Context) -> None:
         live.app.records.cancel(ctx.id)
 

@@ -35,6 +35,7 @@ from rowlock.store.database import Database
 from rowlock.store.jobs.claim import claim
 from rowlock.testing import KitError, TestApp, fault
 from rowlock.worker.registry import JobRegistry
+from support import middleware
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
@@ -347,8 +348,8 @@ def test_hooks_and_listeners_of_the_application_are_called(news: News, opened: O
     # contract: X1, H2
     publish = declared(news)
     told: list[str] = []
-    news.app.before_attempt(lambda ctx: told.append(f"before {ctx.attempt}"))
-    news.app.after_attempt(lambda ctx: told.append(f"after {ctx.attempt}"))
+    news.app.middleware(middleware.before(lambda ctx: told.append(f"before {ctx.attempt}")))
+    news.app.middleware(middleware.after(lambda ctx: told.append(f"after {ctx.attempt}")))
     news.app.on_failure(lambda exc, ctx: told.append(f"failure {exc!r} {ctx.id}"))
     news.app.on("settled")(lambda event: told.append(f"{event.name} {event.outcome}"))
     with opened() as t:

@@ -686,8 +686,8 @@ async def test_no_secret_is_stored_and_only_tracebacks_of_handlers_have_them(
         live_errors.append(exc)
         raise ValueError(SECRET)
 
-    @live.app.after_attempt
-    def hook(ctx: Context) -> None:
+    @live.app.on("settled")
+    def hook(event: object) -> None:
         raise KeyError(SECRET)
 
     @live.jobs.job(max_attempts=2, timeout=30, name="task")

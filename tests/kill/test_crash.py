@@ -109,8 +109,15 @@ def test_whatever_kills_a_worker_every_record_ends(kill_kit, engine: sa.Engine, 
 
     def listen(app) -> None:
         app.on("claimed")(lambda event: at("claimed", event))
-        app.before_attempt(lambda ctx: at("before", ctx))
-        app.after_attempt(lambda ctx: at("after", ctx))
+        from contextlib import contextmanager
+
+        @app.middleware
+        @contextmanager
+        def around(ctx):
+            at("before", ctx)
+            yield
+            at("after", ctx)
+
         app.on("settled")(lambda event: at("settled", event))
     """,
         after="listen(app)",

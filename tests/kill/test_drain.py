@@ -63,13 +63,20 @@ def test_a_signal_between_claim_and_settlement(kill_kit, engine: sa.Engine, poin
     def term(_about) -> None:
         os.kill(os.getpid(), 15)
 
+    from contextlib import contextmanager
+
+    @contextmanager
+    def term_after(ctx):
+        yield
+        term(ctx)
+
     def settling(_connection, _cursor, statement, *_) -> None:
         if re.search(r"SET [`\\"]?state[`\\"]? = 'succeeded'", statement):
             term(None)
     """,
         after={
             "claimed": "app.on('claimed')(term)",
-            "ended": "app.after_attempt(term)",
+            "ended": "app.middleware(term_after)",
             "settling": "listen('before_cursor_execute', settling)",
         }[point],
         job={"workers": 20, "poll_ms": 50},

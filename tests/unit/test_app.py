@@ -401,12 +401,6 @@ def test_hooks_are_collected_and_given_back() -> None:
     # contract: H2 S6
     app = App()
 
-    @app.before_attempt
-    def before(ctx: Context) -> None: ...
-
-    @app.after_attempt
-    def after(ctx: Context) -> None: ...
-
     @app.on_failure
     def failure(exc: BaseException, ctx: Context) -> None: ...
 
@@ -414,7 +408,7 @@ def test_hooks_are_collected_and_given_back() -> None:
     def settled(event: Any) -> None: ...
 
     hooks = app.hooks
-    assert (hooks.before_attempt, hooks.after_attempt, hooks.on_failure) == ([before], [after], [failure])
+    assert hooks.on_failure == [failure]
     assert hooks.events == {"settled": [settled]}
 
 
@@ -424,11 +418,11 @@ def test_other_hooks_are_refused() -> None:
 
     async def later(ctx: Context) -> None: ...
 
-    for decorator in (app.before_attempt, app.after_attempt, app.on_failure, app.on("lost")):
+    for decorator in (app.before_enqueue, app.on_failure, app.on("lost")):
         with pytest.raises(DeclarationTypeError, match="async function can't be a hook"):
             decorator(later)
     with pytest.raises(DeclarationTypeError, match="5 is not a function"):
-        app.before_attempt(5)  # pyright: ignore[reportArgumentType]
+        app.on_failure(5)  # pyright: ignore[reportArgumentType]
     with pytest.raises(DeclarationError, match=r"'setled'.*no such event.*enqueued, claimed, settled"):
         app.on("setled")
 

@@ -81,7 +81,7 @@ def test_bounds(base: float, cap: float | timedelta, says: str) -> None:
 @pytest.mark.parametrize("value", [True, None, "1"])
 def test_another_kind_is_a_type_error(value: object) -> None:
     # contract: J5
-    with pytest.raises(DeclarationTypeError, match=r"base is of type .*, not a timedelta or a number of seconds"):
+    with pytest.raises(DeclarationTypeError, match=r"base is of type .*, not a timedelta, seconds or a string"):
         Backoff(base=value, cap=300)  # type: ignore[arg-type]
 
 

@@ -375,7 +375,7 @@ def test_settings_show_what_holds_where_it_is_from_and_its_bounds(cli: Cli, fold
         del os.environ["B_URL"]
     assert "S3CR3T" not in text.out + text.err + document.out
     rows = {line.split()[0]: line.split()[1:] for line in text.out.splitlines()}
-    assert rows["job.lease_ms"] == ["5000", "settings", "100", "to", "7,200,000"]
+    assert rows["job.lease_ms"] == ["5000", "settings", "100", "to", "172,800,000"]
     assert rows["job.poll_ms"] == ["250", "default", "1", "to", "60,000"]
     assert rows["job.queues.mail"] == ["2", "settings", "1", "to", "256"]
     assert rows["database.default.url"] == ["postgresql://me:***@host/x?sslpassword=***", "settings"]
@@ -423,7 +423,7 @@ def test_a_span_is_a_number_and_a_unit(text: str, seconds: int) -> None:
     assert records.age(text) == timedelta(seconds=seconds)
 
 
-@pytest.mark.parametrize("text", ["", "h", "1.5h", "-1h", "1 hour", "999999999999y", "٣h"])
+@pytest.mark.parametrize("text", ["", "h", "1,5h", "-1h", "1 hour", "999999999999y", "٣h"])
 def test_any_other_span_is_refused_by_its_name(text: str) -> None:
     with pytest.raises(CommandError, match="--older-than is"):
         records.age(text)

@@ -121,7 +121,7 @@ def test_no_part_of_the_library_reads_the_environment_but_for_references_and_the
     }
     supervised = {"worker/process_name.py", "worker/process/supervision/child.py"}  # what a supervisor tells a process
     assert readers <= supervised | {
-        "model/settings/url.py", "cli/lookup.py", "testing/servers.py", "testing/plugin.py",
+        "model/settings/url.py", "model/settings/reader.py", "cli/lookup.py", "testing/servers.py", "testing/plugin.py",
     }, readers  # fmt: skip
 
 
@@ -130,6 +130,7 @@ def test_flags_choose_what_runs_and_configure_nothing(cli: Cli) -> None:
     told = re.sub(r"\x1b\[[\d;]*m", "", cli("run", "--help").out)
     options = set(re.findall(r"--[a-z][a-z-]*", told))
     chosen = {"--mode", "--queue", "--processes", "--wait", "--no-wait", "--uvloop", "--no-uvloop", "--help"}
+    chosen.add("--concurrency")  # only where the settings are silent
     assert options <= chosen | {"--debug", "--log-format", "--max-jobs", "--max-memory", "--reload"}  # K1, K7
     assert {"--mode", "--queue"} <= options
 

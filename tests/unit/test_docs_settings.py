@@ -7,9 +7,9 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.inspect import IntType
 
 from rowlock import EnqueueOptions, JobOptions, Settings
-from rowlock.model.settings.reader import Whole
 
 PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
 
@@ -43,10 +43,12 @@ def test_the_table_of_settings_is_complete() -> None:
     assert set(rows()) == declared()
 
 
-@pytest.mark.parametrize(("path", "bound"), [item for item in Settings.bounds().items() if isinstance(item[1], Whole)])
-def test_a_bound_on_the_page_is_that_of_the_code(path: str, bound: Whole) -> None:
+@pytest.mark.parametrize(
+    ("path", "bound"), [item for item in Settings.bounds().items() if isinstance(item[1], IntType)]
+)
+def test_a_bound_on_the_page_is_that_of_the_code(path: str, bound: IntType) -> None:
     # contract: M2
-    assert f"{bound.low:,}..{bound.high:,}" in rows()[path]
+    assert f"{bound.ge:,}..{bound.le:,}" in rows()[path]
 
 
 @pytest.mark.parametrize("part", ["runtime", "job"])

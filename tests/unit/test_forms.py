@@ -34,8 +34,8 @@ def test_a_lease_knows_its_seconds_if_they_were_given() -> None:
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: Lease(0.0999), r"Lease: seconds is 0\.0999 s, .* 100 ms to 7,200 s"),
-        (lambda: Lease(timedelta(hours=2) + MILLISECOND), r"seconds is 7,200\.001 s"),
+        (lambda: Lease(0.0999), r"Lease: seconds is 0\.0999 s, .* 100 ms to 2 d"),
+        (lambda: Lease(timedelta(days=2) + MILLISECOND), r"seconds is 172,800\.001 s"),
         (lambda: Lease(0), "seconds is 0 s"),
         (lambda: Lease(float("nan")), "seconds is nan"),
     ],
@@ -47,10 +47,10 @@ def test_a_duration_out_of_bounds_is_refused(make: Any, words: str) -> None:
     assert not isinstance(caught.value, TypeError)
 
 
-@pytest.mark.parametrize("wrong", ["30", True, object()])
+@pytest.mark.parametrize("wrong", [b"30", True, object()])
 def test_another_kind_of_duration_is_a_type_error(wrong: Any) -> None:
     # contract: M2 Z1
-    with pytest.raises(DeclarationTypeError, match=r"Lease: .*not a timedelta or a number of seconds"):
+    with pytest.raises(DeclarationTypeError, match=r"Lease: .*not a timedelta, seconds or a string"):
         Lease(wrong)
 
 

@@ -250,7 +250,7 @@ def test_a_process_of_its_own_is_for_functions_that_block(jobs: Jobs) -> None:  
         (Secret, "1h", "is a secret"),
         (int | str, "1h", r"union other than X \| None is refused"),
         (set[int], "1h", "the result: set"),
-        (int, "soon", "keep_result is 'soon'; write a whole number"),
+        (int, "soon", "keep_result is 'soon'; write a number"),
         (int, "0s", "keep_result is 0, which is out of bounds"),
         (int, 0.5, "keep_result is .* out of bounds"),
         (int, "11y", "keep_result is .* out of bounds"),

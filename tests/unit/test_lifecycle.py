@@ -31,10 +31,10 @@ FLOOR = MinimumRetention(DAY, "the mailer", "it looks back a day", "make the win
     [
         ("1h", timedelta(hours=1)), ("48h", 2 * DAY), ("7d", 7 * DAY), ("2w", 14 * DAY), ("1y", 365 * DAY),
         ("007d", 7 * DAY), ("100y", 36_500 * DAY), (timedelta(milliseconds=1), timedelta(milliseconds=1)),
-        (timedelta(microseconds=1), timedelta(microseconds=1)),
+        (timedelta(microseconds=1), timedelta(microseconds=1)), (86_400, DAY), ("1d12h", 1.5 * DAY),
     ],
 )  # fmt: skip
-def test_a_window_is_a_whole_number_and_a_unit_or_a_timedelta(text: Any, span: timedelta) -> None:
+def test_a_window_is_any_duration(text: Any, span: timedelta) -> None:
     # contract: N1
     assert window(text, what="max_age") == span
     assert Retention(text).max_age == Ttl("at", text).expire_after == span
@@ -44,19 +44,19 @@ def test_a_window_is_a_whole_number_and_a_unit_or_a_timedelta(text: Any, span: t
 @pytest.mark.parametrize(
     "text",
     [
-        "", "7", "d", "7 d", " 7d", "7d ", "7D", "7m", "7s", "7days", "1.5d", "-7d", "+7d", "0d", "0h", "1d12h", "٧d",
-        "101y", "999999999y", "9" * 30 + "d", "7d\n", timedelta(0), timedelta(days=-1), timedelta(days=36_501),
+        "", "7", "d", 7, 7.0, "7D", "7m", "7days", "-7d", "+7d", "0d", "0h", "٧d",
+        "101y", "999999999y", "9" * 30 + "d", timedelta(0), timedelta(days=-1), timedelta(days=36_501),
     ],
 )  # fmt: skip
 def test_what_is_no_window_is_refused_with_the_value(text: Any) -> None:
     # contract: N1
     for declare in (Retention, lambda value: Ttl("at", value), lambda value: Archive("old", value)):
-        with pytest.raises(DeclarationError, match=r"; (write a whole number|it must be more than 0)") as refused:
+        with pytest.raises(DeclarationError, match=r"; (write a number|write days|give a duration)") as refused:
             declare(text)
-        assert repr(text)[:8] in str(refused.value)
+        assert repr(text)[:8] in str(refused.value) or "which is out of bounds" in str(refused.value)
 
 
-@pytest.mark.parametrize("value", [7, 7.0, True, None, b"7d", object()])
+@pytest.mark.parametrize("value", [True, None, b"7d", object()])
 def test_a_window_of_another_kind_is_a_type_error(value: Any) -> None:
     # contract: N1
     with pytest.raises(DeclarationTypeError, match="timedelta"):
@@ -174,8 +174,8 @@ def test_a_window_below_a_floor_is_refused_with_both_numbers_and_equal_is_legal(
     ("text", "runs", "why"),
     [
         (None, 7, None), ("14d", 14, None), ("1d", 1, None), ("24h", 1, None),
-        ("23h", 7, "the mailer"), ("", 7, "whole number"), ("nonsense", 7, "whole number"), ("0d", 7, "more than 0"),
-        ("101y", 7, "at most"),
+        ("23h", 7, "the mailer"), ("", 7, "a number"), ("nonsense", 7, "a number"), ("0d", 7, "bounds"),
+        ("101y", 7, "bounds"),
     ],
 )  # fmt: skip
 def test_an_override_is_taken_or_rejected_and_never_clamped(text: str | None, runs: int, why: str | None) -> None:

@@ -70,7 +70,7 @@ def test_what_is_refused_names_the_job_the_option_and_the_rule(options: dict[str
         {"schedule": b"* * * * *"},
         {"schedule": "* * * * *", "catch_up": 1},
         {"schedule": "* * * * *", "overlap": True},
-        {"schedule": "* * * * *", "catch_up_max": "7d"},
+        {"schedule": "* * * * *", "catch_up_max": b"7d"},
     ],
 )
 def test_another_kind_of_thing_is_refused(options: dict[str, Any]) -> None:

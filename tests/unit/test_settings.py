@@ -94,6 +94,7 @@ def test_the_tours_file(tmp_path: Path) -> None:
                 "enqueue_wait_ms": 2000,
                 "payload_max": 1_048_576,
                 "sweep_ms": 60000,
+                "timeout_max_ms": 3_600_000,
                 "errors": "safe",
             },
             "web": {"host": "127.0.0.1", "port": 8001},
@@ -113,6 +114,7 @@ def test_the_tours_file(tmp_path: Path) -> None:
         ("runtime.shutdown_ms", 1, 300_000),
         ("job.payload_max", 1, 16 * 1024 * 1024),
         ("job.unknown_ms", 0, 604_800_000),
+        ("job.timeout_max_ms", 3_600_000, 86_400_000),
         ("job.sweep_ms", 100, 600_000),
         ("job.overrun_ms", 1, 7_200_000),
         ("job.enqueue_wait_ms", 1, 60_000),
@@ -141,11 +143,11 @@ def test_bounds_are_inside_and_what_is_outside_is_refused(path: str, low: int, h
 def test_the_message_has_path_value_and_bounds() -> None:
     # contract: M1
     assert refusal({"job": {"lease_ms": 99}}) == (
-        "settings: job.lease_ms is 99; it must be a whole number, 100 to 7,200,000"
+        "settings: job.lease_ms is 99; it must be a whole number, 100 to 172,800,000"
     )
     assert refusal({"job": {"lease_ms": None}}).startswith("settings: job.lease_ms is null; ")
     assert refusal({"job": {"lease_ms": True}}).startswith("settings: job.lease_ms is true; ")
-    assert refusal({"job": {"lease_ms": "60s"}}).startswith('settings: job.lease_ms is "60s"; ')
+    assert refusal({"job": {"lease_ms": "60"}}).startswith('settings: job.lease_ms is "60"; ')
 
 
 def test_the_base_must_not_exceed_the_cap() -> None:
@@ -467,3 +469,51 @@ def test_anything_is_read_or_refused(source: object) -> None:
     except SettingsError:
         return
     assert 1 <= settings.job.workers <= 256
+
+
+# --- the environment, durations and TOML -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("path", "text", "value"),
+    [
+        ("web.port", "5000", 5000),
+        ("job.queues.billing", "2", 2),
+        ("job.lease_ms", "1500", 1500),
+        ("job.lease_ms", "2m", 120_000),
+        ("database.default.notify", "False", False),
+        ("database.default.auto_migrate", "0", False),
+        ("runtime.mode", "worker", "worker"),
+        ("http.host", "0.0.0.0", "0.0.0.0"),
+        ("retention.overrides.rowlock_job", "14d", "14d"),
+    ],
+)
+def test_every_kind_of_setting_can_come_from_the_environment(
+    monkeypatch: pytest.MonkeyPatch, path: str, text: str, value: object
+) -> None:
+    # contract: M1
+    source = nested(path, {"env": "SHOP_VALUE"})
+    assert f"{path} refers to the environment variable SHOP_VALUE, which is not set" in refusal(source)
+    monkeypatch.setenv("SHOP_VALUE", text)
+    assert look(Settings.load(source), path) == value
+
+
+@pytest.mark.parametrize("path", ["job.workers", "runtime.mode", "database.default.notify", "database.default.pool"])
+@pytest.mark.parametrize("text", ["S3CR3T", "", "null", "1.5", "99999"])
+def test_a_bad_variable_is_named_and_not_shown(monkeypatch: pytest.MonkeyPatch, path: str, text: str) -> None:
+    # contract: M1, S6
+    monkeypatch.setenv("SHOP_VALUE", text)
+    said = refusal(nested(path, {"env": "SHOP_VALUE"}))
+    assert f"{path} is the value of the environment variable SHOP_VALUE; it must be" in said
+    assert "S3CR3T" not in said
+
+
+def test_a_toml_file_with_durations(tmp_path: Path) -> None:
+    # contract: M1, M2
+    file = tmp_path / "rowlock.toml"
+    file.write_text('[job]\ntimeout_max_ms = "1d"\nlease_ms = "2d"\nqueues.billing = 2\n')
+    job = Settings.load(file).job
+    assert (job.timeout_max_ms, job.lease_ms, job.queues) == (86_400_000, 172_800_000, {"billing": 2})
+    file.write_text(f"[database.default]\nurl = {URL}\n")
+    assert "isn't valid TOML: Invalid value (at line 2" in refusal(file)
+    assert "S3CR3T" not in refusal(file)

@@ -60,7 +60,7 @@ def test_advances_by(t: TestApp, delta: Any, parts: Any, span: timedelta) -> Non
         (timedelta(days=40_000), {}, KitValueError, "36,525 d"),
         (None, {"weeks": 1e12}, KitValueError, "at most"),
         (float("nan"), {}, KitValueError, "finite"),
-        ("1h", {}, KitTypeError, "timedelta"),
+        (b"1h", {}, KitTypeError, "timedelta"),
         (True, {}, KitTypeError, "timedelta"),
         (None, {"hour": 1}, KitTypeError, "hours="),
         (None, {"hours": "1"}, KitTypeError, "hours="),

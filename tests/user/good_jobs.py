@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, NoReturn, TypedDict, assert_type
@@ -205,8 +206,10 @@ async def handlers(ctx: Context) -> None:
 def count(event: Event) -> None: ...
 
 
-@app.before_attempt
-def clean(ctx: Context) -> None: ...
+@app.middleware
+@contextmanager
+def clean(ctx: Context) -> Generator[None]:
+    yield
 
 
 @app.on_failure

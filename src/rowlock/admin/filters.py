@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import TypedDict
 
 from rowlock.errors import FilterError, FilterTypeError
-from rowlock.model.durations import MAX_DELAY, SPANS, parsed
+from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.settlement import State
 from rowlock.model.validation import QUEUE_BYTES, Refusals, check_int, check_span, check_text, shown
 from rowlock.store.admin.records import MAX_ID, Filter
@@ -26,7 +26,7 @@ class RecordFilter(TypedDict, total=False):
     key: str | None
     error: str | None
     """The class of the last exception, as `error_class` has it, for example "httpx.ConnectError"."""
-    older_than: timedelta | float | str | None
+    older_than: Duration | None
     """The least age since the record's creation: a timedelta, seconds, or a text such as "12h" or "1d"."""
 
 
@@ -56,7 +56,7 @@ def checked_filter(
     category: str | None = None,
     key: str | None = None,
     error: str | None = None,
-    older_than: timedelta | float | str | None = None,
+    older_than: Duration | None = None,
 ) -> Filter:
     """Check the filters. Raises FilterError."""
     texts = {"state": state, "job": job, "queue": queue, "category": category, "key": key, "error": error}
@@ -74,11 +74,8 @@ def checked_filter(
     )  # fmt: skip
 
 
-def _age(older_than: timedelta | float | str) -> timedelta:
-    age = parsed(older_than) if isinstance(older_than, str) else older_than
-    if age is None:
-        raise FilterError(f"older_than is {shown(older_than)}; give a timedelta, seconds, or a text of {SPANS}")
-    return check_span(age, what="older_than", low=timedelta(0), high=MAX_DELAY, refuse=_REFUSE)
+def _age(older_than: Duration) -> timedelta:
+    return check_span(older_than, what="older_than", low=timedelta(0), high=MAX_DELAY, refuse=_REFUSE)
 
 
 def _is_utf8(value: str) -> bool:
@@ -126,6 +123,6 @@ def checked_queue(name: str) -> str:
     return check_text(name, what="queue", high=QUEUE_BYTES, refuse=_REFUSE)
 
 
-def checked_timeout(timeout: timedelta | float) -> timedelta:
+def checked_timeout(timeout: Duration) -> timedelta:
     """Check how long to wait."""
     return check_span(timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, refuse=_REFUSE)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import os
 import re
 import sys
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from rowlock.cli.failing import CommandError
 from rowlock.errors import CronError, DeclarationError, DirectCall, RowlockError, SettingsError
 from rowlock.model.error_text import is_library
+from rowlock.worker.app_reference import AppReference
 from rowlock.worker.process.signals import SIGNALS
 
 if TYPE_CHECKING:
@@ -23,7 +25,6 @@ if TYPE_CHECKING:
 
 VARIABLE = "ROWLOCK_APP"
 _REMEDY = "for example newsroom.main:app"
-_REFERENCE = re.compile(r"[^\W\d]\w*(\.[^\W\d]\w*)*(:[^\W\d]\w*(\.[^\W\d]\w*)*)?")
 _PASSWORD = re.compile(r"(://[^\s:/@]*):[^\s@]*@")
 
 
@@ -50,9 +51,13 @@ class ImportFailure(CommandError):  # noqa: N818 - it is no ImportError
 def application(argument: str | None) -> App:
     """Import the application, also from the current directory. Raises CommandError, ImportFailure, RowlockError."""
     reference = _chosen(argument)
-    if not _REFERENCE.fullmatch(reference.text):
-        raise CommandError(f"{reference} doesn't name an application; write module:name, {_REMEDY}")
-    module_name, _, attribute = reference.text.partition(":")
+    parsed = AppReference.parse(reference.text)
+    if parsed is None:
+        raise CommandError(
+            f"{reference} doesn't name an application; write module:name, {_REMEDY}, or a factory with "
+            f"literal arguments, 'shop:create_app()'"
+        )
+    module_name, attribute, _ = parsed
     here = str(Path.cwd())
     if here not in sys.path:
         sys.path.insert(0, here)
@@ -61,18 +66,25 @@ def application(argument: str | None) -> App:
 
     apps = {value: name for name, value in vars(module).items() if isinstance(value, App)}
     if not attribute and len(apps) == 1:
-        return next(iter(apps))
+        [attribute] = apps.values()
     try:
-        found = attrgetter(attribute)(module)
+        attrgetter(attribute)(module)
     except AttributeError:
         what = repr(attribute) if attribute else "single App" if apps else "App"
         there = " or ".join(f"{module_name}:{name}" for name in apps.values())
         raise CommandError(
             f"{reference}: the module {module_name} has no {what}; write {there or f'module:name, {_REMEDY}'}"
         ) from None
+    try:
+        found = parsed._replace(attribute=attribute).resolve(module)
+    except Exception as error:
+        raise _failure(error, module_name, reference) from error
+    if inspect.isfunction(found):
+        raise CommandError(f"{reference} is a function; to call it as a factory, write '{reference.text}()'")
     if not isinstance(found, App):
         kind = f"{type(found).__module__}.{type(found).__qualname__}"
         raise CommandError(f"{reference} is of type {kind}, not a rowlock.App; name the App, {_REMEDY}")
+    found.loaded_from = reference.text
     return found
 
 

@@ -45,6 +45,17 @@ Uvloop = Annotated[
 Processes = Annotated[
     int, typer.Option("--processes", "-n", min=1, max=256, help="How many processes to run, to use more cores.")
 ]
+Concurrency = Annotated[
+    int | None,
+    typer.Option(
+        "--concurrency",
+        "-c",
+        min=1,
+        max=256,
+        show_default=False,
+        help="How many jobs of each queue one process runs at once, if job.workers in the settings doesn't say.",
+    ),
+]
 MaxJobs = Annotated[
     int | None,
     typer.Option(min=1, show_default=False, help="Replace a process that has done so many jobs."),
@@ -65,6 +76,7 @@ def run(
     uvloop: Uvloop = None,
     log_format: LogFormat = None,
     processes: Processes = 1,
+    concurrency: Concurrency = None,
     max_jobs: MaxJobs = None,
     max_memory: MaxMemory = None,
     reload: Reload = False,
@@ -82,6 +94,7 @@ def run(
       rowlock run newsroom.main:app
       rowlock run newsroom.main:app --queue billing --queue mail
       rowlock run newsroom.main:app --processes 4 --max-memory 500
+      rowlock run 'shop:create_app()' --concurrency 16
       ROWLOCK_APP=newsroom.main:app rowlock run --mode worker --no-wait
     """
     from rowlock.cli import logs
@@ -93,7 +106,8 @@ def run(
         from rowlock.worker.process.supervision.supervisor import Supervisor
 
         logs.set_up(log_format)
-        command = _alone(app, {"mode": mode, "log-format": log_format}, queue or [], wait=wait, uvloop=uvloop)
+        options = {"mode": mode, "log-format": log_format, "concurrency": concurrency}
+        command = _alone(app, options, queue or [], wait=wait, uvloop=uvloop)
         supervisor = Supervisor(command, processes, max_jobs=max_jobs, max_memory_mb=max_memory, reload=reload)
         raise typer.Exit(supervisor.run())
     from rowlock.cli.attempt_log import AttemptLog
@@ -101,6 +115,8 @@ def run(
 
     program = application(app)
     logs.set_up(log_format)
+    if concurrency is not None:
+        program._set_concurrency(concurrency)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     attempts = AttemptLog()
     program.on("settled")(attempts)
     code = serve.main(program, mode=mode, queues=queue or None, wait=wait, uvloop=there if uvloop is None else uvloop)
@@ -109,7 +125,7 @@ def run(
 
 
 def _alone(
-    app: str | None, options: Mapping[str, str | None], queues: Sequence[str], *, wait: bool, uvloop: bool | None
+    app: str | None, options: Mapping[str, object], queues: Sequence[str], *, wait: bool, uvloop: bool | None
 ) -> list[str]:
     """Return the command of a single worker process."""
     flags = [] if wait else ["--no-wait"]

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
+from msgspec.inspect import IntType, LiteralType
+
 from rowlock.cli import output
 from rowlock.cli.failing import sentences
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, Json
-from rowlock.model.settings.reader import Choice, Whole
 
 if TYPE_CHECKING:
     from rowlock.app import App
@@ -55,7 +56,9 @@ def _origin(program: App, path: str) -> str:
     return "code" if path.startswith("database.") and path.endswith(".url") else "default"
 
 
-def _all(effective: Mapping[str, Any], bounds: Mapping[str, Whole | Choice]) -> Iterator[tuple[str, object, str]]:
+def _all(
+    effective: Mapping[str, Any], bounds: Mapping[str, IntType | LiteralType]
+) -> Iterator[tuple[str, object, str]]:
     """Yield every setting: first those with a value, then those with neither a value nor a default."""
     seen: set[str] = set()
     for path, value, pattern in _flat(effective, "", ""):
@@ -88,15 +91,15 @@ def _text(value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _bound(bound: Whole | Choice | None) -> str:
+def _bound(bound: IntType | LiteralType | None) -> str:
     match bound:
         case None:
             return ""
-        case Whole(low, high):
+        case IntType(ge=low, le=high):
             return f"{low:,} to {high:,}"
-        case Choice(words):
-            return " or ".join(words)
+        case LiteralType(values=words):
+            return " or ".join(map(str, words))
 
 
-def _as_json(bound: Whole | Choice) -> object:
-    return {"words": bound.words} if isinstance(bound, Choice) else {"low": bound.low, "high": bound.high}
+def _as_json(bound: IntType | LiteralType) -> object:
+    return {"words": bound.values} if isinstance(bound, LiteralType) else {"low": bound.ge, "high": bound.le}

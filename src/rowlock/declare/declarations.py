@@ -12,12 +12,16 @@ from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.model.durations import Duration, show
 from rowlock.model.group import Jobs
 from rowlock.model.job import Job
+from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
 from rowlock.model.queue_table.subscription import Subscription, refuse_twice
 from rowlock.model.retention.lifecycle import dedupe_floor
+from rowlock.model.settings.settings import JobSettings
 from rowlock.model.validation import DECLARING, QUEUE_BYTES, check_int, check_text, shown
+from rowlock.worker.lease_length import declared_lease
 
 if TYPE_CHECKING:
     from rowlock.store.retention.lifecycles import Lifecycles
@@ -26,7 +30,10 @@ if TYPE_CHECKING:
 class Declarations:
     """What an application has collected from its groups, and what it says about queues."""
 
-    def __init__(self, lifecycles: Lifecycles) -> None:
+    def __init__(self, lifecycles: Lifecycles, defaults: AttemptLimits, settings: JobSettings) -> None:
+        self._defaults = defaults
+        self._settings = settings
+        self._check_caps("App", defaults.timeout)
         self._lifecycles = lifecycles
         self._lock = threading.Lock()
         self.jobs: Mapping[str, Job[Any, Any]] = MappingProxyType({})
@@ -45,6 +52,9 @@ class Declarations:
         with self._lock:
             taken = dict(self.jobs)
             for job in jobs:
+                job.inherit(self._defaults)
+                _ = job.max_attempts  # raises if nobody has stated it
+                self._check_caps(job.where, job.timeout, job.lease, job.overrun)
                 for name in job.names:
                     other = taken.setdefault(name, job)
                     if other is not job:
@@ -63,8 +73,25 @@ class Declarations:
             taken = self.subscriptions
             for subscription in subscriptions:
                 refuse_twice(subscription, taken)
+                self._check_caps(
+                    subscription.where, subscription.timeout, declared_lease(subscription), subscription.overrun
+                )
                 taken = (*taken, subscription)
             self.subscriptions = taken
+
+    def _check_caps(
+        self, where: str, timeout: timedelta | None, lease: timedelta | None = None, overrun: timedelta | None = None
+    ) -> None:
+        for option, value, cap_ms in (
+            ("timeout", timeout, self._settings.timeout_max_ms),
+            ("lease", lease, self._settings.lease_max_ms),
+            ("overrun", overrun, self._settings.lease_max_ms),
+        ):
+            if value is not None and value > (cap := timedelta(milliseconds=cap_ms)):
+                raise DeclarationError(
+                    f"{where}: {option} is {show(value)}, which is out of bounds; give at most {show(cap)}, or raise "
+                    f"the setting job.timeout_max_ms"
+                )
 
     def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
         """Declare a queue of jobs, and how many `workers` (slots) one process has for it, 1..256.
@@ -85,7 +112,7 @@ class Declarations:
 
     def limit(
         self, name: str, *, at_once: int | None = None, rate: int | None = None,
-        every: timedelta | float | str | None = None, per: str | None = None,
+        every: Duration | None = None, per: str | None = None,
     ) -> None:  # fmt: skip
         """Declare a limit for the records of all jobs with `limit=name`, over all workers of a database.
 

@@ -7,20 +7,24 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.model.context import Middleware
+from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
+from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.monitoring.events import EVENTS, Hooks
 
 F = TypeVar("F", bound=Callable[..., object])
+M = TypeVar("M", bound=Middleware)
 
 
 class HookDecorators:
-    """The decorators of an application that declare hooks. A failing hook never fails the record."""
+    """The decorators of an application that declare hooks and middleware."""
 
     def __init__(self) -> None:
         self.hooks = Hooks()
 
     def on(self, event: str) -> Callable[[F], F]:
-        """Call a function at each event: enqueued, claimed, settled, lost, blocked, rescued, swept or outage.
+        """Call a function at each event: enqueued, claimed, settled, lost, dead, blocked, rescued, swept or outage.
 
         The function gets an `Event`. It must be sync and short, because a worker calls it on its event loop. `enqueued`
         comes when the record is written, so the caller's transaction may still be rolled back. Raises DeclarationError.
@@ -43,15 +47,37 @@ class HookDecorators:
         self.hooks.before_enqueue.append(_sync(hook, "app.before_enqueue"))
         return hook
 
-    def before_attempt(self, hook: F) -> F:
-        """Call `hook(ctx)` before each handler, on the handler's own thread or task."""
-        self.hooks.before_attempt.append(_sync(hook, "app.before_attempt"))
-        return hook
+    def middleware(self, middleware: M) -> M:
+        """Run every handler inside a context manager, entered in the handler's task, thread or process.
 
-    def after_attempt(self, hook: F) -> F:
-        """Call `hook(ctx)` after each handler, however it ended, on the handler's own thread or task."""
-        self.hooks.after_attempt.append(_sync(hook, "app.after_attempt"))
-        return hook
+        The first one registered is the outermost. If it raises, the attempt fails. If it suppresses the handler's
+        exception, the job succeeds. Its time counts towards the timeout. Register it before a worker starts.
+
+        Args:
+            middleware: A function that takes the `Context` and returns a sync or async context manager. Both kinds
+                work with sync and async handlers, which see the context variables that it sets.
+
+        Returns:
+            `middleware`, so that this works as a decorator.
+
+        Raises:
+            DeclarationError: It isn't a function of one argument, or lacks `@contextmanager`.
+        """
+        try:
+            inspect.signature(middleware).bind(None)
+        except TypeError:
+            raise DeclarationTypeError(
+                f"app.middleware: {shown(middleware)} is not a function that takes one argument, the Context"
+            ) from None
+        is_async = inspect.iscoroutinefunction(middleware) or inspect.isasyncgenfunction(middleware)
+        if is_async or inspect.isgeneratorfunction(middleware):
+            raise DeclarationTypeError(
+                f"app.middleware: {name_of(middleware)} doesn't return a context manager; put "
+                f"@{'async' * is_async}contextmanager below @app.middleware, and yield where the handler runs"
+            )
+        self.hooks.middleware.append(middleware)
+        self.hooks.modules.append(site_of(caller()).module)
+        return middleware
 
     def on_failure(self, hook: F) -> F:
         """Call `hook(exc, ctx)` with the exception of a failed attempt, for example for an error tracker."""

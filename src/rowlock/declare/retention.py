@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from typing import Any, TypeVar
 
 from rowlock.errors import DeclarationTypeError
+from rowlock.model.durations import Duration
 from rowlock.model.retention.lifecycle import Lifecycle
 from rowlock.model.validation import shown
 from rowlock.store.retention.lifecycles import Lifecycles
@@ -29,7 +29,7 @@ class Retaining:
         """
         self._lifecycles.declare(table, lifecycle, database)
 
-    def retention_floor(self, table: Any, at_least: str | timedelta, *, who: str, why: str, remedy: str) -> None:
+    def retention_floor(self, table: Any, at_least: Duration, *, who: str, why: str, remedy: str) -> None:
         """Ask for the rows of a table to be kept `at_least` this long, because some code reads them.
 
         `table` is what `lifecycle` takes, or "rowlock_job". If a shorter time is refused, the message says `who` needs

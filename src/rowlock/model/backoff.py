@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from rowlock.errors import DeclarationError
-from rowlock.model.durations import MILLISECOND, show
+from rowlock.model.durations import MILLISECOND, Duration, show
 from rowlock.model.validation import check_span
 
 _LONGEST = timedelta(hours=24)
@@ -22,15 +22,20 @@ _ENOUGH_DOUBLINGS = 27
 class Backoff:
     """The wait after a failed or timed-out attempt: `base`, doubled with each attempt, up to `cap`.
 
-    Both are a `timedelta` or seconds, 1 ms to 24 h. `base` must not exceed `cap`. Raises `DeclarationError`.
+    Args:
+        base: The first wait, 1 ms to 24 h: seconds, a timedelta, or a string such as "5m".
+        cap: The longest wait, from `base` to 24 h. If not given, every wait is `base`.
+
+    Raises:
+        DeclarationError: A value is out of bounds.
     """
 
     base: timedelta
     cap: timedelta
 
-    def __init__(self, base: timedelta | float, cap: timedelta | float) -> None:
+    def __init__(self, base: Duration, cap: Duration | None = None) -> None:
         first = check_span(base, what="Backoff: base", low=MILLISECOND, high=_LONGEST)
-        limit = check_span(cap, what="Backoff: cap", low=MILLISECOND, high=_LONGEST)
+        limit = check_span(base if cap is None else cap, what="Backoff: cap", low=MILLISECOND, high=_LONGEST)
         if first > limit:
             raise DeclarationError(f"Backoff: base is {show(first)} and cap is {show(limit)}; base must not exceed cap")
         object.__setattr__(self, "base", first)

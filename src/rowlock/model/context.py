@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime
 from enum import StrEnum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, cast
 
 import msgspec
 
-from rowlock.errors import LeaseLost, TransactionMisuse
+from rowlock.errors import LeaseLost, NotShared, TransactionMisuse
 from rowlock.model.batches import Batch, batch_id
 from rowlock.model.progress import Progress, checked_progress
 
@@ -213,6 +214,30 @@ class Context:
     def _join(self, transaction: Transaction) -> None:
         """Give the handler its transaction. The worker calls this."""
         self._transaction = transaction
+
+
+class ProcessContext(Context):
+    """The context of a handler in a process of its own."""
+
+    __slots__ = ("answer",)
+
+    answer: object
+    """What the handler returned, once it has. Tracing reads it here, because the settlement is in another process."""
+
+    @property
+    def state(self) -> NoReturn:  # type: ignore[override]
+        """Raise `NotShared`."""
+        raise NotShared(
+            f"ctx.state was used in job {self.job!r}, which runs in a process of its own, and the worker's state can't "
+            f'go there; make what you need in the handler, or leave out executor="process"'
+        )
+
+    @state.setter
+    def state(self, value: object) -> None:
+        pass
+
+
+Middleware: TypeAlias = Callable[[Context], AbstractContextManager[Any] | AbstractAsyncContextManager[Any]]
 
 
 def headers_of(headers: object) -> Mapping[str, str]:

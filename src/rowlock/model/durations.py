@@ -4,22 +4,31 @@ from __future__ import annotations
 
 import re
 from datetime import timedelta
+from typing import TypeAlias
+
+Duration: TypeAlias = timedelta | float | str
+"""A timedelta, a number of seconds, or a string such as "250ms", "5m" or "1h30m"."""
 
 MILLISECOND = timedelta(milliseconds=1)
 
 MAX_DELAY = timedelta(days=3653)
 """The longest delay that a user can ask for anywhere: ten years, leap days included."""
 
-_UNITS = {"": 1, "s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800, "y": 31_536_000}
-_SPAN = re.compile(r"(\d{1,12})\s*([smhdwy]?)", re.ASCII)
-SPANS = "a whole number and s, m, h, d, w or y, such as 12h"
+_UNITS = {"ms": 0.001, "s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800, "y": 31_536_000}
+_NUMBER = r"\d{1,12}(?:\.\d{1,6})?"
+_PART = rf"({_NUMBER})\s*(ms|[smhdwy])\s*"
+SPANS = "a number and ms, s, m, h, d, w or y, such as 30s, 12h or 1h30m"
 
 
 def parsed(text: str) -> timedelta | None:
-    """Return the duration that `90`, `90s`, `15m`, `12h`, `7d`, `2w` or `1y` stands for; None for any other text."""
-    found = _SPAN.fullmatch(text.strip())
+    """Return the duration that `90`, `250ms`, `1.5s`, `1h30m`, `7d`, `2w` or `1y` stands for; else None."""
+    text = text.strip()
+    if re.fullmatch(_NUMBER, text, re.ASCII):
+        text += "s"
+    if not re.fullmatch(f"(?:{_PART})+", text, re.ASCII):
+        return None
     try:
-        return timedelta(seconds=int(found[1]) * _UNITS[found[2]]) if found else None
+        return timedelta(seconds=sum(float(number) * _UNITS[unit] for number, unit in re.findall(_PART, text)))
     except OverflowError:
         return None
 

@@ -21,6 +21,8 @@ PLACE_LIMIT = 1_000
 MOST_FRAMES = 5
 PLACE = "rowlock_place"
 """The attribute of an exception from another process that says where it happened."""
+CLASSES = "rowlock_classes"
+"""The attribute of an exception from another process that has the `class_paths` of the original."""
 KEPT_BYTES = 8_192
 """The most bytes of a traceback, texts included, that `errors="full"` keeps."""
 PART_LIMIT = 2_000
@@ -44,6 +46,14 @@ def error_class(error: BaseException) -> str:
 def class_path(cls: type) -> str:
     """Return `module.Class`, or the plain name of a builtin, at most 200 characters."""
     return clean_summary(type.__repr__(cls)[len("<class '") : -len("'>")], ERROR_CLASS_LIMIT)
+
+
+def class_paths(error: BaseException) -> frozenset[str]:
+    """Return the paths of the exception's class and its bases. A group also has those of its members."""
+    cls = type(error)
+    members = cast("BaseExceptionGroup[BaseException]", error).exceptions if issubclass(cls, BaseExceptionGroup) else ()
+    original = object.__getattribute__(error, "__dict__").get(CLASSES, ())
+    return frozenset(map(class_path, cls.__mro__)).union(original, *map(class_paths, members))
 
 
 def _guarded(read: Callable[[BaseException], str | None]) -> Callable[[BaseException | None], str | None]:
@@ -105,7 +115,7 @@ def place(error: BaseException) -> str | None:
     if isinstance(told := getattr(error, PLACE, None), str):
         return told
     steps = [step for each in _down(error) for step in traceback.walk_tb(each.__traceback__)]
-    frames = [(frame, line) for frame, line in steps if _package(frame) != "rowlock"]
+    frames = [(frame, line) for frame, line in steps if _package(frame) not in {"rowlock", "contextlib"}]
     own = [
         f"{_file(frame)}:{line} {frame.f_code.co_name}"
         for frame, line in frames

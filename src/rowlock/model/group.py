@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from types import FrameType, FunctionType
+from types import EllipsisType, FrameType, FunctionType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, TypeVar, Unpack, overload
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.model.context import Context
+from rowlock.model.durations import Duration
 from rowlock.model.job import Enqueuer, In, Job
 from rowlock.model.job_options import (
+    AttemptLimits,
     DeclareOptions,
     JobOptions,
     Policy,
@@ -59,11 +61,23 @@ def groups() -> list[Jobs]:
 class Jobs:
     """A group of jobs. It belongs to one application, which includes it with `app.include(jobs)`.
 
-    `database` is the name of the database in which its jobs are stored, unless they name another one. Raises
-    DeclarationError.
+    Args:
+        database: The database that stores its jobs, unless they name another one.
+        max_attempts: For its jobs that state none, 1..100. If not given, the application's.
+        timeout: For its jobs that state none: seconds, a timedelta or a string. If not given, the application's.
+
+    Raises:
+        DeclarationError: A value is out of bounds.
     """
 
-    def __init__(self, database: str = "default") -> None:
+    def __init__(
+        self,
+        database: str = "default",
+        *,
+        max_attempts: int | EllipsisType = ...,
+        timeout: Duration | EllipsisType = ...,
+    ) -> None:
+        self._defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "Jobs")
         self.database = database_name(database, who="Jobs")
         self._jobs: list[Job[Any, Any]] = []
         self._subscriptions: list[Subscription[Any]] = []
@@ -90,7 +104,10 @@ class Jobs:
         if self.app is app:
             return
         if self.app is not None:
-            raise DeclarationError(f"{self!r} belongs to another application already; a group belongs to one App")
+            raise DeclarationError(
+                f"{self!r} belongs to another application already; a group belongs to one App. "
+                f"Create the App once, outside of your factory; with Flask, use rowlock.flask.Rowlock and init_app"
+            )
         app.adopt(self._jobs)
         if self._subscriptions:
             app.adopt_subscriptions(self._subscriptions)
@@ -229,6 +246,7 @@ class Jobs:
         )
         if policy.lock is not None and (why := policy.lock.unknown_field(job.fields)):
             raise DeclarationError(why)
+        job.inherit(self._defaults)
         if self.app is not None:
             self.app.adopt([job])
         self._jobs.append(job)

@@ -5,15 +5,23 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Protocol, TypeAlias, TypeVar, Unpack, overload
 
-from rowlock.errors import DeclarationError, DirectCall, EncodeError, EnqueueTypeError, EnqueueValueError, NotIncluded
+from rowlock.errors import (
+    DeclarationError,
+    DeclarationTypeError,
+    DirectCall,
+    EncodeError,
+    EnqueueTypeError,
+    EnqueueValueError,
+    NotIncluded,
+)
 from rowlock.model.backoff import Backoff
 from rowlock.model.batches import Batch
 from rowlock.model.cron.schedule import Schedule
 from rowlock.model.durations import whole_ms
 from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, split_item
-from rowlock.model.job_options import Policy
+from rowlock.model.job_options import AttemptLimits, Policy
 from rowlock.model.limits import Limit, Template, fill, values_of
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
 from rowlock.model.payload.codec import NO_INPUT, WireType
@@ -117,8 +125,8 @@ class Job(Generic[In, H]):
         self.database: str = policy.database
         self.queue: str = policy.queue
         self.priority: int = policy.priority
-        self.max_attempts: int = policy.max_attempts
-        self.timeout: timedelta = policy.timeout
+        self._attempt_limits = policy.attempt_limits
+        self.retry_on = policy.retry_on
         self.backoff: Backoff | None = policy.backoff
         self.lease: timedelta | None = policy.lease
         self.overrun: timedelta | None = policy.overrun
@@ -132,7 +140,6 @@ class Job(Generic[In, H]):
         self.schedule: Schedule | None = policy.schedule
         self.wire: WireType[In] = inputs.present
         self.takes_input: bool = inputs.present is not NO_INPUT
-        self.timeout_ms: int = whole_ms(policy.timeout)
         self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock
         self.limit: str | None = policy.limit
@@ -163,6 +170,31 @@ class Job(Generic[In, H]):
         send = apply_async = defer = defer_async = delay
 
     # --- what the job is ----------------------------------------------------------------------------------
+
+    @property
+    def max_attempts(self) -> int:
+        """How often the job runs at most, as stated on the job, else its group, else the application."""
+        return self._attempt_limits.max_attempts or self._unstated("max_attempts", 5)
+
+    @property
+    def timeout(self) -> timedelta:
+        """How long one attempt may take, as stated on the job, else its group, else the application."""
+        return self._attempt_limits.timeout or self._unstated("timeout", 30)
+
+    @property
+    def timeout_ms(self) -> int:
+        """`timeout` in whole milliseconds."""
+        return whole_ms(self.timeout)
+
+    def inherit(self, defaults: AttemptLimits) -> None:
+        """Take the limits that aren't stated yet from the group or the application."""
+        self._attempt_limits = self._attempt_limits.otherwise(defaults)
+
+    def _unstated(self, option: str, example: int) -> NoReturn:
+        raise DeclarationTypeError(
+            f"{self.where}: {option} is missing, and has no default; write {option}={example} on the job, on its "
+            f"group, or once for all jobs in App(…)"
+        )
 
     @property
     def where(self) -> str:

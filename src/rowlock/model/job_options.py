@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Literal, Required, TypedDict, cast, get_type_hints
+from typing import Any, Literal, NamedTuple, Required, TypedDict, cast, get_type_hints
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.model.backoff import Backoff
 from rowlock.model.cron.cron import Cron
 from rowlock.model.cron.schedule import Schedule, read_schedule
-from rowlock.model.durations import MAX_DELAY, MILLISECOND, SPANS, parsed
+from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration
 from rowlock.model.limits import NAME_MAX, Template
 from rowlock.model.locks import LEASE_MAX, LEASE_MIN
 from rowlock.model.validation import (
@@ -26,21 +26,24 @@ from rowlock.model.validation import (
 )
 
 MAX_ATTEMPTS = 100
-TIMEOUT_MAX = timedelta(seconds=3600)
+TIMEOUT_MAX = timedelta(days=1)
+"""The highest that `job.timeout_max_ms` can be."""
 DEDUPE_MAX = timedelta(days=3_650)
 Upgrade = Callable[[Any], Any]
 
 
 class DeclareOptions(TypedDict, total=False):
-    """The options of a job. `max_attempts` and `timeout` are required, since no default fits every job.
+    """The options of a job. `max_attempts` and `timeout` must be stated: here, on its group, or on the App.
 
-    Durations are a `timedelta` or seconds.
+    Durations are seconds, a `timedelta`, or a string such as "5m".
     """
 
-    max_attempts: Required[int]
+    max_attempts: int
     """1..100. The first execution counts."""
-    timeout: Required[timedelta | float]
-    """1 ms..3,600 s, counted from the handler's start."""
+    timeout: Duration
+    """1 ms..1 h, counted from the handler's start. The setting `job.timeout_max_ms` allows up to a day."""
+    retry_on: type[BaseException] | Sequence[type[BaseException]] | None
+    """Retry only after these exceptions; any other makes the job dead at once. Timeouts and crashes are retried."""
     aliases: Sequence[str]
     """Earlier names of the job. Records that were stored under them still belong to it."""
     accepts: Sequence[tuple[type[Any] | None, Upgrade]]
@@ -51,13 +54,13 @@ class DeclareOptions(TypedDict, total=False):
     """1..128 bytes; "default" if not given."""
     priority: int
     """0..32,767, smaller runs first; 100 if not given."""
-    backoff: Backoff | None
-    """How long a record waits after a failed attempt. If not given, the settings decide."""
-    lease: timedelta | float | None
-    """100 ms..7,200 s. If not given, the settings decide."""
-    overrun: timedelta | float | None
-    """1 ms..7,200 s: how long to wait for a handler after its deadline. If not given, one lease."""
-    dedupe_for: timedelta | float
+    backoff: Backoff | Duration | None
+    """The wait after a failed attempt. A duration is a fixed pause. If not given, the settings decide."""
+    lease: Duration | None
+    """100 ms..twice `job.timeout_max_ms`. If not given, the settings decide."""
+    overrun: Duration | None
+    """1 ms..twice `job.timeout_max_ms`: the wait for a handler after its deadline. If not given, one lease."""
+    dedupe_for: Duration
     """How long after its creation a succeeded record still prevents duplicates: 0..3,650 d, 0 if not given."""
     transactional: bool
     """Run the handler in a transaction that commits together with the settlement, or not at all."""
@@ -81,7 +84,7 @@ class JobOptions(DeclareOptions, total=False):
     """
     catch_up: Literal["all", "latest", "none"] | None
     """Which minutes get a record late if no worker ran at the time: all (if not given), the latest or none."""
-    catch_up_max: timedelta | float | None
+    catch_up_max: Duration | None
     """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
     overlap: Literal["allow", "skip"] | None
     """With "skip", no record is made while the previous one is pending or running. "allow" if not given."""
@@ -90,19 +93,41 @@ class JobOptions(DeclareOptions, total=False):
 class ResultOptions(JobOptions, total=False):
     """The options of a job whose handler returns a result."""
 
-    keep_result: Required[timedelta | float | str]
+    keep_result: Required[Duration]
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a text such as "1h"."""
 
 
 _OPTIONS = frozenset(get_type_hints(ResultOptions)) - {"name"}
 
 
+class AttemptLimits(NamedTuple):
+    """`max_attempts` and `timeout` as a job, a group or an application states them. None where it doesn't."""
+
+    max_attempts: int | None = None
+    timeout: timedelta | None = None
+
+    @classmethod
+    def read(cls, options: Mapping[str, object], where: str) -> AttemptLimits:
+        """Check the two options. An explicit None is refused, because it would read as "no limit"."""
+        attempts, timeout = options.get("max_attempts", ...), options.get("timeout", ...)
+        return cls(
+            None if attempts is ... else check_int(attempts, what=f"{where}: max_attempts", low=1, high=MAX_ATTEMPTS),
+            None
+            if timeout is ...
+            else check_span(timeout, what=f"{where}: timeout", low=MILLISECOND, high=TIMEOUT_MAX),
+        )
+
+    def otherwise(self, defaults: AttemptLimits) -> AttemptLimits:
+        """Return these limits, with `defaults` for those that aren't stated."""
+        return AttemptLimits(self.max_attempts or defaults.max_attempts, self.timeout or defaults.timeout)
+
+
 @dataclass(frozen=True, slots=True)
 class Policy:
     """The checked options of a job. `backoff`, `lease` and `overrun` are None where the settings decide."""
 
-    max_attempts: int
-    timeout: timedelta
+    attempt_limits: AttemptLimits
+    retry_on: tuple[type[BaseException], ...] | None
     aliases: tuple[str, ...]
     accepts: tuple[tuple[Any, Upgrade], ...]
     database: str
@@ -126,12 +151,9 @@ def read_policy(options: Mapping[str, object], *, job: str, name: str, database:
     Raises `DeclarationError`, `DeclarationTypeError` for a value of a wrong type.
     """
     given = Options(options, _OPTIONS, where=job)
-    for required, example in ("max_attempts", 5), ("timeout", 30):
-        if required not in options:
-            raise DeclarationTypeError(f"{job}: {required} is missing, and has no default; write {required}={example}")
     return Policy(
-        max_attempts=given.read("max_attempts", check_int, 0, low=1, high=MAX_ATTEMPTS),
-        timeout=given.read("timeout", check_span, TIMEOUT_MAX, low=MILLISECOND, high=TIMEOUT_MAX),
+        attempt_limits=AttemptLimits.read(options, job),
+        retry_on=given.read("retry_on", _exception_classes, None),
         aliases=_aliases(options.get("aliases", ()), job=job, name=name),
         accepts=_accepts(options.get("accepts", ()), job=job),
         database=database_name(options.get("database", database), who=job),
@@ -144,7 +166,7 @@ def read_policy(options: Mapping[str, object], *, job: str, name: str, database:
         in_process=_in_process(given.get("executor"), job),
         schedule=read_schedule(options, job=job),
         dedupe_for=given.read("dedupe_for", check_span, timedelta(0), low=timedelta(0), high=DEDUPE_MAX),
-        keep_result=given.read("keep_result", _check_kept, None),
+        keep_result=given.read("keep_result", check_span, None, low=timedelta(seconds=1), high=MAX_DELAY),
         lock=given.read("lock", Template, None),
         limit=given.read("limit", check_text, None, high=NAME_MAX),
     )
@@ -153,9 +175,9 @@ def read_policy(options: Mapping[str, object], *, job: str, name: str, database:
 def backoff_of(options: Options) -> Backoff | None:
     """Return the option `backoff`, None if it isn't given."""
     backoff = options.get("backoff")
-    if backoff is not None and not isinstance(backoff, Backoff):
-        raise DeclarationTypeError(f"{options.where}: backoff is {shown(backoff)}; give Backoff(base=…, cap=…)")
-    return backoff
+    if backoff is None or isinstance(backoff, Backoff):
+        return backoff
+    return Backoff(check_span(backoff, what=f"{options.where}: backoff", low=MILLISECOND, high=timedelta(days=1)))
 
 
 def database_name(value: object, *, who: str) -> str:
@@ -168,11 +190,14 @@ def job_name(value: object, *, what: str) -> str:
     return check_text(value, what=what, high=NAME_BYTES)
 
 
-def _check_kept(value: object, *, what: str) -> timedelta:
-    span = parsed(value) if isinstance(value, str) else value
-    if span is None:
-        raise DeclarationError(f"{what} is {shown(value)}; write {SPANS}")
-    return check_span(span, what=what, low=timedelta(seconds=1), high=MAX_DELAY)
+def _exception_classes(value: Any, *, what: str) -> tuple[type[BaseException], ...]:
+    classes = tuple(cast("Sequence[Any]", value)) if isinstance(value, tuple | list) else (value,)
+    for each in classes:
+        if not (isinstance(each, type) and issubclass(each, BaseException)):
+            raise DeclarationTypeError(
+                f"{what} has {shown(each)}; give exception classes, for example (ConnectionError, TimeoutError)"
+            )
+    return classes
 
 
 def _in_process(executor: object, job: str) -> bool:

@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 
 from rowlock.errors import DeclarationError
-from rowlock.model.durations import SPANS, parsed
 from rowlock.model.validation import KEY_BYTES, check_int, check_span, check_text, shown
 
 AT_ONCE_MAX = 10_000
@@ -86,9 +85,6 @@ def read_limit(name: object, at_once: object, rate: object, every: object, per: 
         raise DeclarationError(f'{where}: give at_once=5, or rate=60 and every="1m", or both')
     if (rate is None) != (every is None):
         raise DeclarationError(f'{where}: rate and every belong together, as in rate=60, every="1m"')
-    span = parsed(every) if isinstance(every, str) else every
-    if every is not None and span is None:
-        raise DeclarationError(f"{where}: every is {shown(every)}; write {SPANS}")
     counted = None if per is None else Template(per, what=f"{where}: per")
     if counted is not None and not counted.fields:
         raise DeclarationError(f'{where}: per is {shown(per)}, which names no field; write per="{{customer}}"')
@@ -96,6 +92,6 @@ def read_limit(name: object, at_once: object, rate: object, every: object, per: 
         name,
         None if at_once is None else check_int(at_once, what=f"{where}: at_once", low=1, high=AT_ONCE_MAX),
         None if rate is None else check_int(rate, what=f"{where}: rate", low=1, high=RATE_MAX),
-        None if span is None else check_span(span, what=f"{where}: every", low=EVERY_MIN, high=EVERY_MAX),
+        None if every is None else check_span(every, what=f"{where}: every", low=EVERY_MIN, high=EVERY_MAX),
         counted,
     )

@@ -11,10 +11,12 @@ from string import Formatter
 from typing import TypeAlias
 
 from rowlock.errors import DeclarationError
+from rowlock.model.durations import Duration
 from rowlock.model.validation import check_span, check_text, shown
 
 LEASE_MIN = timedelta(milliseconds=100)
-LEASE_MAX = timedelta(milliseconds=7_200_000)
+LEASE_MAX = timedelta(days=2)
+"""Twice the longest timeout. An application allows twice its `job.timeout_max_ms`."""
 TEMPLATE_BYTES = 1024
 
 
@@ -22,13 +24,13 @@ TEMPLATE_BYTES = 1024
 class Lease:
     """Holds a record by a deadline in its row, and by a token if there is a column for one.
 
-    `seconds` is the length of the lease, a `timedelta` or seconds, 100 ms..7,200 s. If it isn't given, `job.lease_ms`
+    `seconds` is the length of the lease, a duration, 100 ms..7,200 s. If it isn't given, `job.lease_ms`
     in the settings decides, and on SQLite the lease covers the timeout. Raises `DeclarationError`.
     """
 
     seconds: float | None
 
-    def __init__(self, seconds: timedelta | float | None = None) -> None:
+    def __init__(self, seconds: Duration | None = None) -> None:
         if seconds is not None:
             seconds = check_span(seconds, what="Lease: seconds", low=LEASE_MIN, high=LEASE_MAX).total_seconds()
         object.__setattr__(self, "seconds", seconds)

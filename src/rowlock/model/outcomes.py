@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 
 from rowlock.errors import RowlockError
-from rowlock.model.durations import MAX_DELAY
+from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.error_text import clean_summary
 from rowlock.model.validation import Refusals, check_span
 
@@ -40,7 +40,9 @@ class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
         return hash(type(self))  # a subclass may have attributes that can't be hashed
 
     def __repr__(self) -> str:
-        values = ", ".join(f"{name}={value}"[:80] for name, value in vars(self).items() if value is not None)
+        values = ", ".join(
+            f"{name}={value}"[:80] for name, value in vars(self).items() if value is not None and name != "__notes__"
+        )
         return f"{type(self).__name__}({values})"
 
     __str__ = __repr__
@@ -83,14 +85,14 @@ class Drop(Outcome):
 class Retry(Outcome):
     """Run the record again: at once, `after` a while, or `at` an instant. On the last attempt, the record is dead.
 
-    `after` is a `timedelta` or seconds, 0 to ten years. `at` is an aware datetime up to the end of 9999, and one in the
+    `after` is a duration, 0 to ten years. `at` is an aware datetime up to the end of 9999, and one in the
     past means now. Give at most one of them. Raises `OutcomeError`, and then the attempt fails.
     """
 
     after: timedelta | None
     at: datetime | None
 
-    def __init__(self, after: timedelta | float | None = None, *, at: datetime | None = None) -> None:
+    def __init__(self, after: Duration | None = None, *, at: datetime | None = None) -> None:
         super().__init__()
         if after is not None and at is not None:
             raise OutcomeError("Retry has after and at; give one of them")
@@ -101,12 +103,12 @@ class Retry(Outcome):
 class Snooze(Outcome):
     """Run the record later, without counting this attempt.
 
-    `delay` is a `timedelta` or seconds, 0 to ten years. Raises `OutcomeError`, and then the attempt fails.
+    `delay` is a duration, 0 to ten years. Raises `OutcomeError`, and then the attempt fails.
     """
 
     delay: timedelta
 
-    def __init__(self, delay: timedelta | float) -> None:
+    def __init__(self, delay: Duration) -> None:
         self.delay = _delay(delay, "Snooze: delay")
         super().__init__(self.delay)
 
@@ -127,7 +129,7 @@ class Dead(Outcome):
         super().__init__(self.reason)
 
 
-def _delay(value: timedelta | float, what: str) -> timedelta:
+def _delay(value: Duration, what: str) -> timedelta:
     return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, refuse=_REFUSE)
 
 

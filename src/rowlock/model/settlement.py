@@ -9,9 +9,10 @@ from typing import Any, Literal
 
 import msgspec
 
+from rowlock.errors import HandlerKilled
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
-from rowlock.model.error_text import class_path, error_class, full_summary, full_text, place, safe_summary
+from rowlock.model.error_text import class_path, class_paths, error_class, full_summary, full_text, place, safe_summary
 from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, OutcomeTypeError, Result, Retry, Snooze
 
 
@@ -211,6 +212,16 @@ def decide_row(
         category=Category.FAILED,
         summary=said.summary,
     )
+
+
+def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
+    """Return whether `retry_on` allows another attempt. It doesn't apply to outcomes, or to a crashed process.
+
+    Classes are compared by name, because not every exception can be sent from a handler process to the worker.
+    """
+    if retry_on is None or issubclass(type(error), Outcome | HandlerKilled):
+        return True
+    return not class_paths(error).isdisjoint(map(class_path, retry_on))
 
 
 def is_outcome(value: object) -> bool:

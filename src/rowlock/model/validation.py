@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 from typing import NamedTuple, TypeVar, cast
 
 from rowlock.errors import DeclarationError, DeclarationTypeError, EnqueueTypeError, EnqueueValueError, RowlockError
-from rowlock.model.durations import show
+from rowlock.model.durations import SPANS, parsed, show
 
 T = TypeVar("T")
 D = TypeVar("D")
@@ -93,8 +93,12 @@ def check_int(value: object, *, what: str, low: int, high: int, refuse: Refusals
 
 
 def check_span(value: object, *, what: str, low: timedelta, high: timedelta, refuse: Refusals = DECLARING) -> timedelta:
-    """Check a duration in `low..high`, given as a `timedelta` or in seconds, and return it as a `timedelta`."""
+    """Check a duration in `low..high`, given as a `timedelta`, seconds or a string. Return a `timedelta`."""
     bounds = f"give a duration of {show(low)} to {show(high)}"
+    if isinstance(value, str):
+        if (span := parsed(value)) is None:
+            raise refuse.value(f"{what} is {shown(value)}; write {SPANS}")
+        value = span
     if isinstance(value, timedelta):
         # A subclass (pandas has one) may compare and print in its own way.
         span = timedelta(value.days, value.seconds, value.microseconds)
@@ -102,7 +106,7 @@ def check_span(value: object, *, what: str, low: timedelta, high: timedelta, ref
             return span
         raise refuse.value(f"{what} is {show(span)}, which is out of bounds; {bounds}")
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise refuse.kind(f"{what} is of type {type(value).__name__}, not a timedelta or a number of seconds; {bounds}")
+        raise refuse.kind(f"{what} is of type {type(value).__name__}, not a timedelta, seconds or a string; {bounds}")
     if isinstance(value, float) and not math.isfinite(value):
         raise refuse.value(f"{what} is {value!r}, which isn't a finite number; {bounds}")
     # Compared as a number first: a timedelta of 1e300 seconds would overflow.

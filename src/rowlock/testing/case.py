@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextvars
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
@@ -19,10 +18,11 @@ from rowlock.admin.schedules import Schedules
 from rowlock.app import App
 from rowlock.errors import KitError, KitTypeError, KitValueError, MissingDriver
 from rowlock.model.context import Context
+from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.job import Job
 from rowlock.model.retention.reports import SweepReport
 from rowlock.model.settlement import State
-from rowlock.model.validation import check_int, shown
+from rowlock.model.validation import check_int, check_span, shown
 from rowlock.store import schedules
 from rowlock.store.admin import records
 from rowlock.store.admin.records import Record
@@ -175,7 +175,7 @@ class TestApp:
         """Where the case's clock stands, in UTC."""
         return self._clock.now()
 
-    def advance(self, delta: timedelta | float | None = None, /, **parts: Unpack[Parts]) -> datetime:
+    def advance(self, delta: Duration | None = None, /, **parts: Unpack[Parts]) -> datetime:
         """Move the clock forward and return the new time: `advance(hours=2)`, `advance(90)`, `advance(timedelta(…))`.
 
         In a handler, this also renews the leases of records in work, and an attempt times out if the clock passes its
@@ -186,30 +186,41 @@ class TestApp:
 
     # --- running ------------------------------------------------------------------------------------------
 
-    def drain(self, limit: int = MOST) -> int:
+    def drain(self, limit: int = MOST, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
         """Run due records until none is due, at most `limit` (1..10,000). Return how many attempts were made.
 
         This includes what handlers enqueue meanwhile, and the records of schedules that are due. If a handler fails,
-        this call doesn't, but the end of the case does, unless the test looks at `failures`. Raises `KitError` in a
-        coroutine; use `await t.adrain()` there.
+        this call doesn't, but the end of the case does, unless the test looks at `failures`. As in a worker, handlers
+        don't see the context variables of the test.
+
+        Args:
+            limit: The most attempts.
+            job: Run only this job. Other jobs and the rows of queue tables keep waiting.
+            schedules: False enqueues no scheduled runs. A later drain with schedules catches up.
+
+        Raises:
+            KitError: In a coroutine; use `await t.adrain()` there.
         """
         self._may_drain(limit)
-        return self._run(lambda: self._drain(limit), "drain")
+        return self._run(lambda: self._drain(limit, job, schedules), "drain")
 
-    async def adrain(self, limit: int = MOST) -> int:
+    async def adrain(self, limit: int = MOST, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
         """`drain` for coroutines."""
         self._may_drain(limit)
         # Its own task, so that the caller doesn't see the context variables that handlers set.
-        return await asyncio.create_task(self._drain(limit), name="rowlock drain")
+        return await asyncio.create_task(
+            self._drain(limit, job, schedules), name="rowlock drain", context=routing.worker_context()
+        )
 
     @contextmanager
-    def worker(self, timeout: float = 30) -> Generator[None]:
+    def worker(self, timeout: Duration = 30) -> Generator[None]:
         """Run a real worker, for what a drain can't show: jobs that run at the same time, or real waiting.
 
         The end of the block waits until no job is due or running, at most `timeout` seconds, and stops the worker. In
         the block the real time counts, not that of the case. Raises an AssertionError if there is work left.
         """
         self._may_drain(1)
+        seconds = check_span(timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, refuse=REFUSALS).total_seconds()
         case = self._opened()
         with ExitStack() as ending:
             self._open = live.real(case, ending)
@@ -217,7 +228,7 @@ class TestApp:
             ending.callback(routing.leave, self._open)
             self._draining = True
             try:
-                with live.worker(program_of(self._open, self._at_work), timeout):
+                with live.worker(program_of(self._open, self._at_work), seconds):
                     yield
             finally:
                 self._open, self._draining = case, False
@@ -323,7 +334,7 @@ class TestApp:
             return await until_settled(seconds, settled)
         return await self.adrain() > 0
 
-    async def _drain(self, limit: int) -> int:
+    async def _drain(self, limit: int, only: Job[Any, Any] | None, with_schedules: bool) -> int:
         routing.make_current(self._opened())
         self._draining = True
         try:
@@ -332,6 +343,13 @@ class TestApp:
             )
             for name, db in self.databases.items():
                 await self._begin_schedules(db)
+                registry = worker.jobs[name]
+                registry.scheduled = [job for job in registry.scheduled if with_schedules and only in (None, job)]
+                if only is not None:
+                    registry.claimed_names &= set(only.names)
+                    worker.consumed[name] = []
+                    if self._of(only) is not db or not only.has_handler:
+                        worker.served[name] = []
                 if consumed := worker.consumed[name]:
                     worker.consumed[name] = await db.aread(rows.with_tables, consumed)
             claimed = await worker.drain(limit)
@@ -371,4 +389,4 @@ class TestApp:
         if self._runner is None:
             # asyncio.run would replace the thread's own loop, which may be somebody else's.
             self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
-        return self._runner.run(work(), context=contextvars.copy_context())
+        return self._runner.run(work(), context=routing.worker_context())

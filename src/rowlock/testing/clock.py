@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import TypedDict
 
 from rowlock.errors import KitError, KitTypeError, KitValueError
+from rowlock.model.durations import Duration
 from rowlock.model.validation import Refusals, check_span
 
 LONGEST = timedelta(days=36_525)
@@ -42,7 +43,7 @@ class StandingClock:
             raise KitError("the clock of a test case moves only forward")
         self._now = moment
 
-    def target(self, delta: timedelta | float | None, parts: Parts) -> datetime:
+    def target(self, delta: Duration | None, parts: Parts) -> datetime:
         """Return where a step leads. Raises `KitValueError` if it is negative or too long."""
         if (delta is None) == (not parts):
             raise KitValueError(

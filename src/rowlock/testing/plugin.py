@@ -14,6 +14,7 @@ from rowlock.app import App
 from rowlock.store.dialects import dialect_for
 from rowlock.testing import routing, servers
 from rowlock.testing.case import TestApp
+from rowlock.worker.app_reference import AppReference
 
 MARKER = (
     "rowlock(server, *, now, leases, allow_failures): give rowlock_test a database on a server (postgresql, mariadb, "
@@ -83,12 +84,11 @@ def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[T
 
 def load(named: str) -> App:
     """Return the application that `module:name` names. Raises `pytest.UsageError`."""
-    module, _, attribute = named.partition(":")
+    reference = AppReference.parse(named) or AppReference(named)
+    module = reference.module
     wrong = f"rowlock_app = {named!r} in the settings of pytest"
     try:
-        found: Any = importlib.import_module(module)
-        for part in (attribute or "app").split("."):
-            found = getattr(found, part)
+        found = reference._replace(attribute=reference.attribute or "app").resolve(importlib.import_module(module))
     except ModuleNotFoundError as error:
         if error.name is None or not f"{module}.".startswith(f"{error.name}."):
             raise  # the application's own import failed

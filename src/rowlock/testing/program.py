@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
+from dataclasses import dataclass, replace
 from typing import Any
 
 from rowlock.model.context import Context
@@ -35,7 +35,7 @@ class CaseProgram:
     lifecycles: Lifecycles
     open_state: Callable[[], AbstractAsyncContextManager[Any]]
 
-    module: None = None
+    imports: Sequence[str] = ()
 
     def validate(self, *, queues: Collection[str] | None = None) -> None:
         """Do nothing: a test case can have parts of a program that would not start."""
@@ -45,16 +45,18 @@ def program_of(case: routing.OpenCase, at_work: AtWork) -> CaseProgram:
     """Describe the application as it is declared now."""
     app = case.app
 
-    def begin(context: Context) -> None:
+    @contextmanager
+    def in_case(context: Context) -> Generator[None]:
         # This runs on the handler's own thread or task, so what the handler enqueues belongs to this case.
         routing.make_current(case)
         at_work.begin(context)
+        try:
+            yield
+        finally:
+            at_work.end(context)
 
-    hooks = Hooks(
-        before_attempt=[begin, *app.hooks.before_attempt],
-        after_attempt=[*app.hooks.after_attempt, at_work.end],
-        on_failure=[*app.hooks.on_failure, at_work.fail],
-        events=app.hooks.events,
+    hooks = replace(
+        app.hooks, middleware=[in_case, *app.hooks.middleware], on_failure=[*app.hooks.on_failure, at_work.fail]
     )
     return CaseProgram(
         jobs=app.jobs, subscriptions=app.subscriptions, declared_queues=app.declared_queues,

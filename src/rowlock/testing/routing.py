@@ -11,7 +11,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -103,9 +103,9 @@ def names_of(app: App) -> tuple[str, ...]:
 
 
 def settings_of(app: App) -> Settings:
-    """Return the default settings. Only the names of queues are the application's, because they are served."""
+    """Return the default settings. The application keeps its queues' names and its cap on timeouts."""
     queues = dict.fromkeys(app.settings.job.queues, 1)
-    return Settings(job=JobSettings(queues=queues, unknown_ms=0))
+    return Settings(job=JobSettings(queues=queues, unknown_ms=0, timeout_max_ms=app.settings.job.timeout_max_ms))
 
 
 def enter(case: OpenCase) -> None:
@@ -139,3 +139,10 @@ def current(app: App) -> OpenCase | None:
 def make_current(case: OpenCase) -> None:
     """From here on, what this context enqueues belongs to this case."""
     _entered.set((*(other for other in _entered.get() if other is not case), case))
+
+
+def worker_context() -> Context:
+    """Return a context that knows only the open cases. A real worker doesn't see the test's context variables."""
+    context = Context()
+    context.run(_entered.set, _entered.get())
+    return context

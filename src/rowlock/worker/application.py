@@ -72,8 +72,8 @@ class Program(Protocol):
         ...
 
     @property
-    def module(self) -> str | None:
-        """The module that makes the application. None in a test case, where no handler gets a process of its own."""
+    def imports(self) -> Sequence[str]:
+        """What a handler process loads to get the application. Empty in a test case, which starts no processes."""
         ...
 
     def validate(self, *, queues: Collection[str] | None = None) -> None:

@@ -77,7 +77,7 @@ class DatabaseWorker:
         self._scheduler: Scheduler | None = None
         self._historian: Historian | None = None
         modules = sorted({job.module for job in registry.jobs if job.in_process})
-        self._processes = ProcessPool(resources.threads, [app.module, *modules]) if modules and app.module else None
+        self._processes = ProcessPool(resources.threads, [*app.imports, *modules]) if modules and app.imports else None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
@@ -143,7 +143,7 @@ class DatabaseWorker:
             ),
             closer,
         ]
-        if scheduled := [job for job in registry.jobs if job.schedule is not None]:
+        if scheduled := registry.scheduled:
             self._scheduler = Scheduler(
                 db, guard("scheduler"), resources.events, app.meter, scheduled,
                 on_made=self._wake, is_draining=lambda: resources.draining,

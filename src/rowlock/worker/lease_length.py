@@ -19,7 +19,7 @@ COVER = timedelta(seconds=10)
 
 def lease_of(served: Job[Any, Any] | Subscription[Any], default: timedelta, db: Database) -> timedelta:
     """Return the lease of records. Raises `StartRefused` if the given one is too short."""
-    given = _given(served)
+    given = declared_lease(served)
     leased = isinstance(served, Job) or isinstance(served.table.claim, Lease)
     if not (leased and db.writes_alone):
         return given or default
@@ -38,11 +38,12 @@ def lease_of(served: Job[Any, Any] | Subscription[Any], default: timedelta, db: 
 
 def outlives_lease(served: Job[Any, Any] | Subscription[Any], db: Database) -> bool:
     """Return whether a handler on SQLite may run for longer than its lease, so that it depends on renewal."""
-    lease = _given(served)
+    lease = declared_lease(served)
     return db.writes_alone and lease is not None and lease <= served.timeout
 
 
-def _given(served: Job[Any, Any] | Subscription[Any]) -> timedelta | None:
+def declared_lease(served: Job[Any, Any] | Subscription[Any]) -> timedelta | None:
+    """Return the lease that the job or the queue table states."""
     if isinstance(served, Job):
         return served.lease
     claim = served.table.claim

@@ -9,9 +9,19 @@ from typing import TYPE_CHECKING, Any
 from rowlock.errors import StartRefused
 from rowlock.model.backoff import Backoff
 from rowlock.model.job import Job
-from rowlock.model.job_options import MAX_ATTEMPTS, TIMEOUT_MAX
+from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.locks import AdvisoryLock, Form, RowLock
-from rowlock.model.settlement import Blocked, Cancelled, Category, End, GivenBack, Settlement, decide
+from rowlock.model.settlement import (
+    Blocked,
+    Cancelled,
+    Category,
+    End,
+    GivenBack,
+    Raised,
+    Settlement,
+    decide,
+    is_retried,
+)
 from rowlock.store.admin.release import Known
 from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import Pair
@@ -23,9 +33,6 @@ from rowlock.worker.lease_length import lease_of
 
 if TYPE_CHECKING:
     from rowlock.model.queue_table.subscription import Subscription
-
-
-_TIMEOUT_MAX_MS = round(TIMEOUT_MAX.total_seconds() * 1000)
 
 
 class JobHandler(HandlerSpec):
@@ -64,8 +71,15 @@ class JobRegistry:
     def __init__(self, app: Program, db: Database, *, largest_lease: bool = False) -> None:
         self.db = db
         self.jobs = jobs_of(app, db)
+        self.scheduled = [job for job in self.jobs if job.schedule is not None]
+        self.claimed_names = {name for job in self.jobs for name in job.names}
+        """The job names that the worker claims. A drain can narrow them."""
         settings = app.settings.job
-        default = timedelta(hours=2) if largest_lease else timedelta(milliseconds=settings.lease_ms)
+        default = (
+            timedelta(milliseconds=settings.lease_max_ms)
+            if largest_lease
+            else timedelta(milliseconds=settings.lease_ms)
+        )
         self.backoff = backoff = Backoff(
             timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
         )
@@ -89,6 +103,7 @@ class JobRegistry:
         used = {job.limit for job in known.values()}
         self.limits = [limit for name, limit in sorted(app.declared_limits.items()) if name in used]
         """The limits of these jobs."""
+        self._timeout_max_ms = settings.timeout_max_ms
         self._keep_texts = settings.errors == "full"
 
     batch: int | None = None
@@ -116,7 +131,8 @@ class JobRegistry:
         if plan is None:
             raise Refused(Blocked(Category.SCHEMA_MISMATCH if record.job in self.names else Category.UNKNOWN_JOB))
         if not (
-            1 <= record.attempt <= record.max_attempts <= MAX_ATTEMPTS and 1 <= record.timeout_ms <= _TIMEOUT_MAX_MS
+            1 <= record.attempt <= record.max_attempts <= MAX_ATTEMPTS
+            and 1 <= record.timeout_ms <= self._timeout_max_ms
         ) or (plan.transactional and self.db.writes_alone and record.lease_ms <= record.timeout_ms):
             raise Refused(Blocked(Category.INVALID_POLICY))
         return plan
@@ -125,7 +141,9 @@ class JobRegistry:
         """Return what `end` means for the record."""
         own = isinstance(end, Blocked | GivenBack | Cancelled)  # a record that this program does not know has no plan
         backoff = self.backoff if own else self.plans[record.job, record.fingerprint].backoff
-        return decide(end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=record.max_attempts,
+        final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
+        max_attempts = record.attempt if final else record.max_attempts
+        return decide(end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=max_attempts,
                       backoff=backoff, jitter=jitter, keep_texts=self._keep_texts)  # fmt: skip
 
     @property
@@ -150,7 +168,7 @@ class JobRegistry:
         return any(job.transactional for job in self.jobs)
 
     def _source(self, queue: str, branches: tuple[Branch, ...]) -> Source:
-        return Source(queue, branches, process_name.name())
+        return Source(queue, tuple(each for each in branches if each.job in self.claimed_names), process_name.name())
 
 
 def jobs_of(app: Program, db: Database) -> list[Job[Any, Any]]:
@@ -174,6 +192,7 @@ class KnownPairs(Mapping[Pair, Known]):
 
     def __init__(self, app: Program, db: Database) -> None:
         self._db = db
+        self._timeout_max_ms = app.settings.job.timeout_max_ms
         self._lease = timedelta(milliseconds=app.settings.job.lease_ms)
         self._jobs = {name: job for name, job in app.jobs.items() if job.database == db.name}
         self._pairs = pairs_of(app, db)
@@ -184,7 +203,7 @@ class KnownPairs(Mapping[Pair, Known]):
             raise KeyError(pair)
         covers = self._db.writes_alone and job.has_handler and job.transactional
         lease_ms = round(lease_of(job, self._lease, self._db).total_seconds() * 1000) if covers else None
-        return Known(tuple(job.names), lease_ms, runs=job.has_handler)
+        return Known(tuple(job.names), lease_ms, runs=job.has_handler, timeout_max_ms=self._timeout_max_ms)
 
     def __iter__(self) -> Iterator[Pair]:
         return iter(self._pairs)
@@ -242,7 +261,9 @@ def rows_of(
     """Return how to run the rows of a subscription. Raises `StartRefused`."""
     settings = app.settings.job
     default = timedelta(milliseconds=settings.lease_ms)
-    lease = timedelta(hours=2) if largest_lease else lease_of(subscription, default, registry.db)
+    lease = (
+        timedelta(milliseconds=settings.lease_max_ms) if largest_lease else lease_of(subscription, default, registry.db)
+    )
     overrun = subscription.overrun or _overrun(settings.overrun_ms) or lease
     poll = timedelta(milliseconds=settings.poll_ms)
     return Rows(registry.db, subscription, lease=lease, backoff=registry.backoff, overrun=overrun, poll=poll)

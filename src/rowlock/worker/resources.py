@@ -39,8 +39,7 @@ class WorkerResources:
         self.draining = False
         """True from the beginning of a shutdown. From then on, no record is claimed or started."""
         hooks = events.hooks
-        self.before = tuple(hooks.before_attempt)
-        self.after = tuple(hooks.after_attempt)
+        self.middleware = tuple(hooks.middleware)
         self.failure = tuple(hooks.on_failure)
         # Asked once, so that an event without listeners costs nothing for each record.
         self.tell_claimed = events.wanted("claimed")

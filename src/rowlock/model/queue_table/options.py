@@ -9,6 +9,7 @@ from sqlalchemy import Table
 
 from rowlock.errors import DeclarationError
 from rowlock.model.backoff import Backoff
+from rowlock.model.durations import Duration
 from rowlock.model.queue_table.dead_letter import DeadLetter
 from rowlock.model.queue_table.queue_table import QueueTable
 from rowlock.model.queue_table.values import ColumnValue, value_of
@@ -23,7 +24,7 @@ OnDecodeError: TypeAlias = Literal["dead_letter", "retry"]
 class SubscribeOptions(TypedDict, total=False):
     """The options of a subscription, except `batch`. None is the same as not given.
 
-    Durations are a `timedelta` or seconds.
+    Durations are a duration.
     """
 
     group: ColumnValue | None
@@ -35,11 +36,11 @@ class SubscribeOptions(TypedDict, total=False):
     unless the table has the role `status`: then rows that are given up stay, marked as dead."""
     dead_letter: ColumnValue | Table[Any] | type[Any] | None
     """Where given-up rows go: to another group if the table has groups, else to a table with the same columns."""
-    timeout: timedelta | float | None
+    timeout: Duration | None
     """1 ms..3,600 s, counted from the handler's start; 3,600 s if not given."""
-    backoff: Backoff | None
+    backoff: Backoff | Duration | None
     """How long a row waits after a failed attempt. If not given, the settings decide."""
-    poll: timedelta | float | None
+    poll: Duration | None
     """1 ms..60 s between two searches for due rows. If not given, the settings decide."""
     on_decode_error: OnDecodeError | None
     """What to do with rows that can't be decoded: "dead_letter" (the default if there is one) or "retry"."""
@@ -47,7 +48,7 @@ class SubscribeOptions(TypedDict, total=False):
     """Run the handler in a transaction that commits together with the settlement, or not at all."""
     fifo: bool
     """Run one row of a group at a time, over all processes, in the order of (priority, id)."""
-    overrun: timedelta | float | None
+    overrun: Duration | None
     """1 ms..7,200 s: how long to wait for a handler after its deadline. If not given, one lease."""
     database: str | None
     """The configured database that has the table. If not given, the group's."""

@@ -190,7 +190,7 @@ def subscription(
         batch=batch,
         max_attempts=max_attempts,
         dead_letter=dead,
-        timeout=given.read("timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX) or TIMEOUT_MAX,
+        timeout=given.read("timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX) or timedelta(hours=1),
         backoff=backoff_of(given),
         poll=given.read("poll", check_span, None, low=MILLISECOND, high=POLL_MAX),
         on_decode_error=read_on_decode_error(given, dead),

@@ -9,49 +9,44 @@ from datetime import timedelta
 from typing import Any, Final, Literal, Never, TypeAlias, cast
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.model.durations import parsed, show
+from rowlock.model.durations import Duration, show
 from rowlock.model.retention.reports import CREATED_AT, MinimumRetention
-from rowlock.model.validation import shown
+from rowlock.model.validation import check_span, shown
 
 LifecycleClass: TypeAlias = Literal["record", "transient", "telemetry", "event", "audit"]
 CLASSES: Final[tuple[LifecycleClass, ...]] = ("record", "transient", "telemetry", "event", "audit")
 
 LONGEST = timedelta(days=36_500)
 """The longest window: a hundred years."""
-_WINDOW = re.compile(r"\d{1,9}[hdwy]", re.ASCII)
+_AMBIGUOUS = re.compile(r"\s*[\d.]+\s*m?\s*")
 
 
 def window(value: object, *, what: str) -> timedelta:
-    """Return a window given as a timedelta, or as a whole number and h, d, w or y (365 d), for example "7d".
+    """Return a retention window, given as a timedelta, seconds, or a string such as "7d".
 
+    A window deletes data, so what may be meant as days or months (30, "30", "6m") is refused if it is under an hour.
     `what` begins each message. Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
     """
-    if isinstance(value, str):
-        span = parsed(value) if _WINDOW.fullmatch(value) else None
-        if span is None:
-            raise DeclarationError(f"{what} is {shown(value)}; write a whole number and h, d, w or y, such as '7d'")
-    elif isinstance(value, timedelta):
-        span = timedelta(value.days, value.seconds, value.microseconds)
-    else:
-        raise DeclarationTypeError(f"{what} is {shown(value)}; give a text with a unit, such as '7d', or a timedelta")
-    if not timedelta(0) < span <= LONGEST:
-        raise DeclarationError(f"{what} is {shown(value)}; it must be more than 0 and at most {show(LONGEST)}")
+    span = check_span(value, what=what, low=timedelta.resolution, high=LONGEST)
+    if span < timedelta(hours=1) and _AMBIGUOUS.fullmatch(str(value)):
+        raise DeclarationError(
+            f"{what} is {shown(value)}, which is only {show(span)}; write days as '7d', or "
+            f"'{span.total_seconds():g}s' if you mean it"
+        )
     return span
 
 
 class Retention:
     """Rows are deleted when they are older than `max_age`, counted from their `created_at`.
 
-    `max_age` is a timedelta, or a whole number and h, d, w or y, such as "7d", up to 100 years. With `only_when`, only
+    `max_age` is a timedelta, seconds, or a string such as "7d", up to 100 years. With `only_when`, only
     rows with these values are deleted: a dict of columns to values, with a list for several values and None for NULL.
     Raises `DeclarationError`.
     """
 
     __slots__ = ("max_age", "only_when")
 
-    def __init__(
-        self, max_age: str | timedelta, *, only_when: Mapping[Any, object] | None = None, **misplaced: Never
-    ) -> None:
+    def __init__(self, max_age: Duration, *, only_when: Mapping[Any, object] | None = None, **misplaced: Never) -> None:
         _refuse_misplaced("Retention", misplaced)
         self.max_age = window(max_age, what="Retention: max_age")
         self.only_when = _only_when(only_when, "Retention")
@@ -71,7 +66,7 @@ class Ttl:
     def __init__(
         self,
         column: Any,
-        expire_after: str | timedelta,
+        expire_after: Duration,
         *,
         only_when: Mapping[Any, object] | None = None,
         **misplaced: Never,
@@ -98,8 +93,8 @@ class Archive:
     def __init__(
         self,
         to: Any,
-        after: str | timedelta | None = None,
-        keep: str | timedelta | None = None,
+        after: Duration | None = None,
+        keep: Duration | None = None,
         *,
         database: str | None = None,
         **misplaced: Never,

@@ -1,26 +1,32 @@
-"""Read the settings' JSON strictly. Each refusal names the setting, its value and the rule.
+"""Read settings strictly, from a mapping, JSON or TOML. Each refusal names the setting, its value and the rule.
 
-The fields of the classes in `settings.py` name a reader in their annotation: `Annotated[int, Whole(1, 256)]`.
+Types and bounds are the annotations in `settings.py`, and msgspec checks the values. It gets them one at a time,
+because its own messages can quote a secret, and lack the names of queues and databases.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+import tomllib
+from collections.abc import Iterator, Mapping
+from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, NoReturn, TypeAlias, TypeVar, cast, get_origin, get_type_hints
+from typing import Any, NamedTuple, NoReturn, cast, get_args, get_type_hints
 
 import msgspec
+from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, type_info
 
 from rowlock.errors import SettingsError
-from rowlock.model.settings.url import Password, Url
+from rowlock.model.durations import parsed, show, whole_ms
+from rowlock.model.settings.url import Url
 from rowlock.model.validation import Refusals, check_text, did_you_mean
 
-S = TypeVar("S", bound=Url)
 _REFUSALS = Refusals(SettingsError, SettingsError)
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_type_info = cache(type_info)
 
 
 class Node(NamedTuple):
@@ -30,6 +36,8 @@ class Node(NamedTuple):
     path: str
     origin: str
     """The file, or "settings" for an object."""
+    variable: str | None = None
+    """The environment variable that the value came from."""
 
     def refuse(self, rule: str) -> NoReturn:
         """Refuse the value. The message shows it only if it can't be a secret: no texts of `database`, no URLs."""
@@ -40,7 +48,11 @@ class Node(NamedTuple):
         return Node(value, f"{self.path}.{key}" if self.path else key, self.origin)
 
     def _shown(self) -> str:
+        if self.variable is not None:  # the wrong variable may have a secret
+            return f"the value of the environment variable {self.variable}"
         match self.value:
+            case timedelta():
+                return show(self.value)
             case int() if self.value.bit_length() > 64:  # Python prints no integer of more than 4,300 digits
                 return "a huge integer"
             case str() if self.path.startswith(("database", "web.password")) or "://" in self.value:
@@ -57,108 +69,101 @@ class Node(NamedTuple):
                 return f"of type {type(self.value).__name__}"
 
 
-Read: TypeAlias = Callable[[Node], Any]
-"""Check one value of the file and return it. Raises `SettingsError`."""
-
-
-class Whole(NamedTuple):
-    """A whole number in `low..high`. `true` and 4.0 aren't whole numbers."""
-
-    low: int
-    high: int
-
-    def __call__(self, node: Node) -> int:
-        """Read it."""
-        value = node.value
-        if isinstance(value, bool) or not isinstance(value, int) or not self.low <= value <= self.high:
-            node.refuse(f"a whole number, {self.low:,} to {self.high:,}")
-        return int(value)
-
-
-class Choice(NamedTuple):
-    """One of these words."""
-
-    words: tuple[str, ...]
-
-    def __call__(self, node: Node) -> str:
-        """Read it."""
-        if not isinstance(node.value, str) or node.value not in self.words:
-            node.refuse(" or ".join(map(json.dumps, self.words)))
-        return str(node.value)
-
-
-class Text(NamedTuple):
-    """A text of 1 to `high` bytes, not blank."""
-
-    high: int
-
-    def __call__(self, node: Node) -> str:
-        """Read it."""
-        if not isinstance(node.value, str):
-            node.refuse(f"a text of 1 to {self.high:,} bytes")
-        return check_text(node.value, what=f"{node.origin}: {node.path}", high=self.high, refuse=_REFUSALS)
-
-
-class Table(NamedTuple):
-    """An object with names of the user's own, read as a dict."""
-
-    key: Read
-    value: Read
-
-    def __call__(self, node: Node) -> dict[str, Any]:
-        """Read it."""
-        return {
-            self.key(Node(name, f"a name in {node.path}", node.origin)): self.value(node.child(name, item))
-            for name, item in _items(node)
-        }
-
-
-class Section(NamedTuple):
-    """An object with the fields of a settings class, each optional."""
-
-    make: type[msgspec.Struct]
-
-    def __call__(self, node: Node) -> Any:
-        """Read it."""
-        return self.make(**_fields(node, readers(self.make)))
+def read(node: Node, hint: Any) -> Any:
+    """Return the value as the type `hint`. Raises `SettingsError`."""
+    match _type_info(hint):
+        case StructType():
+            fields = fields_of(hint)
+            return hint(**{name: read(item, fields[name]) for name, item in _known(node, list(fields))})
+        case DictType():
+            key, value = get_args(hint)
+            return {_read_name(node, name, key): read(node.child(name, item), value) for name, item in _items(node)}
+        case _ if isinstance(hint, type) and issubclass(hint, Url):
+            return _read_secret(node, hint)
+        case _:
+            return _read_value(_from_environment(node), hint)
 
 
 @cache
-def readers(make: type[msgspec.Struct]) -> dict[str, Read]:
-    """Return the reader of each setting in a settings class. Fields without a reader aren't settings."""
-    found: dict[str, Read] = {}
-    for name, hint in get_type_hints(make, include_extras=True).items():
-        if get_origin(hint) is Annotated:
-            found[name] = hint.__metadata__[0]
-        elif isinstance(hint, type) and issubclass(hint, msgspec.Struct):
-            found[name] = Section(hint)
-    return found
+def fields_of(section: type[msgspec.Struct]) -> dict[str, Any]:
+    """Return the type of each setting in a section. `X | None` is `X`: None is a default, and can't be given."""
+    hints = get_type_hints(section, include_extras=True)
+    return {name: get_args(hint)[0] if type(None) in get_args(hint) else hint for name, hint in hints.items()}
 
 
-def bounds_of(read: object, path: str = "") -> Iterator[tuple[str, Whole | Choice]]:
+def bounds_of(hint: Any, path: str = "") -> Iterator[tuple[str, IntType | LiteralType]]:
     """Yield the bounds of the settings below `path`. In a path, `*` stands for a name of the user's own."""
-    match read:
-        case Whole() | Choice():
-            yield path, read
-        case Section(make):
-            for name, inner in readers(make).items():
+    match _type_info(hint):
+        case IntType() | LiteralType() as bound:
+            yield path, bound
+        case StructType():
+            for name, inner in fields_of(hint).items():
                 yield from bounds_of(inner, f"{path}.{name}" if path else name)
-        case Table(value=inner):
-            yield from bounds_of(inner, f"{path}.*")
+        case DictType():
+            yield from bounds_of(get_args(hint)[1], f"{path}.*")
         case _:
             pass
 
 
-def _fields(node: Node, known: Mapping[str, Read]) -> dict[str, Any]:
-    values: dict[str, Any] = {}
+def _read_value(node: Node, hint: Any) -> Any:
+    value, info = node.value, _type_info(hint)
+    if isinstance(info, IntType) and node.path.endswith("_ms"):
+        # A string needs a unit: "60" means seconds elsewhere, but would mean milliseconds here.
+        span = parsed(value) if isinstance(value, str) and value[-1:].isalpha() else value
+        value = whole_ms(span) if isinstance(span, timedelta) else value
+    try:
+        value = msgspec.convert(value, hint, strict=node.variable is None)
+    except (msgspec.ValidationError, UnicodeError):
+        node.refuse(_rule(info))
+    if isinstance(info, StrType) and info.max_length:  # msgspec counts characters, and databases count bytes
+        check_text(value, what=f"{node.origin}: {node.path}", high=info.max_length, refuse=_REFUSALS)
+    return value
+
+
+def _rule(info: Type) -> str:
+    match info:
+        case IntType(ge=low, le=high):
+            return f"a whole number, {low:,} to {high:,}"
+        case LiteralType(values=words):
+            return " or ".join(map(json.dumps, words))
+        case BoolType():
+            return "true or false"
+        case StrType(max_length=int(high)):
+            return f"a string of 1 to {high:,} bytes"
+        case _:
+            return "a string"
+
+
+def _from_environment(node: Node) -> Node:
+    """Replace `{"env": NAME}` by the variable's value."""
+    match node.value:
+        case {"env": _}:
+            [(_, reference)] = _known(node, ["env"])
+            name = _read_variable(reference)
+            if name not in os.environ:
+                raise SettingsError(
+                    f"{node.origin}: {node.path} refers to the environment variable {name}, which is not set; set it"
+                )
+            return node._replace(value=os.environ[name].strip(), variable=name)
+        case _:
+            return node
+
+
+def _read_name(table: Node, name: str, hint: Any) -> str:
+    node = Node(name, f"a name in {table.path}", table.origin)
+    if "://" in name:  # messages show names
+        node.refuse('a name such as "default", not a URL')
+    return _read_value(node, hint)
+
+
+def _known(node: Node, known: list[str]) -> Iterator[tuple[str, Node]]:
     for name, item in _items(node):
         if name not in known:
             raise SettingsError(
                 f"{node.origin}: there is no setting {node.child(name[:60], item).path}{did_you_mean(name, known)}; "
                 f"{node.path or 'at the top'} has {', '.join(known)}"
             )
-        values[name] = known[name](node.child(name, item))
-    return values
+        yield name, node.child(name, item)
 
 
 def _items(node: Node) -> list[tuple[str, object]]:
@@ -172,47 +177,16 @@ def _items(node: Node) -> list[tuple[str, object]]:
     return cast("list[tuple[str, object]]", items)
 
 
-# --- readers of single settings ------------------------------------------------------------------------------
-
-
-def read_flag(node: Node) -> bool:
-    """Read `true` or `false`."""
-    if not isinstance(node.value, bool):
-        node.refuse("true or false")
-    return node.value
-
-
-def read_any_text(node: Node) -> str:
-    """Read any text. Others judge its meaning."""
-    if not isinstance(node.value, str):
-        node.refuse("a text")
-    return str(node.value)
-
-
-def read_database_name(node: Node) -> str:
-    """Read a database's name. A URL in this place is refused, because messages show names."""
-    if isinstance(node.value, str) and "://" in node.value:
-        node.refuse('a name such as "default", not a URL')
-    return Text(128)(node)
-
-
-def read_url(node: Node) -> Url:
-    """Read a URL: a text, `{"env": "NAME"}` or `{"file": "/run/…"}`."""
-    return _read_secret(node, Url, "a database URL")
-
-
-def read_password(node: Node) -> Password:
-    """Read a password: a text, `{"env": "NAME"}` or `{"file": "/run/…"}`."""
-    return _read_secret(node, Password, "a password")
-
-
-def _read_secret(node: Node, make: type[S], what: str) -> S:
+def _read_secret(node: Node, make: type[Url]) -> Url:
+    """Read a string, `{"env": NAME}` or `{"file": PATH}`. References are followed when the secret is used."""
     where = f"{node.origin}: {node.path}"
     if isinstance(node.value, str) and _is_line(node.value):
         return make(where, text=str(node.value))
-    found = _fields(node, {"env": _read_variable, "file": _read_path})
+    found = {
+        name: (_read_variable if name == "env" else _read_path)(item) for name, item in _known(node, ["env", "file"])
+    }
     if len(found) != 1:
-        node.refuse(f'{what}, {{"env": "NAME"}} or {{"file": "/run/…"}}')
+        node.refuse(f'a {make.what}, {{"env": "NAME"}} or {{"file": "/run/…"}}')
     return make(where, **found)
 
 
@@ -237,21 +211,24 @@ def _is_line(text: str) -> bool:
 
 
 def read_file(path: str | Path) -> object:
-    """Return the JSON of a settings file. Raises `SettingsError` if the file can't be read or isn't JSON."""
+    """Return the content of a settings file: TOML if its name ends with .toml, else JSON. Raises `SettingsError`."""
     try:
         content = Path(path).read_bytes().decode("utf-8")
     except (OSError, ValueError) as error:
         why = "it isn't UTF-8" if isinstance(error, UnicodeDecodeError) else getattr(error, "strerror", None) or error
         raise SettingsError(f"the settings file {path} can't be read: {why}") from None
+    is_toml = Path(path).suffix.lower() == ".toml"
     try:
+        if is_toml:
+            return tomllib.loads(content)
         return json.loads(content, object_pairs_hook=_object, parse_constant=_refuse_constant)
     except json.JSONDecodeError as error:
         why = f"{error.msg} in line {error.lineno}, column {error.colno}"
     except RecursionError:
         why = "it is nested too deeply"
-    except ValueError as error:  # a repeated name, a constant, or an integer of more digits than Python reads
+    except ValueError as error:  # bad TOML, a repeated name, a constant, or an integer with too many digits
         why = str(error).partition(";")[0]
-    raise SettingsError(f"the settings file {path} isn't valid JSON: {why}")
+    raise SettingsError(f"the settings file {path} isn't valid {'TOML' if is_toml else 'JSON'}: {why}")
 
 
 def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:

@@ -9,79 +9,66 @@ from pathlib import Path
 from typing import Annotated, Any, Literal, TypeAlias, cast
 
 import msgspec
+from msgspec import Meta
+from msgspec.inspect import IntType, LiteralType
 
 from rowlock.errors import SettingsError
 from rowlock.model.backoff import Backoff
-from rowlock.model.settings.reader import (
-    Choice,
-    Node,
-    Section,
-    Table,
-    Text,
-    Whole,
-    bounds_of,
-    read_any_text,
-    read_database_name,
-    read_file,
-    read_flag,
-    read_password,
-    read_url,
-    readers,
-)
+from rowlock.model.settings.reader import Node, bounds_of, fields_of, read, read_file
 from rowlock.model.settings.url import Password, Url
 from rowlock.model.validation import QUEUE_BYTES
 
 Mode = Literal["api", "worker", "all"]
-_Slots: TypeAlias = Annotated[int, Whole(1, 256)]
-_Port: TypeAlias = Annotated[int, Whole(0, 65_535)]  # 0 takes a free one
+_Slots: TypeAlias = Annotated[int, Meta(ge=1, le=256)]
+_Port: TypeAlias = Annotated[int, Meta(ge=0, le=65_535)]  # 0 takes a free one
 
 
 class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`database.<name>`."""
 
-    url: Annotated[Url | None, read_url] = None
+    url: Url | None = None
     """None: the program gives it in code."""
-    pool: Annotated[int | None, Whole(1, 1_000)] = None
+    pool: Annotated[int, Meta(ge=1, le=1_000)] | None = None
     """The most connections. None: Rowlock decides."""
-    auto_migrate: Annotated[bool, read_flag] = True
+    auto_migrate: bool = True
     """Whether a start creates and upgrades Rowlock's tables."""
-    pooler: Annotated[Literal["transaction"] | None, Choice(("transaction",))] = None
+    pooler: Literal["transaction"] | None = None
     """The kind of pooler in front of the database. It turns off prepared statements and LISTEN."""
-    notify: Annotated[bool, read_flag] = True
+    notify: bool = True
     """Whether workers hear at once that another process has enqueued, where the database can tell them."""
-    writers: Annotated[Literal["one"] | None, Choice(("one",))] = None
+    writers: Literal["one"] | None = None
     """Whether all programs write to one server of a cluster, so that its locks hold everywhere."""
 
 
 class RuntimeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`runtime`."""
 
-    mode: Annotated[Mode | None, Choice(("api", "worker", "all"))] = None
-    shutdown_ms: Annotated[int, Whole(1, 300_000)] = 30_000
+    mode: Mode | None = None
+    shutdown_ms: Annotated[int, Meta(ge=1, le=300_000)] = 30_000
     """How long attempts and requests may take to finish at a shutdown."""
 
 
 class HttpSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`http`: the ASGI application (`module:name`), and where it listens."""
 
-    app: Annotated[str | None, Text(1_024)] = None
-    host: Annotated[str, Text(255)] = "127.0.0.1"
+    app: Annotated[str, Meta(max_length=1_024)] | None = None
+    host: Annotated[str, Meta(max_length=255)] = "127.0.0.1"
     port: _Port = 8000
 
 
 class HealthSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`health`: where the health endpoint listens. Without this section there is none, and `port` is None."""
 
-    host: Annotated[str, Text(255)] = "127.0.0.1"
-    port: Annotated[int | None, Whole(0, 65_535)] = None
+    host: Annotated[str, Meta(max_length=255)] = "127.0.0.1"
+    port: Annotated[int, Meta(ge=0, le=65_535)] | None = None
 
 
 class WebSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`web`: where `rowlock web` listens, and the dashboard's password."""
 
-    host: Annotated[str, Text(255)] = "127.0.0.1"
+    host: Annotated[str, Meta(max_length=255)] = "127.0.0.1"
     port: _Port = 8001
-    password: Annotated[Password | None, read_password] = None
+    password: Password | None = None
 
 
 class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,26 +76,33 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     workers: _Slots = 4
     """The slots of each queue in one process."""
-    queues: Annotated[Mapping[str, int], Table(Text(QUEUE_BYTES), Whole(1, 256))] = {}
+    queues: Mapping[Annotated[str, Meta(max_length=QUEUE_BYTES)], _Slots] = {}
     """The same for single queues."""
-    poll_ms: Annotated[int, Whole(1, 60_000)] = 250
-    lease_ms: Annotated[int, Whole(100, 7_200_000)] = 60_000
-    retry_base_ms: Annotated[int, Whole(1, 86_400_000)] = 1_000
+    poll_ms: Annotated[int, Meta(ge=1, le=60_000)] = 250
+    timeout_max_ms: Annotated[int, Meta(ge=3_600_000, le=86_400_000)] = 3_600_000
+    """The longest timeout that a job may have."""
+    lease_ms: Annotated[int, Meta(ge=100, le=172_800_000)] = 60_000
+    retry_base_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 1_000
     """Not above `retry_max_ms`."""
-    retry_max_ms: Annotated[int, Whole(1, 86_400_000)] = 300_000
-    unknown_ms: Annotated[int, Whole(0, 604_800_000)] = 3_600_000
+    retry_max_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 300_000
+    unknown_ms: Annotated[int, Meta(ge=0, le=604_800_000)] = 3_600_000
     """Records are blocked if no running program has known their job for this long."""
-    enqueue_wait_ms: Annotated[int, Whole(1, 60_000)] = 2_000
+    enqueue_wait_ms: Annotated[int, Meta(ge=1, le=60_000)] = 2_000
     """How long an enqueue waits for another uncommitted one with the same key."""
-    payload_max: Annotated[int, Whole(1, 16 * 1024 * 1024)] = 1024 * 1024
+    payload_max: Annotated[int, Meta(ge=1, le=16 * 1024 * 1024)] = 1024 * 1024
     """The largest payload in bytes."""
-    sweep_ms: Annotated[int, Whole(100, 600_000)] = 60_000
+    sweep_ms: Annotated[int, Meta(ge=100, le=600_000)] = 60_000
     """How long one sweep may take."""
-    overrun_ms: Annotated[int | None, Whole(1, 7_200_000)] = None
+    overrun_ms: Annotated[int, Meta(ge=1, le=172_800_000)] | None = None
     """How long a handler may go on after its deadline before its attempt is settled. None: one lease."""
 
-    errors: Annotated[Literal["safe", "full"], Choice(("safe", "full"))] = "safe"
+    errors: Literal["safe", "full"] = "safe"
     """What the database keeps of a failure. "full" adds the text and the traceback, which can contain secrets."""
+
+    @property
+    def lease_max_ms(self) -> int:
+        """The longest lease and overrun. On SQLite, a lease must be able to cover the longest timeout."""
+        return 2 * self.timeout_max_ms
 
     @property
     def backoff(self) -> Backoff:
@@ -119,19 +113,24 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
 class RetentionSettings(msgspec.Struct, frozen=True, kw_only=True):
     """`retention`: windows by table. A window that can't be read is reported later, and doesn't stop the start."""
 
-    overrides: Annotated[Mapping[str, str], Table(Text(255), read_any_text)] = {}
+    overrides: Mapping[Annotated[str, Meta(max_length=255)], str] = {}
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True):
-    """The settings of a deployment, complete with their defaults."""
+class _Sections(msgspec.Struct, frozen=True, kw_only=True):
+    """The keys at the top of a settings file."""
 
-    database: Annotated[Mapping[str, DatabaseSettings], Table(read_database_name, Section(DatabaseSettings))] = {}
+    database: Mapping[Annotated[str, Meta(max_length=128)], DatabaseSettings] = {}
     runtime: RuntimeSettings = RuntimeSettings()
     http: HttpSettings = HttpSettings()
     health: HealthSettings = HealthSettings()
     web: WebSettings = WebSettings()
     job: JobSettings = JobSettings()
     retention: RetentionSettings = RetentionSettings()
+
+
+class Settings(_Sections, frozen=True, kw_only=True):
+    """The settings of a deployment, complete with their defaults."""
+
     origin: str = "settings"
     """The file that they come from, or "settings" for an object."""
     paths: frozenset[str] = frozenset()
@@ -139,7 +138,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def load(cls, source: Mapping[str, Any] | str | PathLike[str] | Settings | None = None) -> Settings:
-        """Read and check settings: a mapping with the file's keys, the path of a JSON file, or None for the defaults.
+        """Read and check settings: a mapping with the file's keys, a JSON or TOML file, or None for the defaults.
 
         Raises `SettingsError`, which names the path (`job.lease_ms`), the value and the bounds, and never a URL or a
         secret. References to secrets are followed later, when they are used.
@@ -154,7 +153,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             return _read(read_file(Path(source)), str(source))
         raise SettingsError(
             f"settings are {type(source).__name__}, not a mapping or a path; give the file's keys as a mapping, or the "
-            f"path of a JSON file"
+            f"path of a JSON or TOML file"
         )
 
     def with_errors(self, errors: str | None) -> Settings:
@@ -166,6 +165,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         job = _read({"job": {"errors": errors}}, "App(errors=…)").job
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, errors=job.errors))
 
+    def with_workers(self, slots: int) -> Settings:
+        """Return the settings with another `job.workers`."""
+        return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, workers=slots))
+
     def workers_for(self, queue: str) -> int:
         """Return the slots of `queue` in one process."""
         return self.job.queues.get(queue, self.job.workers)
@@ -175,16 +178,16 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         return path in self.paths
 
     @staticmethod
-    def bounds() -> dict[str, Whole | Choice]:
+    def bounds() -> dict[str, IntType | LiteralType]:
         """Return the bounds of each setting, by its path. `*` in a path stands for a name of the user's own."""
-        return dict(bounds_of(Section(Settings)))
+        return dict(bounds_of(_Sections))
 
     def as_effective(self) -> dict[str, Any]:
         """Return the settings with their defaults, as the file's JSON would have them, with secrets hidden.
 
         A setting without a value and a default (for example `pool`) is left out, since null isn't allowed.
         """
-        shown: dict[str, Any] = {name: _plain(getattr(self, name)) for name in readers(Settings)}
+        shown: dict[str, Any] = {name: _plain(getattr(self, name)) for name in fields_of(_Sections)}
         if self.health.port is None:
             del shown["health"]
         return shown
@@ -204,7 +207,7 @@ def _plain(value: object) -> Any:
 
 
 def _read(source: object, origin: str) -> Settings:
-    settings: Settings = Section(Settings)(Node(source, "", origin))
+    settings = Settings(**msgspec.structs.asdict(read(Node(source, "", origin), _Sections)))
     paths = frozenset(_paths(source))
     job = settings.job
     if job.retry_base_ms > job.retry_max_ms:
@@ -212,6 +215,11 @@ def _read(source: object, origin: str) -> Settings:
             f"{origin}: job.retry_base_ms is {job.retry_base_ms:,} and job.retry_max_ms is {job.retry_max_ms:,}; the "
             f"base must not exceed the maximum"
         )
+    for name, value in ("lease_ms", job.lease_ms), ("overrun_ms", job.overrun_ms or 0):
+        if value > job.lease_max_ms:
+            raise SettingsError(
+                f"{origin}: job.{name} is {value:,}; it can be up to {job.lease_max_ms:,}, twice job.timeout_max_ms"
+            )
     if "health" in paths and settings.health.port is None:
         raise SettingsError(f"{origin}: health.port is missing; say on which port to serve health, or remove health")
     return msgspec.structs.replace(settings, origin=origin, paths=paths)

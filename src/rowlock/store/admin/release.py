@@ -9,7 +9,8 @@ from sqlalchemy import ColumnElement, column
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.model.job_options import MAX_ATTEMPTS, TIMEOUT_MAX
+from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.settings.settings import JobSettings
 from rowlock.model.settlement import Category, State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 _CATEGORIES = (Category.UNKNOWN_JOB, Category.SCHEMA_MISMATCH, Category.INVALID_POLICY)
-_TIMEOUT_MAX_MS = round(TIMEOUT_MAX.total_seconds() * 1000)
 _NOT_TRIED = "error_category = NULL, error_class = NULL, error_summary = NULL"
 
 
@@ -32,6 +32,7 @@ class Known(NamedTuple):
     """None if the lease needn't cover the timeout."""
     runs: bool = True
     """False if its handler is in another program."""
+    timeout_max_ms: int = JobSettings().timeout_max_ms
 
 
 Program = Mapping[Pair, Known]
@@ -80,7 +81,7 @@ def why_not(program: Program, row: Any) -> str | None:
     if known is None:
         what = "with its input" if any(each.job == row.job for each in program) else "at all"
         return f"this program doesn't know job {row.job!r} {what}; deploy a program that does, or purge the record"
-    if not (1 <= row.max_attempts <= MAX_ATTEMPTS and 1 <= row.timeout_ms <= _TIMEOUT_MAX_MS):
+    if not (1 <= row.max_attempts <= MAX_ATTEMPTS and 1 <= row.timeout_ms <= known.timeout_max_ms):
         return f"its stored limits (max_attempts {row.max_attempts}, timeout {row.timeout_ms} ms) are out of bounds"
     if known.lease_ms is not None and known.lease_ms <= row.timeout_ms:
         return f"its lease of {known.lease_ms} ms doesn't cover its stored timeout of {row.timeout_ms} ms"

@@ -10,12 +10,22 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from rowlock.model.context import Context, StopReason
+from rowlock.model.context import Context, ProcessContext, StopReason
 from rowlock.model.outcomes import Ack, Dead, Drop
-from rowlock.model.settlement import Cancelled, End, GivenBack, Raised, Returned, TimedOut, is_outcome, not_an_outcome
+from rowlock.model.settlement import (
+    Cancelled,
+    End,
+    GivenBack,
+    Raised,
+    Returned,
+    TimedOut,
+    is_outcome,
+    not_an_outcome,
+)
 from rowlock.store.driver_errors import unavailable
 from rowlock.store.sessions.protocols import NO_CAP
 from rowlock.store.types import SettleResult
+from rowlock.worker.attempts import middleware
 from rowlock.worker.attempts.deadlines import CLOSE_S
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.clock import monotonic
@@ -61,6 +71,10 @@ class Owner(Protocol):
 
     def settlement(self, attempt: Attempt, end: End) -> Settlement:
         """Return what the attempt's end means for its record."""
+        ...
+
+    def is_final(self, attempt: Attempt, end: End) -> bool:
+        """Return whether the record would be dead after this end."""
         ...
 
     def end(self, attempt: Attempt, end: End) -> None:
@@ -114,6 +128,9 @@ class Attempt:
     timed_out = False
     overran = False
     stop: StopReason | None = None
+    cause: BaseException | None = None
+    """The exception that ends the job, kept for the `dead` event."""
+    death_logged = False
     stray: BaseException | None = None
     """SystemExit or KeyboardInterrupt from a task that the handler started."""
 
@@ -162,14 +179,15 @@ class Attempt:
                     self.owner.alarm.set(self.deadline)
                 try:
                     current.set(self)
-                    if resources.before:
-                        self._call_hooks(resources.before, "before_attempt hook")
-                    value = await (self.plan.handler(*self.arguments) if self.call is None else self.call(self))
+                    if self.call is not None:  # the middleware runs in that process, too
+                        value = await self.call(self)
+                    elif resources.middleware:
+                        value = await middleware.acall(self._handle, resources.middleware, self.context())
+                    else:
+                        value = await self._handle()
                 except BaseException as raised:  # noqa: BLE001 - none of them may reach the event loop
                     # What a process has sent says where it happened, and the way from there is none of the user's code.
                     error = raised if self.call is None else raised.with_traceback(None)
-                if resources.after:
-                    error = self._after(error)
                 self.end = self._outcome(value, error)
         except BaseException:  # noqa: BLE001, S110 - a value that can't even be looked at: the attempt has no outcome
             pass
@@ -186,15 +204,17 @@ class Attempt:
             return
         try:
             current.set(self)
-            if resources.before:
-                self._call_hooks(resources.before, "before_attempt hook")
-            value = self.plan.handler(*self.arguments)
+            if resources.middleware:
+                value = middleware.call(self._handle, resources.middleware, self.context(), lambda: resources.loop)
+            else:
+                value = self._handle()
         except BaseException as raised:  # noqa: BLE001 - the thread goes on with the next attempt
             error = raised
-        if resources.after:
-            error = self._after(error)
         self.end = self._outcome(value, error)
         error = None
+
+    def _handle(self) -> Any:
+        return self.plan.handler(*self.arguments)
 
     def _begin(self) -> bool:
         """Start the clock of the handler. Return False if the handler must not start any more."""
@@ -227,6 +247,7 @@ class Attempt:
         if self.stop is StopReason.SHUTDOWN and error is not None and not is_outcome(error):
             return GivenBack(started=True)
         if late:
+            self.timed_out = True
             self.report_failure(self._timeout_error(error))
             return TimedOut(error)
         if self.stray is not None:
@@ -239,6 +260,8 @@ class Attempt:
             if self.broke_off(error):
                 return GivenBack(started=True)
             self.report_failure(error)
+        else:
+            self.cause = error
         return Raised(error)
 
     def on_loop(self) -> None:
@@ -424,13 +447,15 @@ class Attempt:
             now, run_at = db.clock.host_now(), record.run_at
             if not (isinstance(run_at, datetime) and run_at.tzinfo is UTC):  # as the driver returned it
                 run_at = db.dialect.from_db(run_at)
-            self._context = Context(
+            left_s = record.timeout_ms / 1000 if self.begun is None or db.clock.bound else self.deadline - monotonic()
+            # The test kit runs process jobs on threads, and they must miss `ctx.state` there, too.
+            self._context = (ProcessContext if self.plan.in_process else Context)(
                 id=record.id,
                 job=self.plan.name,
                 key=record.key,
                 attempt=record.attempt,
                 max_attempts=record.max_attempts,
-                deadline=now + timedelta(milliseconds=record.timeout_ms),
+                deadline=now + timedelta(seconds=left_s),
                 queue=record.queue,
                 run_at=run_at or now,
                 headers=record.headers,
@@ -446,28 +471,12 @@ class Attempt:
                 self.show_stop(self.stop)
         return self._context
 
-    def _after(self, error: BaseException | None) -> BaseException | None:
-        try:
-            self._call_hooks(self.owner.resources.after, "after_attempt hook")
-        except BaseException as raised:  # noqa: BLE001 - it ends the attempt, and nothing else
-            return error or raised
-        return error
-
-    def _call_hooks(self, hooks: tuple[Any, ...], what: str) -> None:
-        """Call the hooks. Their exceptions are only logged, but SystemExit and its like fail the attempt."""
-        context = self.context()
-        for hook in hooks:
-            try:
-                hook(context)
-            except Exception as error:  # noqa: BLE001 - a failing hook never fails the record
-                self.owner.resources.events.complain(hook, error, what)
-
     # --- log lines ----------------------------------------------------------------------------------------------
 
     def report_failure(self, error: BaseException, *, still_runs: bool = False) -> None:
         """Log the failure, then call the `on_failure` hooks with the live exception.
 
-        It is an error after the record's last attempt, and a warning before. If the handler has a transaction, this
+        It is an error if the job dies of it, else a warning. If the handler has a transaction, this
         happens after its end, in `report_undone`.
         """
         if self.transaction is not None and not still_runs:
@@ -484,12 +493,18 @@ class Attempt:
     def _report(self, error: BaseException, *, still_runs: bool = False) -> None:
         record, resources = self.record, self.owner.resources
         most = "" if record.max_attempts == NO_CAP else f" of {record.max_attempts}"
-        last = any(part.record.attempt >= part.record.max_attempts for part in self.parts)
+        end = TimedOut() if self.timed_out else Raised(error)
+        for part in self.parts:
+            if not self.cancelled and self.owner.is_final(part, end):
+                part.cause = error
+        last = self.death_logged = self.cause is not None  # the rows of a batch get a line each when they are settled
+        state = {"rowlock_state": "dead"} if last else {}
         log_failure(
-            error, "job %r, record %s: attempt %d%s failed%s",
+            error, "job %r, record %s: attempt %d%s failed%s%s",
             record.job, record.id, record.attempt, most, ", and its handler still runs" if still_runs else "",
+            "; the job is dead" if last else "",
             level=logging.ERROR if last else logging.WARNING,
-            extra={"rowlock_job": record.job, "rowlock_record": record.id},
+            extra={"rowlock_job": record.job, "rowlock_record": record.id, **state},
         )  # fmt: skip
         for hook in resources.failure:
             try:

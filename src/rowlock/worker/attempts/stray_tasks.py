@@ -13,6 +13,8 @@ import weakref
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
+from rowlock.model.context import Context
+
 
 class Blamed(Protocol):
     """An attempt, as far as its tasks and its log lines are concerned."""
@@ -22,11 +24,27 @@ class Blamed(Protocol):
         """The claimed record."""
         ...
 
+    def context(self) -> Context:
+        """Return the handler's context."""
+        ...
+
     def blame(self, error: BaseException) -> None:
         """One of its tasks raised what would have ended the loop."""
 
 
 current: contextvars.ContextVar[Blamed | None] = contextvars.ContextVar("rowlock_attempt", default=None)
+
+
+def current_context() -> Context | None:
+    """Return the context of the running job, for code that the handler calls.
+
+    It is a context variable: middleware, tasks that the handler starts and `asyncio.to_thread` see it, too.
+
+    Returns:
+        The `Context` that the handler gets, or None outside of a job.
+    """
+    attempt = current.get()
+    return None if attempt is None else attempt.context()
 
 
 class StrayExit(Exception):  # noqa: N818 - it tells what happened, not what is wrong

@@ -223,6 +223,10 @@ class Slots:
         """Return what the attempt's end means for its record."""
         return self.supply.decide(end, attempt.record, self.resources.jitter())
 
+    def is_final(self, attempt: Attempt, end: End) -> bool:
+        """Return whether the record would be dead after this end."""
+        return self.supply.decide(end, attempt.record, 0.0).state is State.DEAD
+
     def end(self, attempt: Attempt, end: End) -> None:
         """Pass the outcome on to be written. It is fixed now."""
         self.open -= 1
@@ -261,8 +265,12 @@ class Slots:
             self._tell("settled", attempt, outcome, state=state)
         if state is State.BLOCKED:
             attempt.series.blocked[str(settlement.category)] += 1
-            if self.resources.events.wanted("blocked"):
-                self._tell("blocked", attempt, settlement.category, state=state)
+        if state is State.DEAD or state is State.BLOCKED:
+            record = attempt.record
+            about = (record.id, record.job, record.queue, record.attempt, settlement.category)
+            event = Event(state.value, *about, state=state, database=self.db.name, error=attempt.cause)
+            self.resources.events.gave_up(event, settlement.summary, logged=attempt.death_logged)
+        attempt.cause = None  # its traceback refers to the attempt
 
     def lost(self, attempt: Attempt) -> None:
         """Forget a record that another worker can have. Its handler may still run."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import logging
 import os
@@ -15,19 +16,22 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cache
 from logging.handlers import QueueHandler
 from types import SimpleNamespace
-from typing import Any, NoReturn
+from typing import Any, cast
 
-from rowlock.errors import NotShared
-from rowlock.model.context import Context
-from rowlock.model.error_text import full_summary, place
+from rowlock.errors import SafeError
+from rowlock.model.context import Context, Middleware, ProcessContext
+from rowlock.model.error_text import class_paths, full_summary, place
 from rowlock.model.group import groups
 from rowlock.model.job import Job
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.worker import process_name
-from rowlock.worker.attempts import log_fields
+from rowlock.worker.app_reference import AppReference
+from rowlock.worker.application import Program
+from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.handler_processes.forks import forbid
 from rowlock.worker.handler_processes.messages import Call, Ended, Logged, Progressed, Setup, Stop
@@ -59,7 +63,7 @@ class Handlers:
         self._from_worker = worker.makefile("rb")
         self._sending = threading.Lock()
         self._calls: queue.SimpleQueue[Call] = queue.SimpleQueue()
-        self._context: Context | None = None
+        self._context: ProcessContext | None = None
 
     def serve(self) -> None:
         """Import the program, and run what the worker sends."""
@@ -77,8 +81,11 @@ class Handlers:
 
     def _set_up(self, setup: Setup) -> None:
         sys.path[:] = setup.path
-        for module in setup.modules:
-            importlib.import_module(module)
+        for name in setup.modules:
+            reference = AppReference.parse(name) or AppReference(name)
+            module = importlib.import_module(reference.module)
+            if reference.attribute:
+                reference.resolve(module)
         log_fields.install()
         root = logging.getLogger()
         if not root.handlers:  # otherwise the program has said what to do with its log
@@ -86,15 +93,22 @@ class Handlers:
             root.setLevel(setup.log_level)
 
     def _run(self, call: Call) -> None:
-        job, result_max = _job(call.job)
+        job, app = _job(call.job)
+        result_max = app.settings.job.payload_max
         context = self._context
         assert context is not None
         context._on_progress = lambda progress: self._say(context, progress)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         record = SimpleNamespace(job=call.record_job, id=context.id)
-        here: Any = SimpleNamespace(record=record, transaction=None, ended=None)
+        here: Any = SimpleNamespace(record=record, transaction=None, ended=None, context=lambda: context)
         current.set(here)
         handler = job.handler if job.kept_result is None else job.kept_result.kept_from(job.handler, result_max)
-        answer = handler(*job.arguments(job.decode(call.fingerprint, call.payload), context))
+        value = job.decode(call.fingerprint, call.payload)
+
+        def run() -> object:
+            context.answer = handler(*job.arguments(value, context))
+            return context.answer
+
+        answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
         if answer is not None:  # to return an outcome and to raise it mean the same
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 
@@ -135,33 +149,34 @@ class _ToWorker(QueueHandler):
         self._send(Logged(record))
 
 
-class ProcessContext(Context):
-    """The context of a handler in a process of its own."""
+@cache
+def _event_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop for async middleware. It starts on first use, and lasts as long as the process."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="rowlock-middleware", daemon=True).start()
+    return loop
 
-    __slots__ = ()
 
-    @property
-    def state(self) -> NoReturn:  # type: ignore[override]
-        """Raise `NotShared`."""
-        raise NotShared(
-            f"ctx.state was used in job {self.job!r}, which runs in a process of its own, and the worker's state can't "
-            f'go there; make what you need in the handler, or leave out executor="process"'
+def _middleware_of(app: Program, in_worker: list[str]) -> list[Middleware]:
+    """Return the middleware. Raise if it isn't the worker's: a job must not run without its tenant, for example."""
+    here = [middleware.name_of(each) for each in app.hooks.middleware]
+    if here != in_worker:
+        raise SafeError(
+            f"the worker has the middleware {in_worker}, but the handler's process has {here}; register middleware "
+            f"when the application is imported or in its factory"
         )
-
-    @state.setter
-    def state(self, value: object) -> None:
-        pass
+    return app.hooks.middleware
 
 
-def _job(name: str) -> tuple[Job[Any, Any], int]:
-    """Return the job, and the most bytes of its result."""
+def _job(name: str) -> tuple[Job[Any, Any], Program]:
+    """Return the job and its application."""
     for group in groups():
         for job in group.jobs:
             if job.name == name and job.has_handler and group.app is not None:
-                return job, group.app.payload_max
+                return job, cast("Program", group.app)
     raise LookupError(
-        f"job {name!r} isn't there when its module is imported; make the App at the top of a module, and not in a "
-        f"function"
+        f"job {name!r} isn't there when its module is imported; make the App at the top of a module, or start "
+        f"the worker with its factory: rowlock run 'shop:create_app()'"
     )
 
 
@@ -177,5 +192,5 @@ def _end_of(function: Callable[[], None]) -> Ended:
         said = cls.__module__, cls.__qualname__, full_summary(error) or ""
         if is_outcome(error):
             return Ended(said, pickled)
-        return Ended(said, pickled, place(error), "".join(traceback.format_exception(error)))
+        return Ended(said, pickled, place(error), "".join(traceback.format_exception(error)), class_paths(error))
     return Ended()

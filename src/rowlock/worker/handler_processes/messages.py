@@ -28,6 +28,8 @@ class Call(NamedTuple):
     fingerprint: str
     payload: bytes | str
     context: Mapping[str, Any]
+    middleware: list[str]
+    """The names of the worker's middleware."""
 
 
 class Stop(NamedTuple):
@@ -57,3 +59,5 @@ class Ended(NamedTuple):
     """The exception itself. Empty if it can't be sent."""
     place: str | None = None
     traceback: str = ""
+    classes: frozenset[str] = frozenset()
+    """The classes of the exception, for `retry_on`."""

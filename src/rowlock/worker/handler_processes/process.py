@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 from rowlock.errors import HandlerKilled
 from rowlock.model.context import StopReason
-from rowlock.model.error_text import PLACE
+from rowlock.model.error_text import CLASSES, PLACE
+from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.handler_processes.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_with_all
 from rowlock.worker.handler_processes.messages import Call, Ended, Logged, Progressed, Setup, Stop
@@ -68,9 +69,10 @@ class HandlerProcess:
         record, context = attempt.record, attempt.context()
         fields = {name: getattr(context, name) for name in _FIELDS}
         fields |= {"headers": dict(context.headers), "database": attempt.owner.db.name}
+        names = [name_of(each) for each in attempt.owner.resources.middleware]
         attempt.on_stop = self._tell_stop
         try:
-            await self._ask(Call(context.job, record.job, record.fingerprint, record.payload, fields), attempt)
+            await self._ask(Call(context.job, record.job, record.fingerprint, record.payload, fields, names), attempt)
         finally:
             attempt.on_stop = None
 
@@ -152,4 +154,5 @@ def _error_of(ended: Ended) -> BaseException | None:
     if ended.traceback:
         error.add_note(f"In the handler's process:\n{ended.traceback.rstrip()}")
         setattr(error, PLACE, ended.place)
+        setattr(error, CLASSES, ended.classes)
     return error

@@ -12,7 +12,7 @@ log = logging.getLogger("rowlock")
 
 
 def log_failure(
-    error: BaseException,
+    error: BaseException | None,
     message: str,
     *args: object,
     level: int = logging.ERROR,

@@ -7,15 +7,25 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from rowlock.model.context import Context, headers_of
+from rowlock.model.context import Context, Middleware, headers_of
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, headers_text
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Category, State
 from rowlock.store.types import Rescued
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.metrics import Meter, Tally
 
-EVENTS = ("enqueued", "claimed", "settled", "lost", "blocked", "rescued", "swept", "outage")
+EVENTS = ("enqueued", "claimed", "settled", "lost", "dead", "blocked", "rescued", "swept", "outage")
 """The events that `app.on` takes."""
+_REASONS: dict[str | None, str] = {
+    Category.FAILED: "its last attempt failed",
+    Category.TIMED_OUT: "its last attempt timed out",
+    Category.ATTEMPTS_EXHAUSTED: "it has no attempts left",
+    Category.REJECTED: "its handler gave up",
+    Category.UNKNOWN_JOB: "no running worker knows this job",
+    Category.SCHEMA_MISMATCH: "its arguments don't fit the function",
+    Category.CORRUPT_PAYLOAD: "its payload can't be read",
+    Category.INVALID_POLICY: "its stored attempts or timeout are out of bounds",
+}
 
 
 @dataclass(slots=True)
@@ -25,8 +35,9 @@ class Hooks:
     before_enqueue: list[Callable[[str, dict[str, str]], object]] = field(
         default_factory=list[Callable[[str, dict[str, str]], object]]
     )
-    before_attempt: list[Callable[[Context], object]] = field(default_factory=list[Callable[[Context], object]])
-    after_attempt: list[Callable[[Context], object]] = field(default_factory=list[Callable[[Context], object]])
+    middleware: list[Middleware] = field(default_factory=list[Middleware])
+    modules: list[str] = field(default_factory=list[str])
+    """The modules that registered middleware."""
     on_failure: list[Callable[[BaseException, Context], object]] = field(
         default_factory=list[Callable[[BaseException, Context], object]]
     )
@@ -47,7 +58,7 @@ class Event:
     attempt: int | None = None
     """The number of the attempt, 1 for the first."""
     outcome: str | None = None
-    """settled: how the attempt ended. blocked: the category. outage: begun or over. swept: the table."""
+    """settled: how the attempt ended. dead, blocked: the category. outage: begun or over. swept: the table."""
     seconds: float | None = None
     """settled, lost: how long the handler ran. claimed: how long the record was due, or visible if that is less."""
     state: str | None = None
@@ -56,6 +67,8 @@ class Event:
     """The name of the database."""
     count: int | None = None
     """swept: how many rows."""
+    error: BaseException | None = field(default=None, repr=False, compare=False)
+    """dead: what the last attempt raised. None after a crash, and if the handler returned its outcome."""
 
 
 class Events:
@@ -96,11 +109,23 @@ class Events:
                 tell("rescued", None)
             if record.state is State.BLOCKED:
                 series.blocked[str(record.category)] += 1
-                tell("blocked", record.category)
             elif record.state is not State.PENDING:
                 outcome = "exhausted" if record.state is State.DEAD else str(record.state)
                 series.settled[outcome] += 1
                 tell("settled", outcome)
+            if record.state in (State.DEAD, State.BLOCKED):
+                about = (record.id, record.job, record.queue, record.attempt, record.category)
+                self.gave_up(Event(record.state.value, *about, state=record.state, database=database))
+
+    def gave_up(self, event: Event, detail: str | None = None, *, logged: bool = False) -> None:
+        """Write the one ERROR line of a dead or blocked job, unless it is `logged` already, and emit its event."""
+        if not logged:
+            log_failure(
+                event.error, "job %r, record %s is %s (%s): %s%s", event.job, event.id, event.name, event.outcome,
+                _REASONS.get(event.outcome, "it can't run"), f": {detail}" if detail else "",
+                extra={"rowlock_job": event.job, "rowlock_record": event.id, "rowlock_state": event.name},
+            )  # fmt: skip
+        self.tell(event)
 
     def enqueuing(self, job: str, requests: Sequence[EnqueueRequest]) -> None:
         """Let hooks add headers to records that aren't written yet."""

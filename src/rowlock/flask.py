@@ -1,0 +1,172 @@
+"""The Flask extension: an `App` that gets its database from `init_app`, and runs jobs in an application context."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakKeyDictionary
+
+from flask import Flask, current_app, has_app_context
+from sqlalchemy import Connection
+
+from rowlock.app import App
+from rowlock.databases import Databases, Target, configured
+from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.model.context import Context
+from rowlock.model.outcomes import Outcome
+from rowlock.model.settings.settings import Settings
+from rowlock.model.source_location import caller, site_of
+from rowlock.model.validation import shown
+from rowlock.store.database import Database
+from rowlock.worker.attempts.stray_tasks import current
+from rowlock.worker.attempts.transactional import open_here
+
+if TYPE_CHECKING:
+    from flask_sqlalchemy import SQLAlchemy
+
+
+class Rowlock(App):
+    """An `App` for Flask. Create it once at the top of a module, and call `init_app` in your factory.
+
+    Each attempt runs in a new application context, which is outside of all other middleware. In a sync job with
+    `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success.
+
+    Args:
+        app: The Flask application, if you have no factory.
+        **options: The keyword arguments of `App`, such as `max_attempts`, `timeout`, `settings` and `errors`.
+
+    Raises:
+        DeclarationError: An option is invalid.
+        SettingsError: A setting is invalid.
+    """
+
+    def __init__(self, app: Flask | None = None, **options: Any) -> None:
+        self._per_app = _DatabasesPerApp()
+        super().__init__(**options)
+        self._site = site_of(caller())
+        self.middleware(self._app_context)
+        if app is not None:
+            self.init_app(app)
+
+    def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
+        self._other_databases = others
+        return self._per_app
+
+    def init_app(self, app: Flask) -> None:
+        """Register a Flask application. Call it after `db.init_app(app)`, for as many applications as you like.
+
+        Jobs are stored in the database of the config key `ROWLOCK_DATABASE_URL`, else in that of Rowlock's settings,
+        else in Flask-SQLAlchemy's default engine. Inside an application context, that application's database is used.
+        Elsewhere, it is that of the last application that was registered. This doesn't connect.
+
+        Args:
+            app: The Flask application.
+
+        Raises:
+            DeclarationError: `app` isn't a Flask application, or has no database.
+        """
+        if not isinstance(app, Flask):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
+            raise DeclarationTypeError(
+                f"Rowlock takes a Flask application, not a {type(app).__name__}; it finds Flask-SQLAlchemy by itself, "
+                f"and a URL belongs in the config key ROWLOCK_DATABASE_URL"
+            )
+        if app not in self._per_app.by_app:
+            self._per_app.add(app, self._databases_of(app))
+        if current.get() is None:  # a job that calls the factory must not redirect its worker
+            self._per_app.default = app
+        app.extensions["rowlock"] = self
+
+    def _databases_of(self, app: Flask) -> Databases:
+        settings, others = self.settings, self._other_databases or {}
+        target = cast("dict[str, Any]", app.config).get("ROWLOCK_DATABASE_URL")
+        in_settings = settings.given("database.default.url")
+        if target is None and not in_settings and "default" not in others:
+            if "sqlalchemy" not in app.extensions:
+                raise DeclarationError(
+                    f"the Flask application {shown(app.name)} has no database for jobs; call db.init_app(app) first, "
+                    f"or set the config key ROWLOCK_DATABASE_URL"
+                )
+            with app.app_context():
+                target = app.extensions["sqlalchemy"].engine
+        # Lazy, so that tests on an in-memory SQLite database work as long as they enqueue nothing.
+        return configured(target, others, settings, lazy=True)
+
+    @contextmanager
+    def _app_context(self, _ctx: Context) -> Generator[None]:
+        app, transaction = self._per_app.of_attempt(), open_here()
+        db = app.extensions.get("sqlalchemy")
+        with app.app_context():
+            if db is None or transaction is None or transaction.aconnection or transaction.db.url != db.engine.url:
+                yield
+            else:
+                with _session_in(db, transaction.sync):
+                    yield
+
+
+@contextmanager
+def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
+    """Let `db.session` work on the job's connection. Its commits and rollbacks only end savepoints."""
+    session: Any = db.session()
+    engine, get_bind = db.engine, session.get_bind
+
+    def bind(*args: Any, **kwargs: Any) -> Any:
+        found = get_bind(*args, **kwargs)
+        return connection if found is engine else found
+
+    session.get_bind = bind  # Flask-SQLAlchemy ignores `Session.bind`
+    session.join_transaction_mode = "create_savepoint"
+    try:
+        yield
+    except Outcome:  # the same as returning it: the worker decides whether the transaction commits
+        session.commit()
+        raise
+    session.commit()
+
+
+class _DatabasesPerApp(Databases):
+    """The databases of the current Flask application."""
+
+    def __init__(self) -> None:
+        super().__init__(("default",), dict)
+        self.by_app: WeakKeyDictionary[Flask, Databases] = WeakKeyDictionary()
+        self.default: Flask | None = None
+        self._in_use: set[Flask] = set()
+        """Kept alive until `close`, because a worker may serve them, and they may have connections."""
+
+    def add(self, app: Flask, databases: Databases) -> None:
+        self.by_app[app] = databases
+        self.names = databases.names
+
+    def current(self) -> Flask:
+        app = cast("Any", current_app)._get_current_object() if has_app_context() else None  # noqa: SLF001 - Flask's API
+        if app in self.by_app:
+            return cast("Flask", app)
+        if self.default is None:
+            raise DeclarationError(
+                "Rowlock has no Flask application yet; call init_app(app) in your factory, and name the factory in "
+                "commands: rowlock run 'shop:create_app()'"
+            )
+        return self.default
+
+    def of_attempt(self) -> Flask:
+        """Return the application whose database the running job came from, even if a newer one exists by now."""
+        slots = getattr(current.get(), "owner", None)  # a handler process has none, and only one application
+        found = (app for app, databases in list(self.by_app.items()) if slots and databases.has(slots.db))
+        return next(found, None) or self.current()
+
+    def all(self) -> Mapping[str, Database]:
+        app = self.current()
+        databases = self.by_app[app].all()
+        self._in_use.add(app)
+        return databases
+
+    def close(self) -> None:
+        for databases in list(self.by_app.values()):
+            databases.close()
+        self._in_use.clear()
+
+    async def aclose(self) -> None:
+        for databases in list(self.by_app.values()):
+            await databases.aclose()
+        self._in_use.clear()

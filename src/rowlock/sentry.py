@@ -1,0 +1,105 @@
+"""Errors and traces for Sentry: `pip install 'rowlock[sentry]'`, and `rowlock.sentry.instrument(app)`."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import sentry_sdk
+from sentry_sdk.scope import global_event_processors
+
+from rowlock.model.context import Context
+from rowlock.model.outcomes import Dead, Outcome, Retry
+from rowlock.model.settlement import is_retried
+from rowlock.model.source_location import caller, site_of
+from rowlock.worker import process_name
+from rowlock.worker.attempts.middleware import flush_before_deadline
+
+if TYPE_CHECKING:
+    from rowlock.app import App
+    from rowlock.worker.monitoring.events import Event
+
+_NOTE = "Sentry event: "
+"""Begins the note on an exception that was reported. Notes also reach the worker from a handler process."""
+
+
+def instrument(app: App, *, every_attempt: bool = False) -> None:
+    """Give each attempt its own Sentry scope and transaction, and report each dead or blocked job once.
+
+    Events have the tags `rowlock.job`, `rowlock.id`, `rowlock.queue` and `rowlock.attempt`. An attempt continues the
+    trace of its enqueue. Call this once, before or after `sentry_sdk.init`.
+
+    Args:
+        app: The application.
+        every_attempt: Also report the exceptions of attempts that will be retried.
+    """
+
+    @contextmanager
+    def sentry_scope(ctx: Context) -> Generator[None]:
+        with _scope(ctx):
+            trace = {"sentry-trace": ctx.headers.get("sentry-trace"), "baggage": ctx.headers.get("sentry-baggage")}
+            transaction = sentry_sdk.continue_trace(trace, op="queue.process", name=ctx.job, source="task")
+            try:
+                with sentry_sdk.start_transaction(transaction):
+                    try:
+                        yield
+                    except Exception as error:
+                        if _is_final(app, ctx, error) or (every_attempt and not isinstance(error, Outcome)):
+                            error.add_note(f"{_NOTE}{sentry_sdk.capture_exception(error)}")
+                        raise
+                    transaction.set_status("ok")
+            finally:
+                if process_name.is_of_handler:  # the worker kills this process without warning
+                    flush_before_deadline(sentry_sdk.flush, ctx)
+
+    # Outermost, so that what other middleware sets in the scope stays in the attempt, too.
+    app.hooks.middleware.insert(0, sentry_scope)
+    app.hooks.modules.append(site_of(caller()).module)
+    app.before_enqueue(_add_trace)
+    app.on("dead")(_report)
+    app.on("blocked")(_report)
+    if _drop_log_line not in global_event_processors:
+        # First: after seeing the log line, Sentry's deduplication would drop our event for the same exception.
+        global_event_processors.insert(0, _drop_log_line)
+
+
+@contextmanager
+def _scope(job: Context | Event) -> Generator[sentry_sdk.Scope]:
+    with sentry_sdk.isolation_scope() as scope:
+        scope.clear_breadcrumbs()
+        for name in ("job", "id", "queue", "attempt"):
+            scope.set_tag(f"rowlock.{name}", str(getattr(job, name)))
+        yield scope
+
+
+def _is_final(app: App, ctx: Context, error: Exception) -> bool:
+    """Return whether the job dies of this error. If that isn't certain yet, the `dead` event reports it later."""
+    if ctx.stop_reason is not None or (isinstance(error, Outcome) and not isinstance(error, Dead | Retry)):
+        return False
+    job = app.jobs.get(ctx.job)  # None for a queue table
+    gives_up = job is not None and (isinstance(error, Dead) or not is_retried(error, job.retry_on))
+    return gives_up or ctx.attempt >= ctx.max_attempts
+
+
+def _add_trace(_job: str, headers: dict[str, str]) -> None:
+    # Under names of their own, because OpenTelemetry uses "baggage", too.
+    for name, value in ("sentry-trace", sentry_sdk.get_traceparent()), ("sentry-baggage", sentry_sdk.get_baggage()):
+        if value:
+            headers.setdefault(name, value)
+
+
+def _report(event: Event) -> None:
+    """Report a death that the attempt couldn't: a crash, a timeout, a returned outcome, or a blocked job."""
+    if any(_NOTE in note for note in getattr(event.error, "__notes__", ())):
+        return
+    with _scope(event):
+        if event.error is None:
+            sentry_sdk.capture_message(f"job {event.job!r} is {event.name} ({event.outcome})", "error")
+        else:
+            sentry_sdk.capture_exception(event.error)
+
+
+def _drop_log_line(event: Any, hint: dict[str, Any]) -> Any:
+    """Drop the second event that Sentry's logging integration makes of a job's ERROR line."""
+    return None if hasattr(hint.get("log_record"), "rowlock_state") else event

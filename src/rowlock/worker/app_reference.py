@@ -1,0 +1,50 @@
+"""References to an application: `shop`, `shop:app` or `shop:create_app("production")`."""
+
+from __future__ import annotations
+
+import ast
+import re
+from operator import attrgetter
+from types import ModuleType
+from typing import Any, NamedTuple
+
+_NAME = r"[^\W\d]\w*(?:\.[^\W\d]\w*)*"
+_REFERENCE = re.compile(rf"({_NAME})(?::({_NAME})(\(.*\))?)?")
+
+
+class AppReference(NamedTuple):
+    """A module, a name in it (empty if there is none), and the arguments if that name is a factory to call."""
+
+    module: str
+    attribute: str = ""
+    arguments: tuple[list[Any], dict[str, Any]] | None = None
+
+    @classmethod
+    def parse(cls, text: str) -> AppReference | None:
+        """Return the reference, or None if the text isn't one. As in gunicorn, arguments must be literals."""
+        found = _REFERENCE.fullmatch(text)
+        if found is None:
+            return None
+        if found[3] is None:
+            return cls(found[1], found[2] or "")
+        try:
+            match ast.parse(f"factory{found[3]}", mode="eval").body:
+                case ast.Call(ast.Name(), args, keywords) if all(each.arg for each in keywords):
+                    named = {str(each.arg): ast.literal_eval(each.value) for each in keywords}
+                    return cls(found[1], found[2], ([ast.literal_eval(each) for each in args], named))
+                case _:
+                    return None
+        except (SyntaxError, ValueError, TypeError):
+            return None
+
+    def resolve(self, module: ModuleType) -> object:
+        """Return what the reference names in its imported module. For a Flask application, return its extension."""
+        found = attrgetter(self.attribute)(module)
+        if self.arguments is not None:
+            found = found(*self.arguments[0], **self.arguments[1])
+        match getattr(found, "extensions", None):
+            case {"rowlock": extension}:
+                extension.init_app(found)  # makes it the one that workers serve
+                return extension
+            case _:
+                return found

@@ -1,0 +1,109 @@
+"""The Flask extension with Flask-SQLAlchemy, a factory, and real workers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+from flask import Flask, current_app, g
+from flask_sqlalchemy import SQLAlchemy
+
+from rowlock import Context, Drop
+from rowlock.errors import DeclarationError, UnsupportedDatabase
+from rowlock.flask import Rowlock
+from support.databases import Database
+from support.waiting import wait_until
+
+db = SQLAlchemy()
+
+
+class Note(db.Model):
+    id = db.Column(db.Integer, primary_key=True, autoincrement=False)
+
+
+class Site:
+    def __init__(self) -> None:
+        self.jobs = Rowlock(max_attempts=2, timeout="30s", settings={"job": {"poll_ms": 10, "retry_base_ms": 1}})
+        self.apps: list[Flask] = []
+
+    def create_app(self, url: object, *, migrate: bool = True) -> Flask:
+        app = Flask(f"site{len(self.apps)}")
+        app.config["SQLALCHEMY_DATABASE_URI"] = url
+        db.init_app(app)
+        self.jobs.init_app(app)
+        self.apps.append(app)
+        if migrate:
+            with app.app_context():
+                db.create_all()
+                self.jobs.migrate()
+        return app
+
+
+@pytest.fixture
+def site(database: Database) -> Iterator[Site]:
+    made = Site()
+    yield made
+    made.jobs.close()
+    for app in made.apps:
+        with app.app_context():
+            db.engine.dispose()
+
+
+def test_each_job_has_a_new_context_of_its_own_application(site: Site, database: Database, tmp_path: Path) -> None:
+    seen = []
+
+    @site.jobs.job(name="read")
+    def read(note: int) -> None:
+        seen.append((current_app.name, g.setdefault("note", note), db.session.get(Note, note).id))
+
+    first = site.create_app(database.sync_url)
+    with site.jobs.worker_thread():
+        second = site.create_app(f"sqlite:///{tmp_path}/second.db")
+        with first.app_context():
+            for note, end in (1, db.session.commit), (2, db.session.rollback), (3, db.session.commit):
+                db.session.add(Note(id=note))
+                read.enqueue(note, connection=db.session)
+                end()
+            assert len(site.jobs.records.list().items) == 2
+        wait_until(lambda: len(seen) == 2)
+    assert sorted(seen) == [("site0", 1, 1), ("site0", 3, 3)]
+    with second.app_context():
+        assert not site.jobs.records.list().items
+
+
+@pytest.mark.parametrize("raises_outcome", [False, True])
+def test_the_session_of_a_transactional_job_commits_with_it(
+    site: Site, database: Database, raises_outcome: bool
+) -> None:
+    @site.jobs.job(transactional=True)
+    def write(ctx: Context) -> None:
+        db.session.add(Note(id=ctx.attempt))
+        db.session.commit()
+        db.session.add(Note(id=99))
+        db.session.flush()
+        db.session.rollback()
+        db.session.add(Note(id=10 + ctx.attempt))
+        if ctx.attempt == 1:
+            raise ConnectionError
+        if raises_outcome:
+            raise Drop
+
+    app = site.create_app(database.sync_url)
+    id = write.enqueue().id
+    with site.jobs.worker_thread():
+        wait_until(lambda: site.jobs.records.get(id).state == "succeeded")
+    with app.app_context():
+        assert sorted(db.session.scalars(sa.select(Note.id))) == [2, 12]
+
+
+@pytest.mark.databases("sqlite", reason="no database is reached")
+def test_mistakes_in_the_setup_say_what_to_do(site: Site) -> None:
+    with pytest.raises(DeclarationError, match=r"call init_app\(app\) in your factory"):
+        site.jobs.migrate()
+    with pytest.raises(DeclarationError, match=r"call db\.init_app\(app\) first"):
+        site.jobs.init_app(Flask("bare"))
+    site.create_app("sqlite://", migrate=False)
+    with pytest.raises(UnsupportedDatabase, match="use a file"):
+        site.jobs.migrate()

@@ -1,0 +1,201 @@
+"""Middleware around sync and async handlers, in a worker and in the test kit. Processes: tests/kill."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, Context, Lease, QueueTable, current_context
+from rowlock.errors import DeclarationError, NotShared
+from rowlock.testing import TestApp, assert_idempotent
+from support.databases import Database
+from support.live import Live
+
+tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
+any_middleware = pytest.mark.parametrize("async_middleware", [False, True])
+any_handler = pytest.mark.parametrize("async_handler", [False, True])
+
+
+@contextmanager
+def as_tenant(ctx: Context) -> Iterator[None]:
+    token = tenant.set(ctx.headers["tenant"])
+    try:
+        yield
+    finally:
+        tenant.reset(token)
+
+
+def of_kind(middleware: Any, is_async: bool) -> Any:
+    @asynccontextmanager
+    async def wrapped(ctx: Context) -> AsyncIterator[None]:
+        task = asyncio.current_task()
+        await asyncio.sleep(0)
+        with middleware(ctx):
+            yield
+        assert asyncio.current_task() is task
+
+    return wrapped if is_async else middleware
+
+
+def declare(app: App, body: Callable[[], Any], is_async: bool, **options: Any) -> Any:
+    def on_thread():
+        return body()
+
+    async def in_task():
+        return body()
+
+    return app.job(**{"max_attempts": 1, "timeout": 30} | options)(in_task if is_async else on_thread)
+
+
+@pytest.fixture
+def app() -> App:
+    return App("sqlite:///unused.db")
+
+
+@any_middleware
+@any_handler
+@pytest.mark.parametrize("transactional", [False, True])
+async def test_no_handler_runs_without_its_tenant(
+    app_factory: Callable[..., App],
+    database: Database,
+    async_middleware: bool,
+    async_handler: bool,
+    transactional: bool,
+) -> None:
+    # contract: H2
+    live, seen = Live(app_factory, database), []
+    live.app.middleware(of_kind(as_tenant, async_middleware))
+    job = declare(
+        live.app, lambda: seen.append((tenant.get(), current_context().id)), async_handler, transactional=transactional
+    )
+    async with live.worker():
+        good = await live.ended(await job.aenqueue(headers={"tenant": "ann"}))
+        bad = await live.ended(await job.aenqueue())
+    assert seen == [("ann", good.id)]
+    assert (good.state, bad.state, bad.error_class) == ("succeeded", "dead", "KeyError")
+    assert current_context() is None
+
+
+@any_handler
+@pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError])
+def test_middleware_nests_in_order_and_sees_the_exception(
+    app: App, async_handler: bool, error: type[BaseException]
+) -> None:
+    # contract: H2, R4
+    steps = []
+    for name in "abcd":
+
+        @contextmanager
+        def step(ctx: Context, name: str = name) -> Iterator[None]:
+            steps.append(name)
+            try:
+                yield
+            except error:
+                steps.append(name.upper())
+                raise
+
+        app.middleware(of_kind(step, name in "ac"))
+
+    def fail() -> None:
+        raise error
+
+    job = declare(app, fail, async_handler)
+    with TestApp(app) as t:
+        job.enqueue()
+        t.drain()
+        assert [type(each.exception) for each in t.failures] == [error]
+    assert "".join(steps) == "abcdDCBA"
+
+
+@any_middleware
+@any_handler
+def test_the_exit_can_fail_or_suppress(app: App, async_middleware: bool, async_handler: bool) -> None:
+    # contract: H2
+    @contextmanager
+    def invert(ctx: Context) -> Iterator[None]:
+        try:
+            yield
+        except KeyError:
+            return
+        raise OSError
+
+    app.middleware(of_kind(invert, async_middleware))
+    works = declare(app, lambda: None, async_handler, name="works")
+    fails = declare(app, lambda: {}[1], async_handler, name="fails")
+    with TestApp(app, allow_failures=True) as t:
+        ids = works.enqueue().id, fails.enqueue().id
+        t.drain()
+        assert [t.records.get(id).state for id in ids] == ["dead", "succeeded"]
+
+
+@any_middleware
+def test_queue_tables_and_assert_idempotent_use_middleware(app: App, async_middleware: bool) -> None:
+    # contract: H2, X1
+    seen = []
+    table = sa.Table(
+        "letter", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("until", sa.DateTime)
+    )
+
+    @contextmanager
+    def named(ctx: Context) -> Iterator[None]:
+        tenant.set(ctx.job)
+        yield
+
+    app.middleware(of_kind(named, async_middleware))
+
+    @app.subscribe(QueueTable(table, id="id", lease="until", claim=Lease()))
+    def send(ctx: Context) -> None:
+        seen.append(tenant.get())
+
+    job = declare(app, lambda: seen.append(tenant.get()), False, name="job", max_attempts=2)
+    with TestApp(app) as t:
+        with t.engine().begin() as connection:
+            table.create(connection)
+            connection.execute(table.insert())
+        t.drain()
+        assert_idempotent(job, None, observe=lambda: None)
+    assert seen == ["letter", "job", "job", "job"]
+
+
+def uses_state(ctx: Context) -> None:
+    _ = ctx.state
+
+
+@any_handler
+def test_the_kit_withholds_what_a_worker_would(app: App, async_handler: bool) -> None:
+    # contract: X1
+    seen = []
+    job = declare(app, lambda: seen.append(tenant.get()), async_handler)
+    in_process = app.job(max_attempts=1, timeout=30, executor="process")(uses_state)
+    with TestApp(app) as t:
+        job.enqueue()
+        in_process.enqueue()
+        token = tenant.set("of the test")
+        t.drain()
+        tenant.reset(token)
+        assert [type(each.exception) for each in t.failures] == [NotShared]
+    assert seen == [None]
+
+
+def test_other_things_are_refused_as_middleware(app: App) -> None:
+    # contract: H2
+    for wrong, says in (
+        (5, "not a function"),
+        (lambda: None, "one argument"),
+        (as_tenant.__wrapped__, "@contextmanager"),
+        (of_kind(as_tenant, True).__wrapped__, "@asynccontextmanager"),
+    ):
+        with pytest.raises(DeclarationError, match=says):
+            app.middleware(wrong)
+    app.middleware(lambda ctx: None)
+    job = declare(app, pytest.fail, False)
+    with TestApp(app) as t:
+        job.enqueue()
+        t.drain()
+        assert "not a context manager" in str(t.failures[0].exception)

@@ -1,0 +1,83 @@
+"""The real Sentry SDK, with a transport that keeps what it would send."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import sentry_sdk
+from sentry_sdk.integrations.dedupe import DedupeIntegration
+from sentry_sdk.integrations.logging import LoggingIntegration
+
+from rowlock import App, Dead, Retry, current_context
+from rowlock.sentry import instrument
+from rowlock.testing import TestApp
+
+
+class Sent(sentry_sdk.Transport):
+    def __init__(self) -> None:
+        super().__init__()
+        self.events: list[Any] = []
+        self.transactions: list[Any] = []
+
+    def capture_envelope(self, envelope: Any) -> None:
+        self.events += filter(None, [envelope.get_event()])
+        self.transactions += filter(None, [envelope.get_transaction_event()])
+
+
+@pytest.fixture
+def sent() -> Iterator[Sent]:
+    transport = Sent()
+    # The other default integrations patch threads and sockets for the rest of the process.
+    sentry_sdk.init(
+        "http://key@127.0.0.1/1",
+        transport=transport,
+        traces_sample_rate=1.0,
+        release="1",
+        default_integrations=False,
+        integrations=[LoggingIntegration(), DedupeIntegration()],
+        enable_backpressure_handling=False,
+    )
+    yield transport
+    sentry_sdk.get_client().close()
+    sentry_sdk.get_global_scope().set_client(None)
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("every_attempt", [False, True])
+def test_each_death_is_one_event_with_its_own_scope(sent: Sent, is_async: bool, every_attempt: bool) -> None:
+    # contract: H2
+    app = App("sqlite:///unused.db", max_attempts=2, timeout=30)
+    instrument(app, every_attempt=every_attempt)
+
+    def act(way: str):
+        if way in {"heals", "retry"}:
+            sentry_sdk.set_user({"id": way})
+        if way == "fails" or (way == "heals" and current_context().attempt == 1):
+            raise ValueError(way)
+        if way == "retry":
+            raise Retry from OSError()
+        if way == "late":
+            t.advance("1m")
+        return Dead("gone") if way == "dead" else None
+
+    async def aact(way: str):
+        return act(way)
+
+    job = app.job(name="shop.act")(aact if is_async else act)
+    with TestApp(app, allow_failures=True) as t:
+        with sentry_sdk.start_transaction(name="request") as request:
+            ways = {str(job.enqueue(way).id): way for way in ("heals", "fails", "retry", "dead", "late")}
+        t.drain()
+        t.advance("1m")
+        t.drain()
+    found = [
+        (ways[each["tags"]["rowlock.id"]], each["tags"]["rowlock.attempt"], each.get("user", {}).get("id"))
+        for each in sent.events
+    ]
+    deaths = [("dead", "1", None), ("fails", "2", None), ("late", "2", None), ("retry", "2", "retry")]
+    assert sorted(found) == sorted(deaths + [("fails", "1", None), ("heals", "1", "heals")] * every_attempt)
+    assert {each["tags"]["rowlock.job"] for each in sent.events} == {"shop.act"}
+    traces = [each["contexts"]["trace"]["trace_id"] for each in sent.transactions if each["transaction"] == "shop.act"]
+    assert traces == [request.trace_id] * 9
