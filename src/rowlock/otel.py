@@ -18,7 +18,6 @@ from rowlock.errors import HandlerKilled
 from rowlock.model.context import Context, StopReason
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
 from rowlock.worker import process_name
-from rowlock.worker.attempts.middleware import flush_before_deadline
 
 if TYPE_CHECKING:
     from rowlock.app import App
@@ -65,7 +64,6 @@ class _Spans:
     """An attempt's span ends when its outcome is known, at the time at which the handler had ended."""
 
     def __init__(self, provider: TracerProvider | None, *, one_trace: bool) -> None:
-        self._provider = provider
         self._tracer = trace.get_tracer("rowlock", tracer_provider=provider)
         self._one_trace = one_trace
         self._open: dict[tuple[object, ...], tuple[Span, int | None]] = {}
@@ -110,13 +108,11 @@ class _Spans:
         return trace.set_span_in_context(span, creator)
 
     def _end_in_process(self, ctx: Context, answer: Any) -> None:
-        """End and export the span now. A handler process sees no settlement, and can be killed while it is idle."""
+        """End the span now, because a handler process doesn't see the settlement."""
         outcome = next((name for kind, name in _OUTCOMES.items() if isinstance(answer, kind)), "ack")
         if outcome == "failed":
             self.fail(answer, ctx)
         self._end(_attempt_of(ctx), outcome)
-        if flush := getattr(self._provider or trace.get_tracer_provider(), "force_flush", None):
-            flush_before_deadline(flush, ctx)
 
     def fail(self, error: BaseException, ctx: Context) -> None:
         killed = isinstance(error, HandlerKilled) or ctx.stop_reason is StopReason.DEADLINE

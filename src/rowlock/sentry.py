@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 import sentry_sdk
@@ -13,8 +13,6 @@ from rowlock.model.context import Context
 from rowlock.model.outcomes import Dead, Outcome, Retry
 from rowlock.model.settlement import is_retried
 from rowlock.model.source_location import caller, site_of
-from rowlock.worker import process_name
-from rowlock.worker.attempts.middleware import flush_before_deadline
 
 if TYPE_CHECKING:
     from rowlock.app import App
@@ -25,7 +23,7 @@ _NOTE = "Sentry event: "
 
 
 def instrument(app: App, *, every_attempt: bool = False) -> None:
-    """Give each attempt its own Sentry scope and transaction, and report each dead or blocked job once.
+    """Give each attempt its own Sentry scope and span, and report each dead or blocked job once.
 
     Events have the tags `rowlock.job`, `rowlock.id`, `rowlock.queue` and `rowlock.attempt`. An attempt continues the
     trace of its enqueue. Call this once, before or after `sentry_sdk.init`.
@@ -37,21 +35,13 @@ def instrument(app: App, *, every_attempt: bool = False) -> None:
 
     @contextmanager
     def sentry_scope(ctx: Context) -> Generator[None]:
-        with _scope(ctx):
-            trace = {"sentry-trace": ctx.headers.get("sentry-trace"), "baggage": ctx.headers.get("sentry-baggage")}
-            transaction = sentry_sdk.continue_trace(trace, op="queue.process", name=ctx.job, source="task")
+        with _scope(ctx), _root_span(ctx):
             try:
-                with sentry_sdk.start_transaction(transaction):
-                    try:
-                        yield
-                    except Exception as error:
-                        if _is_final(app, ctx, error) or (every_attempt and not isinstance(error, Outcome)):
-                            error.add_note(f"{_NOTE}{sentry_sdk.capture_exception(error)}")
-                        raise
-                    transaction.set_status("ok")
-            finally:
-                if process_name.is_of_handler:  # the worker kills this process without warning
-                    flush_before_deadline(sentry_sdk.flush, ctx)
+                yield
+            except Exception as error:
+                if _is_final(app, ctx, error) or (every_attempt and not isinstance(error, Outcome)):
+                    error.add_note(f"{_NOTE}{sentry_sdk.capture_exception(error)}")
+                raise
 
     # Outermost, so that what other middleware sets in the scope stays in the attempt, too.
     app.hooks.middleware.insert(0, sentry_scope)
@@ -71,6 +61,16 @@ def _scope(job: Context | Event) -> Generator[sentry_sdk.Scope]:
         for name in ("job", "id", "queue", "attempt"):
             scope.set_tag(f"rowlock.{name}", str(getattr(job, name)))
         yield scope
+
+
+def _root_span(ctx: Context) -> AbstractContextManager[object]:
+    """Continue the trace of the enqueue. Version 3 of the SDK has replaced transactions by root spans."""
+    sdk: Any = sentry_sdk
+    incoming = {"sentry-trace": ctx.headers.get("sentry-trace", ""), "baggage": ctx.headers.get("sentry-baggage", "")}
+    if hasattr(sdk, "start_transaction"):
+        return sdk.start_transaction(sdk.continue_trace(incoming, op="queue.process", name=ctx.job, source="task"))
+    sdk.continue_trace(incoming)
+    return sdk.start_span(name=ctx.job, parent_span=None, attributes={"sentry.op": "queue.process"})
 
 
 def _is_final(app: App, ctx: Context, error: Exception) -> bool:

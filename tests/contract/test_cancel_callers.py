@@ -138,7 +138,7 @@ async def test_a_key_that_it_frees_in_an_async_transaction(app: App, table: JobT
     assert table.states([old.id, new.id]) == ["cancelled", "pending"]
 
 
-@pytest.mark.databases("mariadb", reason="E4: elsewhere a statement sees what is committed before it")
+@pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
 def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable, engine: sa.Engine) -> None:
     # contract: O4, E4
     claimed, ended, replayed, gone = table.add(4)
@@ -146,10 +146,10 @@ def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable,
     with Session(engine) as session, session.begin():
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         now = table.now()
-        table.change(claimed, state="running", lease=now + timedelta(minutes=1), token="t")
+        table.change(claimed, state="running", lease_expires_at=now + timedelta(minutes=1), token="t")
         table.change(ended, state="succeeded", finished_at=now)
         table.change(replayed, state="pending")
-        table.change(gone, state="running", lease=now + timedelta(minutes=1), token="t")
+        table.change(gone, state="running", lease_expires_at=now + timedelta(minutes=1), token="t")
         assert app.records.cancel(claimed, connection=session) is State.RUNNING
         assert app.records.cancel(replayed, connection=session) is State.CANCELLED
         with pytest.raises(InvalidState, match="succeeded"):
@@ -164,7 +164,7 @@ def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable,
     assert table.states([claimed, ended, replayed, late.id]) == ["running", "succeeded", "cancelled", "cancelled"]
 
 
-@pytest.mark.databases("mariadb", reason="E4: elsewhere a statement sees what is committed before it")
+@pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
 def test_a_replay_takes_a_cancel_back_that_its_snapshot_does_not_show(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:
@@ -172,7 +172,7 @@ def test_a_replay_takes_a_cancel_back_that_its_snapshot_does_not_show(
     [hold] = table.running()
     with Session(engine) as other_session, Session(engine) as session, session.begin():
         app.records.cancel(hold.id, connection=other_session)
-        table.change(hold.id, state="dead", lease=None)
+        table.change(hold.id, state="dead", lease_expires_at=None)
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         other_session.commit()
         assert app.records.replay(state="dead", connection=session, dry_run=True) == Done(1, 0, unknown=1)
@@ -219,7 +219,7 @@ def test_another_database_is_refused(app: App, table: JobTable) -> None:  # cont
     assert table.states([id_]) == ["pending"]
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="E4: SQLite has one writer at a time")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
 def test_it_waits_for_another_cancel_of_the_same_record_only_and_not_for_ever(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:

@@ -259,7 +259,7 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
         table.db.run(source.claim, 5, Skip(limited=True))
 
 
-@pytest.mark.databases("mariadb", reason="F1: only here does the turn change the session")
+@pytest.mark.databases("mariadb", "mysql", reason="F1: only here does the turn change the session")
 def test_the_turn_leaves_the_session_as_it_was(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, C1
     first, second = with_locks(table, "a", "b")
@@ -291,11 +291,11 @@ def test_a_worker_of_an_earlier_version_leaves_these_records_alone(table: JobTab
     assert take(table, 10) == [first, third]
     assert take(table, 10) == []  # the second is in a line now
     stored = table.db.run(lambda conn, db: db.dialect.pending_pairs(conn))
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.program.c.fingerprint)).scalars().all())
+    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
     assert announced == [pair[2] for pair in stored]  # at once: nobody may take it for unknown
     known = {Pair("a", FINGERPRINT)}
     table.db.run(announce, known)
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.program.c.fingerprint)).scalars().all())
+    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
     assert {pair[2] for pair in stored} <= set(announced)
     assert table.db.run(block_unknown, known, 0) == []
     assert table.row(second).state == "pending"
@@ -305,7 +305,7 @@ def test_a_worker_of_an_earlier_version_leaves_these_records_alone(table: JobTab
     assert take(table) == []
     table.clock.move(hours=1, seconds=1)
     table.db.run(announce, known)
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.program.c.fingerprint)).scalars().all())
+    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
     assert set(announced) == {FINGERPRINT, marked(FINGERPRINT)}
 
 
@@ -372,7 +372,7 @@ def test_cases_in_a_transaction_dont_wait_for_each_other(
 # --- somebody has the record, or the turn ---------------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="F1: on SQLite, nobody else can write meanwhile")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, nobody else can write meanwhile")
 def test_a_record_that_somebody_has_locked_keeps_nobody_out(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, F2, C2; case: C13
     first, second, other = with_locks(table, "a", "a", "b")
@@ -384,7 +384,7 @@ def test_a_record_that_somebody_has_locked_keeps_nobody_out(table: JobTable, eng
     assert take(table, 5) == [first]
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="F1: on SQLite, one worker at a time writes anyway")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, one worker at a time writes anyway")
 def test_only_one_claim_waits_for_a_worker_that_stands_still(table: JobTable, database: Database) -> None:
     # contract: F1, F5
     [locked] = with_locks(table, "a")
@@ -409,5 +409,7 @@ def test_no_line_waits_for_ever_behind_others(table: JobTable) -> None:
         ids += table.add(3, fingerprint=fingerprint, lock_name=str(n), run_at=best if n == 99 else table.now())
         line = {"fingerprint": fingerprint, "queue": source.queue, "job": "a", "lock_name": str(n)}
         opens_at = best + timedelta(seconds=n)  # so the best record is in the line that is looked at last
-        table.db.run(lambda conn, _, row=line | {"opens_at": opens_at}: conn.execute(schema.line.insert().values(row)))
+        table.db.run(
+            lambda conn, _, row=line | {"opens_at": opens_at}: conn.execute(schema.wait_list.insert().values(row))
+        )
     assert ids[-3] in [id_ for _ in range(2) for id_ in take(table, 1)]

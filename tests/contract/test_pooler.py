@@ -138,7 +138,11 @@ async def test_leases_are_kept_through_a_transaction_pooler(pooled_app: Callable
 
     def renewed() -> bool:
         with engine.connect() as conn:
-            leases.add(conn.exec_driver_sql("SELECT lease FROM rowlock_job WHERE id = %s", (record.id,)).scalar_one())
+            leases.add(
+                conn.exec_driver_sql(
+                    "SELECT lease_expires_at FROM rowlock_job WHERE id = %s", (record.id,)
+                ).scalar_one()
+            )
         return len(leases - {None}) > 5
 
     async with app.worker():
@@ -252,7 +256,7 @@ async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], e
     await app.aclose()
 
 
-@pytest.mark.databases("sqlite", "mariadb", reason="J1: what PostgreSQL takes is refused elsewhere")
+@pytest.mark.databases("sqlite", "mariadb", "mysql", reason="J1: what PostgreSQL takes is refused elsewhere")
 def test_a_pooler_is_refused_where_there_is_none(database_url: str) -> None:
     # contract: J1, M1
     # case: C25

@@ -53,7 +53,7 @@ def app(app_factory: Callable[..., App]) -> App:
     return app_factory(jobs)
 
 
-CHANGED = {"state", "run_at", "attempt", "handed_back", "finished_at", "lease"}
+CHANGED = {"state", "run_at", "attempt", "handed_back", "finished_at", "lease_expires_at"}
 
 
 @pytest.mark.parametrize("state", ["dead", "blocked"])
@@ -66,7 +66,7 @@ def test_a_record_begins_anew_and_keeps_everything_else(app: App, table: JobTabl
     assert table.row(id_)._mapping == before
     assert app.records.replay(id_) == Done(1, 0)
     after = table.row(id_)._mapping
-    assert {name for name in after if after[name] != before[name]} == CHANGED - {"lease"}
+    assert {name for name in after if after[name] != before[name]} == CHANGED - {"lease_expires_at"}
     assert (after["state"], after["attempt"], after["handed_back"], after["finished_at"]) == ("pending", 0, 0, None)
     assert timedelta(0) <= table.now() - after["run_at"] < timedelta(minutes=1)
     with pytest.raises(InvalidState, match="pending, not dead or blocked"):
@@ -300,7 +300,7 @@ def test_the_new_time_has_the_one_form(app: App, table: JobTable, engine: sa.Eng
     assert all(time[10] == " " and time[19] == "." for time in times)
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="O2: SQLite has no locked rows")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O2: SQLite has no locked rows")
 @pytest.mark.parametrize("what", ["replay", "purge"])
 def test_a_record_that_somebody_has_locked_is_passed_over(
     app: App, table: JobTable, database: Database, what: str
@@ -318,7 +318,7 @@ def test_a_record_that_somebody_has_locked_is_passed_over(
     assert second is not None
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="E4: SQLite has one writer at a time")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
 def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O2, E4
     app.databases["default"].wait_ms = 300
     app.close()  # connections with the shorter bound

@@ -16,7 +16,7 @@ import json
 import sentry_sdk
 from contextlib import asynccontextmanager
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter
 from rowlock import otel, sentry
 
 def write(file, *values):
@@ -38,7 +38,7 @@ def create_app(prefix):
     sentry_sdk.init("http://key@127.0.0.1/1", transport=Events, auto_enabling_integrations=False)
     sentry.instrument(app)
     provider = TracerProvider()
-    provider.add_span_processor(BatchSpanProcessor(Spans()))
+    provider.add_span_processor(SimpleSpanProcessor(Spans()))
     otel.instrument(app, tracer_provider=provider)
 
     @app.middleware

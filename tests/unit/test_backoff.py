@@ -78,7 +78,7 @@ def test_bounds(base: float, cap: float | timedelta, says: str) -> None:
     assert says in str(caught.value)
 
 
-@pytest.mark.parametrize("value", [True, None, "1"])
+@pytest.mark.parametrize("value", [True, b"1"])
 def test_another_kind_is_a_type_error(value: object) -> None:
     # contract: J5
     with pytest.raises(DeclarationTypeError, match=r"base is of type .*, not a timedelta, seconds or a string"):

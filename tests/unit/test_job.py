@@ -140,6 +140,7 @@ def test_every_option_is_kept(jobs: Jobs) -> None:
 def test_required_options_have_no_default(missing: str) -> None:
     # contract: J1 J5
     options = {option: value for option, value in POLICY.items() if option != missing}
+    App(include=[jobs := Jobs()])  # the last place that could state it
     with pytest.raises(DeclarationTypeError, match=rf"job '.*test_job\..*refused' .*{missing} is missing"):
 
         @Jobs().job(**options)
@@ -153,7 +154,7 @@ def test_required_options_have_no_default(missing: str) -> None:
         ({"max_attempts": 101}, r"max_attempts is 101, outside 1\.\.100"),
         ({"timeout": 0}, "timeout is 0 s, which is out of bounds"),
         ({"timeout": 0.0005}, r"timeout is 0\.0005 s, which is out of bounds"),
-        ({"timeout": 3600.001}, "timeout is .*1 ms to 3,600 s"),
+        ({"timeout": 86_400.001}, "timeout is .*1 ms to 1 d"),
         ({"timeout": float("nan")}, "timeout is nan"),
         ({"priority": -1}, "priority is -1, outside 0..32,767"),
         ({"priority": 32_768}, "priority is 32768"),
@@ -162,8 +163,8 @@ def test_required_options_have_no_default(missing: str) -> None:
         ({"queue": "é" * 65}, "queue has 130 bytes"),
         ({"queue": "a\0"}, "queue is .* NUL"),
         ({"queue": "\ud800"}, "queue is .* lone surrogate"),
-        ({"lease": 0.099}, r"lease is 0\.099 s, which is out of bounds; give a duration of 100 ms to 7,200 s"),
-        ({"lease": 7201}, "lease is 7201"),
+        ({"lease": 0.099}, r"lease is 0\.099 s, which is out of bounds; give a duration of 100 ms to 2 d"),
+        ({"lease": 172_801}, "lease is 172801"),
         ({"overrun": 0}, "overrun is 0 s, which is out of bounds"),
         ({"overrun": timedelta(hours=3)}, "overrun is 10,800 s"),
         ({"dedupe_for": -0.001}, "dedupe_for is .*out of bounds"),
@@ -195,8 +196,8 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
         ({"max_attempts": True}, "max_attempts is True, not an int"),
         ({"max_attempts": "5"}, "max_attempts is '5', not an int"),
         ({"max_attempts": 5.0}, "max_attempts is 5.0, not an int"),
-        ({"timeout": True}, "timeout is of type .*, not a timedelta or a number of seconds"),
-        ({"timeout": "30"}, "timeout is of type .*, not a timedelta or a number of seconds"),
+        ({"timeout": True}, "timeout is of type .*, not a timedelta, seconds or a string"),
+        ({"timeout": b"30"}, "timeout is of type .*, not a timedelta, seconds or a string"),
         ({"timeout": None}, "timeout is of type .*, not a timedelta"),
         ({"priority": None}, "priority is None"),
         ({"queue": None}, "queue is None"),
@@ -204,7 +205,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
         ({"name": 5}, "name is 5, not a str"),
         ({"aliases": "old"}, "aliases is 'old'"),
         ({"aliases": (5,)}, "an alias is 5"),
-        ({"backoff": 5}, "backoff is 5"),
+        ({"backoff": [5]}, "backoff is of type list"),
         ({"dedupe": 5}, "there is no option dedupe; did you mean dedupe_for"),
         ({"qeue": "q"}, "did you mean queue"),
         ({"accepts": OldPublish}, "accepts is the class OldPublish"),
@@ -784,7 +785,7 @@ def test_options_out_of_bounds_are_refused_before_any_write(
     [
         ({"key": 5}, "key is 5, not a str"),
         ({"key": b"k"}, "key is an object of type bytes"),
-        ({"delay": "1h"}, "delay is of type .*, not a timedelta"),
+        ({"delay": b"1h"}, "delay is of type .*, not a timedelta"),
         ({"delay": True}, "delay is of type .*, not a timedelta"),
         ({"run_at": "tomorrow"}, "run_at is 'tomorrow', not a datetime"),
         ({"run_at": 1_800_000_000}, "run_at is 1800000000"),

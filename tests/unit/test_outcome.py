@@ -137,7 +137,7 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
     "make",
     [
         lambda: Retry(True),
-        lambda: Retry("5"),
+        lambda: Retry(b"5"),
         lambda: Retry(at="2026-01-01"),
         lambda: Retry(at=5),
         lambda: Snooze(None),

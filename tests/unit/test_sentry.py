@@ -19,11 +19,16 @@ class Sent(sentry_sdk.Transport):
     def __init__(self) -> None:
         super().__init__()
         self.events: list[Any] = []
-        self.transactions: list[Any] = []
+        self.spans: list[tuple[str, str]] = []
 
     def capture_envelope(self, envelope: Any) -> None:
         self.events += filter(None, [envelope.get_event()])
-        self.transactions += filter(None, [envelope.get_transaction_event()])
+        for item in envelope.items:
+            body = item.payload.json
+            if item.type == "transaction":  # version 2 of the SDK
+                self.spans.append((body["transaction"], body["contexts"]["trace"]["trace_id"]))
+            elif item.type == "span":
+                self.spans += [(span["name"], span["trace_id"]) for span in body["items"]]
 
 
 @pytest.fixture
@@ -67,7 +72,7 @@ def test_each_death_is_one_event_with_its_own_scope(sent: Sent, is_async: bool, 
 
     job = app.job(name="shop.act")(aact if is_async else act)
     with TestApp(app, allow_failures=True) as t:
-        with sentry_sdk.start_transaction(name="request") as request:
+        with getattr(sentry_sdk, "start_transaction", sentry_sdk.start_span)(name="request") as request:
             ways = {str(job.enqueue(way).id): way for way in ("heals", "fails", "retry", "dead", "late")}
         t.drain()
         t.advance("1m")
@@ -79,5 +84,6 @@ def test_each_death_is_one_event_with_its_own_scope(sent: Sent, is_async: bool, 
     deaths = [("dead", "1", None), ("fails", "2", None), ("late", "2", None), ("retry", "2", "retry")]
     assert sorted(found) == sorted(deaths + [("fails", "1", None), ("heals", "1", "heals")] * every_attempt)
     assert {each["tags"]["rowlock.job"] for each in sent.events} == {"shop.act"}
-    traces = [each["contexts"]["trace"]["trace_id"] for each in sent.transactions if each["transaction"] == "shop.act"]
+    sentry_sdk.flush()
+    traces = [trace for name, trace in sent.spans if name == "shop.act"]
     assert traces == [request.trace_id] * 9

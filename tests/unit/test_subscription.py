@@ -329,10 +329,10 @@ def test_a_dead_letter_that_would_lose_or_repeat_rows_is_refused(
         ({"batch": 1001}, "batch is 1001"),
         ({"max_attempts": 101, "dead_letter": "a"}, r"max_attempts is 101, outside 1\.\.100"),
         ({"timeout": 0}, "timeout is 0 s"),
-        ({"timeout": 3601}, r"timeout is 3601 s, .*1 ms to 3,600 s"),
+        ({"timeout": 86_401}, r"timeout is 86401 s, .*1 ms to 1 d"),
         ({"poll": 0}, "poll is 0 s"),
         ({"poll": 60.001}, r"poll is 60\.001 s, .*1 ms to 60 s"),
-        ({"overrun": 7201}, r"overrun is 7201 s, .*1 ms to 7,200 s"),
+        ({"overrun": 172_801}, r"overrun is 172801 s, .*1 ms to 2 d"),
         ({"database": ""}, "database is ''"),
     ],
 )
@@ -348,8 +348,8 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
     [
         ({"workers": True}, "workers is True, not an int"),
         ({"batch": "5"}, "batch is '5', not an int"),
-        ({"timeout": "5"}, "timeout is of type .*, not a timedelta"),
-        ({"backoff": 5}, "backoff is 5"),
+        ({"timeout": b"5"}, "timeout is of type .*, not a timedelta"),
+        ({"backoff": [5]}, "backoff is of type list"),
         ({"transactional": None}, "transactional is None"),
         ({"fifo": 1}, "fifo is 1"),
         ({"database": 5}, "database is 5"),

@@ -8,7 +8,10 @@ from pathlib import Path
 import pytest
 
 from rowlock import App
+from rowlock.testing import servers
 from rowlock.testing.plugin import load
+from support.databases import Database
+from support.servers import NAMED
 from support.zygote import run_python
 
 NEWSROOM = """
@@ -186,10 +189,10 @@ def test_a_marker_that_can_not_be_met_is_refused(project: Project, marker: str) 
     assert "postgresql, mariadb" in printed
 
 
-@pytest.mark.parametrize("dialect", ["postgresql", "mariadb"])
+@pytest.mark.parametrize("dialect", ["postgresql", "mariadb", "mysql"])
 def test_a_server_gives_each_case_a_database_of_its_own(project: Project, database_url: str, dialect: str) -> None:
     # contract: X1, X5
-    named = {"postgresql": "ROWLOCK_TEST_POSTGRES_URL", "mariadb": "ROWLOCK_TEST_MARIADB_URL"}[dialect]
+    named = NAMED[dialect]
     printed = project.pytest(
         f"""
         import pytest
@@ -214,3 +217,11 @@ def test_a_server_gives_each_case_a_database_of_its_own(project: Project, databa
         **{named: database_url},
     )
     assert "3 passed" in printed
+
+
+@pytest.mark.databases("mariadb", reason="X5: it listens where MySQL would")
+def test_a_local_mariadb_is_not_taken_for_mysql(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: X5
+    monkeypatch.setattr(servers, "_local", lambda kind: [database.parsed.set(drivername=kind)])
+    assert servers._find.__wrapped__("mariadb", None) == database.parsed
+    assert "it is a MariaDB server" in str(servers._find.__wrapped__("mysql", None))

@@ -6,6 +6,7 @@ one adds its count. So the row always says how much has been committed.
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -15,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from sqlalchemy import Row, select
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.util import await_only
-from sqlalchemy.util.concurrency import in_greenlet
 
 from rowlock.store import schema
 from rowlock.store.db import database_now
@@ -98,7 +99,7 @@ def note(
                 # In ASCII: the character set of a caller's session may lack other characters.
                 detail=json.dumps(told, default=_plain, separators=(",", ":")),
                 count=count,
-                by=None if by is None else db.dialect.as_text(by),
+                actor=None if by is None else db.dialect.as_text(by),
             )
         )
         key = made.inserted_primary_key
@@ -130,9 +131,18 @@ def _at_home(conn: Connection, db: Database, write: Callable[[Connection, Databa
     home = db.telemetry
     if home is None:
         return write(conn, db)
-    if in_greenlet():  # called by a coroutine; its event loop must not block
+    if _called_by_coroutine():  # its event loop must not block
         return await_only(home.arun(write))
     return home.run(write)
+
+
+def _called_by_coroutine() -> bool:
+    """Return whether `await_only` works here. Early SQLAlchemy 2.0 has no `in_greenlet`."""
+    try:
+        await_only(asyncio.sleep(0))
+    except MissingGreenlet:
+        return False
+    return True
 
 
 def list_(
@@ -146,7 +156,7 @@ def list_(
 ) -> AuditPage:
     """Return at most `limit` (1..1,000) actions, newest first. `after` is the `next` of the page before."""
     c = schema.audit.c
-    wanted = [column == value for column, value in ((c.action, action), (c.by, by)) if value is not None]
+    wanted = [column == value for column, value in ((c.action, action), (c.actor, by)) if value is not None]
     if after is not None:
         wanted.append(c.id < after)
     rows = conn.execute(select(schema.audit).where(*wanted).order_by(c.id.desc()).limit(limit + 1)).all()
@@ -155,7 +165,7 @@ def list_(
 
 
 def _entry(row: Row[Any]) -> AuditEntry:
-    return AuditEntry(row.id, row.at, row.action, json.loads(row.detail), row._mapping["count"], row.by)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
+    return AuditEntry(row.id, row.at, row.action, json.loads(row.detail), row._mapping["count"], row.actor)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
 
 
 def _plain(value: object) -> object:

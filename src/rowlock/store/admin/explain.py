@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
@@ -27,6 +27,7 @@ from rowlock.store.workers import LIVELY, serving
 if TYPE_CHECKING:
     from rowlock.store.db import Db
 
+HIDDEN = "(hidden)"
 MOST_BEFORE = 1_000
 SOON = timedelta(seconds=5)
 """A free worker that knows the job takes its record within this time."""
@@ -73,9 +74,13 @@ class Explanation:
     facts: Mapping[str, object]
 
 
-def explain(conn: Connection, db: Db, id: int, program: Program, unknown_ms: int) -> Explanation:
-    """Explain why record `id` isn't running. Raises `NotFound`."""
+def explain(
+    conn: Connection, db: Db, id: int, program: Program, unknown_ms: int, *, error_text: bool = True
+) -> Explanation:
+    """Explain why record `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
     record = get(conn, db, id)
+    if record.error_summary and not error_text:
+        record = replace(record, error_summary=HIDDEN)
     now = database_now(conn, db)
     asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
     if record.state is State.PENDING and asked is not None:
@@ -198,14 +203,19 @@ def _asked(asked: Row[Any]) -> str:
 
 
 def _running(record: Record, now: datetime, asked: Row[Any] | None) -> _Answer:
-    assert record.lease is not None  # the table's CHECK
-    facts: dict[str, object] = {"holder": record.claimed_by, "until": record.lease, "since": record.claimed_at}
+    assert record.lease_expires_at is not None  # the table's CHECK
+    facts: dict[str, object] = {
+        "holder": record.claimed_by,
+        "until": record.lease_expires_at,
+        "since": record.claimed_at,
+    }
     facts |= {"attempt": record.attempt, "max_attempts": record.max_attempts}
     facts |= {} if asked is None else _cancel(asked)
     attempt = f"attempt {record.attempt} of {record.max_attempts}"
-    if record.lease > now:
+    if record.lease_expires_at > now:
         sentence = (
-            f"{record.claimed_by} works on it, {attempt}, and holds it until {_time(record.lease)} or renews that"
+            f"{record.claimed_by} works on it, {attempt},"
+            f" and holds it until {_time(record.lease_expires_at)} or renews that"
             f"{'' if asked is None else f'; {_asked(asked)}'}"
         )
         return Reason.HELD, sentence, facts
@@ -214,7 +224,8 @@ def _running(record: Record, now: datetime, asked: Row[Any] | None) -> _Answer:
         following = State.CANCELLED
     left = f"it becomes {following}{' again' if following is State.PENDING else ''}"
     sentence = (
-        f"{record.claimed_by} held it until {_time(record.lease)} and didn't renew that ({attempt}); {left} within "
+        f"{record.claimed_by} held it until {_time(record.lease_expires_at)}"
+        f" and didn't renew that ({attempt}); {left} within "
         f"5 s if a worker is running{'' if asked is None else f'; {_asked(asked)}'}"
     )
     return Reason.LEASE_EXPIRED, sentence, {**facts, "next": following.value}
@@ -264,7 +275,7 @@ def _before(conn: Connection, record: Record, now: datetime) -> int:
 def _failure(record: Record) -> dict[str, object]:
     told = {
         "category": record.error_category, "error_class": record.error_class, "summary": record.error_summary,
-        "place": record.error_place,
+        "place": record.error_location,
     }  # fmt: skip
     return {name: value for name, value in told.items() if value is not None}
 
@@ -281,7 +292,7 @@ def _told(record: Record) -> str:
     parts = [part for part in (record.error_category, record.error_class, record.error_summary) if part]
     if not parts:
         return ""
-    place = f", at {record.error_place}" if record.error_place else ""
+    place = f", at {record.error_location}" if record.error_location else ""
     return f" ({': '.join(parts)}{place}){_NO_TEXT if record.error_class and not record.error_summary else ''}"
 
 

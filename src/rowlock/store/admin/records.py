@@ -46,7 +46,7 @@ class Record:
     max_attempts: int
     timeout_ms: int
     headers: str | None
-    lease: datetime | None
+    lease_expires_at: datetime | None
     claimed_by: str | None
     error_category: str | None
     error_class: str | None
@@ -58,7 +58,7 @@ class Record:
     """The record's lock: of all records with this one, one runs at a time."""
     limit_name: str | None = None
     """The record's limit, and behind a colon what it counts separately."""
-    error_place: str | None = None
+    error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     progress: Progress | None = None
     """How far the last attempt has got, if its handler said so. Only `records.get` looks for it."""
@@ -87,6 +87,8 @@ class Filter:
     key: str | None = None
     error: str | None = None
     older_than: timedelta | None = None
+    ids: tuple[int, ...] | None = None
+    """In ascending order. Only bulk changes use it."""
 
 
 def no_record(db: Db, id: int) -> NotFound:
@@ -140,9 +142,9 @@ def list_(
     return Page(_told(conn, rows[:limit]), following)
 
 
-def matching(conn: Connection, db: Db, filter: Filter, state: State, most: int) -> int:
-    """Return how many records of this state match, at most `most`."""
-    return len(oldest(conn, db, state, conditions(conn, db, replace(filter, state=None)), after=0, limit=most))
+def matching(conn: Connection, db: Db, filter: Filter, state: State, limit: int) -> list[int]:
+    """Return the ids of the oldest `limit` jobs of this state that match."""
+    return oldest(conn, db, state, conditions(conn, db, replace(filter, state=None)), after=0, limit=limit)
 
 
 def below_newest(conn: Connection, _db: Db, ids: int) -> int:
@@ -186,4 +188,4 @@ def _told(conn: Connection, rows: Sequence[Row[Any]]) -> list[Record]:
 def _record(row: Row[Any], place: str | None) -> Record:
     values = dict(row._mapping)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
     values["state"] = State(values["state"])
-    return Record(**values, error_place=place)
+    return Record(**values, error_location=place)

@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack
-from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
 from rowlock.errors import DeclarationTypeError
 from rowlock.model.context import Context, Middleware
 from rowlock.model.validation import shown
-
-FLUSH_S = 2.0
 
 
 async def acall(handler: Callable[[], Awaitable[Any]], middleware: Sequence[Middleware], ctx: Context) -> Any:
@@ -60,13 +56,6 @@ def call(
 
     enter(0)
     return answer
-
-
-def flush_before_deadline(flush: Callable[[], object], ctx: Context) -> None:
-    """Wait briefly for telemetry to be sent. A collector that is down must not make a finished job time out."""
-    thread = threading.Thread(target=flush, name="rowlock-flush", daemon=True)
-    thread.start()
-    thread.join(min(FLUSH_S, (ctx.deadline - datetime.now(UTC)).total_seconds() / 2))
 
 
 def name_of(middleware: Middleware) -> str:

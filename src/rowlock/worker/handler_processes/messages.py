@@ -38,6 +38,10 @@ class Stop(NamedTuple):
     reason: StopReason | None
 
 
+class Flush(NamedTuple):
+    """Run the `atexit` functions, because the process is about to be killed. The answer is an `Ended`."""
+
+
 class Progressed(NamedTuple):
     """The handler has said how far it is."""
 
@@ -61,3 +65,5 @@ class Ended(NamedTuple):
     traceback: str = ""
     classes: frozenset[str] = frozenset()
     """The classes of the exception, for `retry_on`."""
+    memory_mb: float = 0.0
+    """The size of the process afterwards."""
