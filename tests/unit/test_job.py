@@ -140,10 +140,9 @@ def test_every_option_is_kept(jobs: Jobs) -> None:
 def test_required_options_have_no_default(missing: str) -> None:
     # contract: J1 J5
     options = {option: value for option, value in POLICY.items() if option != missing}
-    App(include=[jobs := Jobs()])  # the last place that could state it
     with pytest.raises(DeclarationTypeError, match=rf"job '.*test_job\..*refused' .*{missing} is missing"):
 
-        @Jobs().job(**options)
+        @App().job(**options)
         def refused() -> None: ...
 
 
@@ -166,7 +165,7 @@ def test_required_options_have_no_default(missing: str) -> None:
         ({"lease": 0.099}, r"lease is 0\.099 s, which is out of bounds; give a duration of 100 ms to 2 d"),
         ({"lease": 172_801}, "lease is 172801"),
         ({"overrun": 0}, "overrun is 0 s, which is out of bounds"),
-        ({"overrun": timedelta(hours=3)}, "overrun is 10,800 s"),
+        ({"overrun": timedelta(days=3)}, "overrun is 3 d"),
         ({"dedupe_for": -0.001}, "dedupe_for is .*out of bounds"),
         ({"dedupe_for": timedelta(days=3_650, milliseconds=1)}, "dedupe_for is .*out of bounds"),
         ({"dedupe_for": float("inf")}, "dedupe_for is inf"),
