@@ -36,7 +36,9 @@ def told(app: App, **wanted: Any) -> list[tuple[str, dict[str, Any], int, str | 
 
 def test_each_deed_is_one_row_with_what_it_was_of(app: App, table: JobTable) -> None:  # contract: O6
     [first, second] = table.dead(2)
-    blocked = table.dead(1, state="blocked", error_category="unknown_job", fingerprint=app.jobs["a"].wire.fingerprint)
+    blocked = table.dead(
+        1, state="blocked", error_category="unknown_job", fingerprint=app.jobs["a"].parameters.fingerprint
+    )
     before = table.now()
     app.records.replay(first, by="Zoë")
     app.records.purge(second)
@@ -74,7 +76,7 @@ def test_a_deed_that_is_cut_off_is_done_and_told_as_far_as_it_went(
     app: App, table: JobTable, what: str, state: str
 ) -> None:
     # contract: O2, O3, O4, O6: what is many is done in bounded transactions
-    known = {"fingerprint": app.jobs["a"].wire.fingerprint, "error_category": "unknown_job"}
+    known = {"fingerprint": app.jobs["a"].parameters.fingerprint, "error_category": "unknown_job"}
     ids = table.dead(450, state=state, **(known if what == "release" else {}))
     writes: list[str] = []
 

@@ -58,7 +58,7 @@ def nothing() -> None: ...
 
 def letters(shop: App, table: JobTable, number: int = 1, **columns: Any) -> list[int]:
     """Dead records of a job that the shop knows."""
-    fingerprint = shop.jobs["post"].wire.fingerprint
+    fingerprint = shop.jobs["post"].parameters.fingerprint
     error = {"error_class": "mail.Refused", "job": "post", "fingerprint": fingerprint, "payload": '"hello"'}
     return table.dead(number, **{**error, "attempt": 3, "max_attempts": 3, **columns})
 

@@ -47,7 +47,7 @@ class Case:
     def add(self, **columns: Any) -> int:
         """A record as it may stand in the table."""
         row = {
-            "job": "charge", "fingerprint": self.charge.wire.fingerprint, "payload": "null", "queue": "default",
+            "job": "charge", "fingerprint": self.charge.parameters.fingerprint, "payload": "null", "queue": "default",
             "priority": 100, "run_at": NOON, "attempt": 1, "max_attempts": 2, "timeout_ms": 30_000, "handed_back": 0,
             "created_at": NOON, "key": "k", "state": "succeeded",
         }  # fmt: skip

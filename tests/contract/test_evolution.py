@@ -141,7 +141,7 @@ def test_accepted_fingerprints_are_announced_for_each_name(version: Callable[...
     third = version(V3, name="print.new", aliases=("print", "press"), accepts=((V1, from_1), (V2, to_3)))
     fingerprints = set(third.job.fingerprints)
     assert len(fingerprints) == 3
-    assert fingerprints > {version(V1).job.wire.fingerprint, version(V2).job.wire.fingerprint}
+    assert fingerprints > {version(V1).job.parameters.fingerprint, version(V2).job.parameters.fingerprint}
     with third.app.worker_thread():
         wait_until(lambda: announced(third.app))
     stored = fingerprints | set(map(marked, fingerprints))  # without a lock or a limit, and with one
@@ -223,7 +223,7 @@ def test_a_field_with_a_default_came_and_what_waits_runs_with_the_default(versio
         late = old.job.enqueue(Order1([], None))  # a process of the old version still enqueues
         new.ends(late)
         theirs = new.job.using(delay=0.5).enqueue(Order2([], None))
-        assert ("print", old.job.wire.fingerprint) in announced(new.app)
+        assert ("print", old.job.parameters.fingerprint) in announced(new.app)
     assert new.got == [
         (there.id, Order2([InsuredParcel(1)], InsuredParcel(2))),
         (late.id, Order2([], None)),
@@ -525,11 +525,11 @@ def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(versio
     # case: C63
     own, remote = version(V1, unknown_ms=0), version(V2, name="media.render", unknown_ms=0)
     declared = own.jobs.declare("media.render", input=V2, max_attempts=3, timeout=5)
-    assert declared.wire.fingerprint == remote.job.wire.fingerprint
+    assert declared.parameters.fingerprint == remote.job.parameters.fingerprint
     theirs = declared.using(priority=0).enqueue(V2("a"))
     with own.app.worker_thread():
         own.ends(own.job.enqueue(V1("behind")))
-        wait_until(lambda: ("media.render", declared.wire.fingerprint) in announced(own.app))
+        wait_until(lambda: ("media.render", declared.parameters.fingerprint) in announced(own.app))
         own.ends(own.job.enqueue(V1("behind again")))
         assert own.state(theirs) == (State.PENDING, 0, None)  # neither taken nor blocked: it is known
     with remote.app.worker_thread():

@@ -79,7 +79,7 @@ def test_what_another_version_knows_is_left_alone(
     old = app_factory(post(), settings=settings(database_url, unknown_ms=60_000))
     new_jobs = post(LongLetter)
     new = app_factory(new_jobs, settings=settings(database_url))
-    roster_pairs = {Pair("post", new_jobs.jobs[0].wire.fingerprint)}
+    roster_pairs = {Pair("post", new_jobs.jobs[0].parameters.fingerprint)}
     new.databases["default"].run(announce, roster_pairs)
     theirs = new_jobs.jobs[0].enqueue(LongLetter("a", "b"))
     with old.worker_thread():

@@ -60,7 +60,7 @@ class Passing:
     @staticmethod
     def row(charge: Any, key: str, now: Any) -> dict[str, Any]:
         return {
-            "job": "charge", "fingerprint": charge.wire.fingerprint, "payload": "null", "queue": "default",
+            "job": "charge", "fingerprint": charge.parameters.fingerprint, "payload": "null", "queue": "default",
             "priority": 100, "run_at": now, "attempt": 1, "max_attempts": 1, "timeout_ms": 30_000, "handed_back": 0,
             "created_at": now, "finished_at": now, "key": key, "state": "succeeded",
         }  # fmt: skip

@@ -29,7 +29,7 @@ def declared(jobs: Jobs, deliver: Callable[[], object] = lambda: None) -> Any:
     return post
 
 
-FINGERPRINT = declared(Jobs()).wire.fingerprint
+FINGERPRINT = declared(Jobs()).parameters.fingerprint
 
 
 def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:

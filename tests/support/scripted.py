@@ -124,7 +124,7 @@ class Lane:
     def record(self, job: Job[Any, Any], payload: str = "null", /, **changes: Any) -> Claimed:
         id_ = next(self._ids)
         record = Claimed(
-            id=id_, job=job.name, fingerprint=job.wire.fingerprint, payload=payload.encode(), key=None, queue="default",
+            id=id_, job=job.name, fingerprint=job.parameters.fingerprint, payload=payload.encode(), key=None, queue="default",
             priority=100, run_at=NOW, attempt=1, max_attempts=job.max_attempts,
             timeout_ms=round(job.timeout.total_seconds() * 1000), headers=None, token=f"token-{id_}", lease_ms=60_000,
             cancelled=False,

@@ -76,7 +76,7 @@ def test_the_message_has_the_value() -> None:
         ask(timedelta(microseconds=500))
 
 
-@pytest.mark.parametrize("value", [True, False, None, "30", b"30", Decimal(30), [30], 1j, object()])
+@pytest.mark.parametrize("value", [True, False, None, b"30", Decimal(30), [30], 1j, object()])
 def test_another_kind_is_a_refusal_of_the_kind(value: object) -> None:
     # contract: J1, J5
     with pytest.raises(DeclarationTypeError, match=r"job 'a\.b': timeout.*" + type(value).__name__):
@@ -91,7 +91,7 @@ def test_the_caller_chooses_the_errors() -> None:
     with pytest.raises(EnqueueValueError):
         delay(-1)
     with pytest.raises(EnqueueTypeError):
-        delay("1")
+        delay(b"1")
 
 
 def test_a_subclass_of_timedelta_becomes_a_plain_one() -> None:

@@ -17,6 +17,7 @@ from rowlock.model.context import StopReason
 from rowlock.model.settlement import Category, State
 from rowlock.worker import clock, fault_points
 from rowlock.worker.attempts import attempt, stray_tasks
+from support.middleware import after, before
 from support.scripted import Lane
 from support.waiting import wait_until_async
 
@@ -348,7 +349,7 @@ async def test_the_log_has_the_traceback_and_the_record_only_what_is_safe(caplog
     assert str(live[0][0]) == "secret 4711", "the hook gets the live exception"
 
 
-async def test_hooks_run_on_the_handlers_thread_and_never_fail_the_record() -> None:
+async def test_middleware_runs_on_the_handlers_thread() -> None:
     """contract: H2"""
     jobs, seen = Jobs(), list[Any]()
 
@@ -358,17 +359,16 @@ async def test_hooks_run_on_the_handlers_thread_and_never_fail_the_record() -> N
 
     def note(ctx: Context) -> None:
         seen.append(threading.get_ident())
-        raise ValueError(ctx.id)
 
     def leaves(ctx: Context) -> None:
         raise SystemExit(ctx.id)
 
     lane = Lane(jobs)
-    lane.floor.before = lane.floor.after = (note,)
+    lane.floor.middleware = (before(note), after(note))
     assert (await lane.run(works)).outcome == "ack"
     assert len(seen) == 3
     assert len(set(seen)) == 1
-    lane.floor.before = (leaves,)
+    lane.floor.middleware = (before(leaves),)
     assert (await lane.run(works)).category is Category.FAILED, "R4 counts what would have ended the process"
     lane.close()
 

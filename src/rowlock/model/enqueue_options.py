@@ -53,7 +53,7 @@ class EnqueueOptions(TypedDict, total=False):
     """When the record is due: a datetime with a time zone, at most 9999-12-31. In the past means now."""
     delay: timedelta | float | None
     """How long until the record is due: a timedelta or seconds, 0..10 years. Give `run_at` or `delay`, not both."""
-    timeout: timedelta | float | str | None
+    timeout: Duration | None
     """The timeout of each attempt, with the bounds of a job's. A transactional job's own can only be shortened."""
     priority: int | None
     """0..32,767, smaller runs first. The default is the job's own."""

@@ -56,7 +56,8 @@ def url_of(target: Target, name: str) -> URL:
             # Threads that share a connection end each other's transactions: what was enqueued would be gone (E8).
             raise UnsupportedDatabase(
                 f"database {name!r}: its engine has a {type(target.pool).__name__}, one connection for all, and "
-                f"Rowlock works on several at once; leave poolclass out"
+                f"Rowlock works on several at once; use a file instead of an in-memory SQLite database, and "
+                f"leave poolclass out"
             )
         return target.url
     if isinstance(target, URL):

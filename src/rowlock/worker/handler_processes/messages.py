@@ -30,6 +30,8 @@ class Call(NamedTuple):
     """The stored schema of this fingerprint, if the worker has read it."""
     payload: bytes | str
     context: Mapping[str, Any]
+    middleware: list[str]
+    """The names of the worker's middleware."""
 
 
 class Stop(NamedTuple):
@@ -63,5 +65,7 @@ class Ended(NamedTuple):
     """The exception itself. Empty if it can't be sent."""
     place: str | None = None
     traceback: str = ""
+    classes: frozenset[str] = frozenset()
+    """The classes of the exception, for `retry_on`."""
     memory_mb: float = 0.0
     """The size of the process afterwards."""

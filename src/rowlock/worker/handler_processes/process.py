@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 
 from rowlock.errors import HandlerKilled
 from rowlock.model.context import StopReason
-from rowlock.model.error_text import PLACE
+from rowlock.model.error_text import CLASSES, PLACE
+from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_with_all
 from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Progressed, Setup, Stop
@@ -77,11 +78,14 @@ class HandlerProcess:
         record, context = attempt.record, attempt.context()
         fields = {name: getattr(context, name) for name in _FIELDS}
         fields |= {"headers": dict(context.headers), "database": attempt.owner.db.name}
+        names = [name_of(each) for each in attempt.owner.resources.middleware]
         schema = attempt.owner.db.payload_schemas.get(record.fingerprint)
         schemas = {} if schema is None else {record.fingerprint: schema}
         attempt.on_stop = self._tell_stop
         try:
-            await self._ask(Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields), attempt)
+            await self._ask(
+                Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields, names), attempt
+            )
         finally:
             attempt.on_stop = None
 
@@ -177,4 +181,5 @@ def _error_of(ended: Ended) -> BaseException | None:
     if ended.traceback:
         error.add_note(f"In the handler's process:\n{ended.traceback.rstrip()}")
         setattr(error, PLACE, ended.place)
+        setattr(error, CLASSES, ended.classes)
     return error

@@ -115,7 +115,9 @@ class Scheduler(Service):
             if self._is_draining():
                 break
             try:
-                made = await self.ask(self.db.arun(schedules.materialise, job, look, _hit_fault, self._events.enqueuing))
+                made = await self.ask(
+                    self.db.arun(schedules.materialise, job, look, _hit_fault, self._events.enqueuing)
+                )
             except DBAPIError as error:
                 if not self.db.dialect.is_statement_fault(error):
                     raise
