@@ -62,7 +62,6 @@ from rowlock.model.job import ConfiguredJob as ConfiguredJob
 from rowlock.model.job import Job as Job
 from rowlock.model.job_options import DeclareOptions as DeclareOptions
 from rowlock.model.job_options import JobOptions as JobOptions
-from rowlock.model.job_options import ResultOptions as ResultOptions
 from rowlock.model.locks import AdvisoryLock as AdvisoryLock
 from rowlock.model.locks import Lease as Lease
 from rowlock.model.locks import RowLock as RowLock

@@ -27,7 +27,8 @@ from rowlock import (
     WrongDatabase,
 )
 from rowlock.store import schema
-from rowlock.store.batches import Then, end_batches, keep_open
+from rowlock.store.batches import Then, keep_open
+from rowlock.store.jobs.callbacks import end_batches
 from rowlock.testing import TestApp, context
 from support.databases import Database
 from support.jobtable import failing, statements

@@ -9,20 +9,21 @@ from pathlib import Path
 
 import pytest
 
-from rowlock import BatchEnded, Jobs
+from rowlock import App, BatchEnded
 from rowlock.model.limits import read_limit
 from rowlock.model.outcomes import Result as Returned
-from rowlock.model.payload.codec import NO_INPUT
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import Category, Settlement, State
 from rowlock.store.admin.limits import declare
-from rowlock.store.batches import add, begin, end_batches
+from rowlock.store.batches import add
+from rowlock.store.jobs.callbacks import begin, end_batches
 from rowlock.store.jobs.settle import settle
 from rowlock.store.progress import Report, write
 from rowlock.store.workers import write_alive
 from support.cli import Result, commands
 from support.databases import Database
 from support.jobtable import JobTable
+from support.letters import NO_ARGUMENTS
 
 Cli = Callable[..., Result]
 
@@ -78,8 +79,8 @@ def test_a_confirmation_covers_only_the_jobs_that_it_counted(
 
 @pytest.mark.parametrize(("command", "done"), [("replay", "replayed"), ("purge", "purged")])
 def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> None:  # contract: O2, O6
-    first = table.dead(3, queue="a", fingerprint=NO_INPUT.fingerprint)
-    rest = table.dead(2, queue="b", fingerprint=NO_INPUT.fingerprint)
+    first = table.dead(3, queue="a", fingerprint=NO_ARGUMENTS)
+    rest = table.dead(2, queue="b", fingerprint=NO_ARGUMENTS)
     [running] = [hold.id for hold in table.running()]
 
     def gone(ids: list[int]) -> bool:
@@ -255,7 +256,7 @@ def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
 
 def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> None:
     # contract: P3; case: U20
-    batch = table.db.run(begin, Jobs().declare("last", input=BatchEnded, max_attempts=1, timeout=5))
+    batch = table.db.run(begin, App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare())
     done, dead = table.add(state="succeeded") + table.dead(headers=f'{{"rowlock-batch":"{batch}"}}')
     [left] = table.add()
     table.db.run(add, [(batch, record) for record in (done, dead, left)])

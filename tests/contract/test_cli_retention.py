@@ -47,7 +47,7 @@ def fill(engine: sa.Engine) -> datetime:
             at = (now - timedelta(days=days)).replace(tzinfo=None)
             conn.execute(sa.text("INSERT INTO message VALUES (:id, :at)"), {"id": number, "at": at.isoformat(" ")})
         row: dict[str, Any] = {
-            "job": "a", "fingerprint": "f", "payload": "null", "queue": "default", "priority": 1, "run_at": now,
+            "job": "a", "fingerprint": "f", "payload": "{}", "queue": "default", "priority": 1, "run_at": now,
             "state": "succeeded", "attempt": 1, "max_attempts": 1, "timeout_ms": 1, "handed_back": 0,
             "created_at": now - timedelta(days=30), "finished_at": now - timedelta(days=1),
         }  # fmt: skip

@@ -25,7 +25,7 @@ def history(table: JobTable, number: int, **weights: int) -> list[dict[str, Any]
     """Rows of every state and two queues, mixed; answers what was written, by id in order."""
     now, chance = table.now(), random.Random(7)
     base = {
-        "job": "a", "fingerprint": "f" * 64, "payload": "null", "priority": 100, "attempt": 0, "max_attempts": 5,
+        "job": "a", "fingerprint": "f" * 64, "payload": "{}", "priority": 100, "attempt": 0, "max_attempts": 5,
         "timeout_ms": 1_000, "created_at": now, "handed_back": 0, "run_at": now - timedelta(minutes=1),
     }  # fmt: skip
     rows = [
@@ -113,7 +113,7 @@ def test_those_that_lie_scattered_are_estimated_too(app: App, table: JobTable, m
     far = max(ids) + 10_000_000
     now = table.now()
     row = {
-        "job": "a", "fingerprint": "f" * 64, "payload": "null", "priority": 100, "attempt": 0, "max_attempts": 5,
+        "job": "a", "fingerprint": "f" * 64, "payload": "{}", "priority": 100, "attempt": 0, "max_attempts": 5,
         "timeout_ms": 1_000, "created_at": now, "handed_back": 0, "run_at": now, "state": "succeeded", "queue": "b",
     }  # fmt: skip
     table.add_rows([{**row, "id": far + n} for n in range(60)])

@@ -47,7 +47,7 @@ class Case:
     def add(self, **columns: Any) -> int:
         """A record as it may stand in the table."""
         row = {
-            "job": "charge", "fingerprint": self.charge.parameters.fingerprint, "payload": "null", "queue": "default",
+            "job": "charge", "fingerprint": self.charge.parameters.fingerprint, "payload": "{}", "queue": "default",
             "priority": 100, "run_at": NOON, "attempt": 1, "max_attempts": 2, "timeout_ms": 30_000, "handed_back": 0,
             "created_at": NOON, "key": "k", "state": "succeeded",
         }  # fmt: skip
@@ -224,7 +224,7 @@ def test_many_answer_each_item_in_order(case: Case, joined: bool) -> None:
     done = {f"k{n}": case.add(key=f"k{n}") for n in range(0, 50, 5)}
     stale = [case.add(key=f"k{n}", created_at=NOON - HOUR) for n in range(1, 50, 5)]
     keys = [f"k{n}" for n in range(990)] + [f"k{n}" for n in range(100, 110)]
-    items: list[Any] = [(None, {"key": key}) for key in keys]
+    items: list[Any] = [case.charge.using(key=key).prepare() for key in keys]
     with case.engine.begin() as connection:
         options = {"connection": connection} if joined else {}
         with pytest.raises(EnqueueValueError, match="item 1000"):

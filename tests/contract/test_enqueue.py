@@ -80,8 +80,13 @@ def test_options_override_the_jobs_own(app: App, send: Any, engine: sa.Engine) -
 def test_many_keep_their_order_and_answer_each_item(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1, E4
     there = send.using(key="there").enqueue(Text("there"))
-    items = [Text("0"), (Text("1"), {"key": "b"}), (Text("2"), {"key": "there"}), (Text("3"), {"key": "a"})]
-    items += [(Text("4"), {"key": "b"}), Text("5")]
+    items = [
+        Text("0"),
+        send.using(key="b").prepare(Text("1")),
+        send.using(key="there").prepare(Text("2")),
+        send.using(key="a").prepare(Text("3")),
+    ]
+    items += [send.using(key="b").prepare(Text("4")), Text("5")]
     answers = send.enqueue_many(items)
     assert [answer.created for answer in answers] == [True, True, False, True, False, True]
     assert answers[2].id == there.id
@@ -270,7 +275,7 @@ def test_text_that_databases_dislike_comes_back_equal(app: App, send: Any) -> No
     for text in ["a\x00b", "\u2028", "\U0001f600", "%s %(x)s :name {x} \\", "'\"`", "\r\n\t\x1f", "e\u0301"]:
         for answer in (send.enqueue(Text(text)), *send.enqueue_many([Text(text)] * 2)):
             stored = app.databases["default"].run(records.payload, answer.id)
-            assert send.wire.decode(stored) == Text(text)
+            assert send.parameters.decode(stored)["input"] == Text(text)
 
 
 def test_without_tables_it_says_so_and_creates_nothing(app_factory: AppFactory, engine: sa.Engine) -> None:

@@ -72,7 +72,9 @@ def test_whatever_the_callers_sql_mode_is(app: App, send: Any, engine: sa.Engine
             many = send.enqueue_many(
                 [send.using(key=f"{key}{n}", queue=f"q'\\{n}").prepare(Text(text)) for n in range(3)], connection=conn
             )
-        assert {payload(app, answer.id) for answer in (one, *many)} == {send.wire.encode(Text(text)).encode()}
+        assert {payload(app, answer.id) for answer in (one, *many)} == {
+            send.prepare(Text(text)).request.payload.encode()
+        }
         found = app.records.get(one.id)
         assert (found.key, found.headers, found.run_at - found.created_at) == (key, '{"a":"\\\\\'"}', timedelta(0, 5))
         assert [app.records.get(answer.id).queue for answer in many] == ["q'\\0", "q'\\1", "q'\\2"]
@@ -159,7 +161,9 @@ async def test_no_character_is_lost_in_a_session_of_an_older_character_set(
     await asyncronous.dispose()
     assert [app.records.get(id_).key for id_ in ids] == texts
     for answers in (ids, [answer.id for answer in many], [answer.id for answer in amany]):
-        assert [payload(app, id_) for id_ in answers] == [send.wire.encode(Text(text)).encode() for text in texts]
+        assert [payload(app, id_) for id_ in answers] == [
+            send.prepare(Text(text)).request.payload.encode() for text in texts
+        ]
     await app.aclose()
 
 
@@ -181,14 +185,16 @@ def test_an_engine_of_an_older_character_set_is_refused_for_rowlocks_own_work(
 def test_a_batch_may_be_larger_than_a_statement(app: App, send: Any, engine: sa.Engine, joined: bool) -> None:
     # contract: E1, W3
     texts = [f"{n}" + "\"'" * 250_000 for n in range(20)]  # MariaDB takes 16 MiB, and each quote is two bytes there
-    items = [(Text(text), {"key": text[:2]} if n % 2 else {}) for n, text in enumerate(texts)]
+    items = [send.using(key=text[:2] if n % 2 else None).prepare(Text(text)) for n, text in enumerate(texts)]
     if joined:
         with engine.begin() as conn:
             answers = send.enqueue_many(items, connection=conn)
     else:
         answers = send.enqueue_many(items)
     assert all(answer.created for answer in answers)
-    assert [payload(app, answer.id) for answer in answers] == [send.wire.encode(Text(text)).encode() for text in texts]
+    assert [payload(app, answer.id) for answer in answers] == [
+        send.prepare(Text(text)).request.payload.encode() for text in texts
+    ]
 
 
 @MARIADB

@@ -185,9 +185,9 @@ async def test_sync_and_async_say_the_same(app_factory: Callable[..., App]) -> N
 
 
 def test_the_commands(cli: Callable[..., Result], table: JobTable) -> None:  # contract: H4, O3
-    from rowlock.model.payload.codec import NO_INPUT
+    from support.letters import NO_ARGUMENTS
 
-    row = {"job": "work", "fingerprint": NO_INPUT.fingerprint, "state": "blocked", "error_category": "unknown_job"}
+    row = {"job": "work", "fingerprint": NO_ARGUMENTS, "state": "blocked", "error_category": "unknown_job"}
     first, _ = table.add(2, **row, finished_at=table.now())
     [other] = table.add(**{**row, "job": "telegram"}, finished_at=table.now())
     said = cli("records", "explain", str(first))

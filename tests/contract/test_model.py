@@ -148,10 +148,10 @@ class Machine(RuleBasedStateMachine):
         declared, db = Jobs().declare(job, max_attempts=most, timeout=1), self.db
         requests = [self._request(n, *item) for n, item in enumerate(items)]
         if door == "own":
-            answers = operation.run(db, enqueue(db, declared, requests))
+            answers = operation.run(db, enqueue(db, {declared: requests}))[declared]
         else:
             with self.engine.connect() as caller:
-                answers = operation.run(db, enqueue(db, declared, requests, caller), caller)
+                answers = operation.run(db, enqueue(db, {declared: requests}, caller), caller)[declared]
                 caller.commit() if door == "joined" else caller.rollback()
         before = self.model.records
         if door == "rolled back":
@@ -170,9 +170,9 @@ class Machine(RuleBasedStateMachine):
 
     def _request(self, n: int, key: str | None, priority: int, wait_ms: int | None) -> EnqueueRequest:
         if wait_ms is None or (wait_ms > 0 and n % 2):
-            return EnqueueRequest("null", FINGERPRINT, key, None, wait_ms, priority, "default", None)
+            return EnqueueRequest("{}", FINGERPRINT, key, None, wait_ms, priority, "default", None)
         at = self.clock.time + timedelta(milliseconds=wait_ms)
-        return EnqueueRequest("null", FINGERPRINT, key, at, None, priority, "default", None)
+        return EnqueueRequest("{}", FINGERPRINT, key, at, None, priority, "default", None)
 
     # --- holding ----------------------------------------------------------------------------------------------------
 

@@ -30,7 +30,7 @@ def case(app_factory: Callable[..., App], jobs: Jobs, ping: Any, engine: sa.Engi
 def add(case: TestApp, state: str, *, age: timedelta, ended: timedelta | None = None, **columns: Any) -> int:
     """A record as its row would be, created `age` ago and ended `ended` ago."""
     row: dict[str, Any] = {
-        "job": "ping", "fingerprint": "f" * 64, "payload": "null", "queue": "default", "priority": 100, "state": state,
+        "job": "ping", "fingerprint": "f" * 64, "payload": "{}", "queue": "default", "priority": 100, "state": state,
         "run_at": NOW - age, "attempt": 1, "max_attempts": 3, "timeout_ms": 1_000, "created_at": NOW - age,
         "handed_back": 0, "finished_at": None if ended is None else NOW - ended,
         "lease_expires_at": NOW + HOUR if state == "running" else None,
@@ -152,7 +152,7 @@ def test_what_ended_well_stays_so_whatever_is_swept(case: TestApp, jobs: Jobs) -
 def test_records_stand_at_an_instant_by_the_thousand(case: TestApp) -> None:
     # contract: N3
     row = {
-        "job": "ping", "fingerprint": "f" * 64, "payload": "null", "queue": "default", "priority": 100,
+        "job": "ping", "fingerprint": "f" * 64, "payload": "{}", "queue": "default", "priority": 100,
         "state": "succeeded", "run_at": NOW - 8 * DAY, "attempt": 1, "max_attempts": 3, "timeout_ms": 1_000,
         "created_at": NOW - 8 * DAY, "handed_back": 0, "finished_at": NOW - 8 * DAY,
     }  # fmt: skip

@@ -136,7 +136,7 @@ def test_a_record_is_due_at_its_minute_and_has_the_jobs_policy(office: Office) -
     [row] = office.rows()
     assert (row.job, row.queue, row.priority, row.max_attempts, row.timeout_ms) == ("tick", "cron", 7, 9, 2_500)
     assert (row.run_at, row.created_at, row.state, row.key) == (at("01 12:30"), office.case.now, "pending", None)
-    assert (row.fingerprint, row.payload) == (tick.parameters.fingerprint, "null")
+    assert (row.fingerprint, row.payload) == (tick.parameters.fingerprint, "{}")
     with office.engine.connect() as connection:
         by_hand = connection.exec_driver_sql("SELECT run_at FROM rowlock_job").scalar_one()
     if isinstance(by_hand, str):

@@ -51,7 +51,7 @@ def test_success_ends_the_record_and_clears_the_error_of_an_earlier_attempt(jobs
     row = jobs.row(hold.id)
     assert (row.state, row.finished_at, row.lease_expires_at, row.token) == ("succeeded", now, None, hold.token)
     assert (row.error_category, row.error_class, row.error_summary) == (None, None, None)
-    assert (row.attempt, row.payload) == (1, "null")
+    assert (row.attempt, row.payload) == (1, "{}")
 
 
 def test_a_failure_waits_from_the_settlement_on_and_says_why(jobs: JobTable) -> None:

@@ -106,7 +106,7 @@ class Bench:
 
     async def by_every_path(self, input: Any, **options: Any) -> list[int]:
         """Enqueues it by each door and in each mode; answers the ids."""
-        job, many = self.job, [(input, options), (input, options)]
+        job, many = self.job, [self.job.using(**options).prepare(input)] * 2
         made = [
             job.using(**options).enqueue(input),
             *job.enqueue_many(many),
@@ -296,7 +296,7 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     if not strict and dialect not in {"mariadb", "mysql"}:
         pytest.skip("only mariadb: C61: the others have no mode in which texts are cut off")
     made = bench(Texts)
-    frame = len(made.job.wire.encode(Texts()).encode())
+    frame = len(made.job.prepare(Texts()).request.payload.encode())
 
     def of(size: int) -> Texts:
         width = len(letter.encode())
@@ -357,7 +357,7 @@ def test_a_server_that_takes_only_small_statements(
         conn.exec_driver_sql("SET GLOBAL max_allowed_packet = DEFAULT")
     admin.dispose()
     store = app.databases["default"]
-    stored = [take.wire.decode(store.run(records.payload, each.id)) for each in made]
+    stored = [take.parameters.decode(store.run(records.payload, each.id))["input"] for each in made]
     assert stored == [small] * 6 + [Texts(f"{n}" + "'" * 50_000) for n in range(5)]
     assert sum(count.count for count in app.records.counts()) == 11
 

@@ -7,9 +7,10 @@ from collections.abc import Iterator
 import pytest
 import sqlalchemy as sa
 
-from rowlock import BatchEnded, Jobs
+from rowlock import App, BatchEnded
 from rowlock.store import schema
-from rowlock.store.batches import add, begin, end_batches, keep_open
+from rowlock.store.batches import add, keep_open
+from rowlock.store.jobs.callbacks import begin, end_batches
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.plans import measure
@@ -25,7 +26,7 @@ def table(database: Database) -> Iterator[JobTable]:
 
 def test_a_look_reads_only_what_open_batches_wait_for(table: JobTable, engine: sa.Engine) -> None:
     # contract: P3, K3, S5
-    last = Jobs().declare("last", input=BatchEnded, max_attempts=1, timeout=5)
+    last = App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare()
     with engine.begin() as connection:
         ended = {"job": "last", "request": "{}", "created_at": NOON, "ended_at": NOON}
         for _ in range(MANY // 1_000):

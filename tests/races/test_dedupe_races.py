@@ -60,7 +60,7 @@ class Passing:
     @staticmethod
     def row(charge: Any, key: str, now: Any) -> dict[str, Any]:
         return {
-            "job": "charge", "fingerprint": charge.parameters.fingerprint, "payload": "null", "queue": "default",
+            "job": "charge", "fingerprint": charge.parameters.fingerprint, "payload": "{}", "queue": "default",
             "priority": 100, "run_at": now, "attempt": 1, "max_attempts": 1, "timeout_ms": 30_000, "handed_back": 0,
             "created_at": now, "finished_at": now, "key": key, "state": "succeeded",
         }  # fmt: skip
@@ -195,7 +195,7 @@ def test_two_batches_with_the_same_keys_in_opposite_order(app: App, charge: Any,
     # contract: E5, E4
     # case: C52
     for number in range(15):
-        items: list[Any] = [(None, {"key": f"{number}.{n}"}) for n in range(20)]
+        items: list[Any] = [charge.using(key=f"{number}.{n}").prepare() for n in range(20)]
         start = barrier(2)
 
         def batch(items: list[Any], start: Any = start) -> list[Enqueued]:

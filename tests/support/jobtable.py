@@ -74,7 +74,7 @@ class JobTable:
         """Insert rows as another program or an operator might; answers their ids, in order."""
         now = self.now()
         row = {
-            "job": "a", "fingerprint": FINGERPRINT, "payload": "null", "queue": "default", "priority": 100,
+            "job": "a", "fingerprint": FINGERPRINT, "payload": "{}", "queue": "default", "priority": 100,
             "state": "pending", "run_at": now - timedelta(minutes=1), "attempt": 0, "max_attempts": 5,
             "timeout_ms": 1_000, "created_at": now - timedelta(minutes=1), "handed_back": 0,
         }  # fmt: skip

@@ -30,13 +30,15 @@ def declared(jobs: Jobs, deliver: Callable[[], object] = lambda: None) -> Any:
 
 
 FINGERPRINT = declared(Jobs()).parameters.fingerprint
+NO_ARGUMENTS = Jobs().declare("ping", max_attempts=1, timeout=1).parameters.fingerprint
 
 
 def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:
     """Records as the last attempt leaves them."""
     now = table.now()
     row = {
-        "job": "post", "fingerprint": FINGERPRINT, "payload": '{"to":"a"}', "attempt": 3, "max_attempts": 3,
+        "job": "post", "fingerprint": FINGERPRINT, "payload": '{"letter":{"to":"a"}}', "attempt": 3,
+        "max_attempts": 3,
         "error_class": "builtins.TimeoutError", "error_summary": "x", "run_at": now - timedelta(days=1),
         "created_at": now - timedelta(days=30), "token": "t", "handed_back": 4, "claimed_by": "host:1",
         "claimed_at": now - timedelta(minutes=1),

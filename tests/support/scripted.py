@@ -121,10 +121,11 @@ class Lane:
     def guard(self, service: str) -> ServiceHealth:
         return ServiceHealth(self.outage, self.health.beat(service))
 
-    def record(self, job: Job[Any, Any], payload: str = "null", /, **changes: Any) -> Claimed:
+    def record(self, job: Job[Any, Any], payload: str = "{}", /, **changes: Any) -> Claimed:
         id_ = next(self._ids)
         record = Claimed(
-            id=id_, job=job.name, fingerprint=job.parameters.fingerprint, payload=payload.encode(), key=None, queue="default",
+            id=id_, job=job.name, fingerprint=job.parameters.fingerprint, payload=payload.encode(), key=None,
+            queue="default",
             priority=100, run_at=NOW, attempt=1, max_attempts=job.max_attempts,
             timeout_ms=round(job.timeout.total_seconds() * 1000), headers=None, token=f"token-{id_}", lease_ms=60_000,
             cancelled=False,
@@ -141,7 +142,7 @@ class Lane:
         async with asyncio.timeout(20):
             await self.slots.until(lambda: not self.slots.running and self.slots.open <= 0)
 
-    async def run(self, job: Job[Any, Any], payload: str = "null", /, **changes: Any) -> Settlement:
+    async def run(self, job: Job[Any, Any], payload: str = "{}", /, **changes: Any) -> Settlement:
         """Runs one record to its end, and answers its settlement."""
         before = len(self.settler.given)
         self.start(self.record(job, payload, **changes))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import json
 from dataclasses import dataclass, field, make_dataclass
 from datetime import date, datetime
 from decimal import Decimal
@@ -14,9 +15,10 @@ import msgspec
 import pydantic
 import pytest
 
-from rowlock.model.payload.codec import NO_INPUT, wire_type
+from rowlock.model.payload.codec import wire_type
 from rowlock.model.payload.fingerprint import fingerprint
 from rowlock.model.payload.model_id import Id
+from rowlock.model.payload.parameters import Parameters
 
 T = TypeVar("T")
 Number = NewType("Number", int)
@@ -228,7 +230,6 @@ class Frozen:
 
 def test_known_fingerprints_stay() -> None:  # contract: W4
     """A change here makes every stored record of these schemas unknown: it needs a reason, and a release note."""
-    assert NO_INPUT.fingerprint == "459b691e1fe0979024358682c945b5cd3a4ffdcb184f521bafbb17fbf0066f4e"
     assert of_type(Leaf) == "0f1d3891426a1e34c4c86497ecfc32e71a88cb8f2f5b082361a2bb3dff8ae2f2"
     assert of_type(AsDataclass) == "56692d85079a371e71a0e5cc2becb1286e2c046a9186b75c1414f501c9a67228"
     assert of_type(Node) == "9c0a532f2a954beccdbfd3b4704b6d973fcc62a197b58ffd8e7f38deae478051"
@@ -269,23 +270,65 @@ class Absent(TypedDict):
 def test_a_payload_may_lack_what_has_a_default_now(later: Any) -> None:
     # contract: J10, W5; case: U13
     old, new = wire_type(To, where="job t"), wire_type(later, where="job t")
-    assert old.fingerprint in new.earlier
+    assert fits(To, later)
     found = new.decode(old.encode(To(3)))
     assert found == ({"to": 3} if later is Absent else later(3) if later is not Aliased else Aliased(to=3))
+
+
+def parameters_of(tp: Any) -> Parameters:
+    return Parameters.of_type(tp, "value", where="job t", names={})
+
+
+def fits(old: Any, new: Any) -> bool:
+    return parameters_of(new).can_read(json.loads(parameters_of(old).schema))
 
 
 def test_only_what_has_a_default_may_have_come_later() -> None:
     # contract: J10
     def made(*names: str, **defaults: int) -> Any:
-        fields = [*names, *((name, int, field(default=value)) for name, value in defaults.items())]
-        return wire_type(make_dataclass("Made", [(each, int) if isinstance(each, str) else each for each in fields]),
-                         where="job t")  # fmt: skip
+        fields = [(name, int, field(default=value)) for name, value in defaults.items()]
+        return make_dataclass("Made", [*((name, int) for name in names), *fields])
 
     new = made("a", "b", c=1, d=2, e=3)
-    earlier = {made("a", "b").fingerprint, made("a", "b", "d").fingerprint, made("a", "b", "c", "e").fingerprint}
-    assert new.earlier > earlier
-    assert not new.earlier & {made("a").fingerprint, made("a", "c").fingerprint, made("a", "b", "f").fingerprint}
-    many = made("a", **{f"f{n}": n for n in range(40)})
-    assert made("a", *(f"f{n}" for n in range(40) if n not in {20, 21, 22, 23})).fingerprint in many.earlier
-    more = made("a", **{f"f{n}": n for n in range(80)})
-    assert made("a", *(f"f{n}" for n in range(80) if n != 3)).fingerprint in more.earlier
+    assert [fits(made(*names), new) for names in ("ab", "abd", "abce", "a", "ac", "abf")] == [True] * 3 + [False] * 3
+    large = made("a", **{f"f{n}": n for n in range(80)})
+    assert fits(made("a", *(f"f{n}" for n in range(80) if n % 7)), large)
+
+
+@dataclass
+class Branch:
+    size: int
+    twigs: list[Branch]
+
+
+@dataclass
+class LabelledBranch:
+    size: int | None
+    twigs: list[LabelledBranch]
+    label: str = ""
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (int, int | None), (int, float), (int, int | str), (int | str, int | str | None), (set[int], list[int]),
+        (Literal["a"], Literal["a", "b"]), (Literal["a"], str), (list[To], tuple[Plain, ...]), (Any, UUID), (Any, To),
+        (dict[int, To], dict[int, Plain]), (str | UUID, str | UUID | bytes), (Branch, LabelledBranch), (To, Absent),
+    ],
+)  # fmt: skip
+def test_a_type_fits_a_wider_one_and_not_the_reverse(old: Any, new: Any) -> None:
+    # contract: J10
+    assert (fits(old, new), fits(new, old)) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        (Id[To], Id[Plain]), (Id[To], int), (list[Id[To]], list[Id[Plain] | None]), (int, str), (bool, int),
+        (str, bytes), (str, UUID), (Any, bytes), (Any, list[bytes]), (Any, str | UUID), (str, str | UUID),
+        (dict[str, int], dict[int, int]), (tuple[int, int], tuple[int, int, int]),
+    ],
+)  # fmt: skip
+def test_types_with_the_same_json_and_another_meaning_never_fit(one: Any, other: Any) -> None:
+    # contract: J9 J10
+    assert (fits(one, other), fits(other, one)) == (False, False)

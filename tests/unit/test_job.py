@@ -70,13 +70,13 @@ class Host:
     def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         self.jobs += jobs
 
-    def enqueue(self, job: Any, requests: Any, connection: Any, detached: Any) -> list[Enqueued]:
+    def enqueue_many(self, calls: Any) -> list[Enqueued]:
         self.calls += 1
-        self.written += requests
-        return [Enqueued(number, True, State.PENDING) for number, _ in enumerate(requests, 1)]
+        self.written += [call.request for call in calls]
+        return [Enqueued(number, True, State.PENDING) for number, _ in enumerate(calls, 1)]
 
-    async def aenqueue(self, job: Any, requests: Any, connection: Any, detached: Any) -> list[Enqueued]:
-        return self.enqueue(job, requests, connection, detached)
+    async def aenqueue_many(self, calls: Any) -> list[Enqueued]:
+        return self.enqueue_many(calls)
 
 
 @pytest.fixture
@@ -246,16 +246,12 @@ def test_a_process_of_its_own_is_for_functions_that_block(jobs: Jobs) -> None:  
     [
         (None, "1h", "the return annotation names no result"),
         (Dead | None, "1h", "the return annotation names no result"),
-        (object, "1h", "the result: object"),
         (Secret, "1h", "is a secret"),
-        (int | str, "1h", r"union other than X \| None is refused"),
-        (set[int], "1h", "the result: set"),
         (int, "soon", "keep_result is 'soon'; write a number"),
         (int, "0s", "keep_result is 0, which is out of bounds"),
         (int, 0.5, "keep_result is .* out of bounds"),
         (int, "11y", "keep_result is .* out of bounds"),
         (int, ["1h"], "keep_result is of type list"),
-        (int, None, 'to keep a job\'s result, declare the job with keep_result="1h"'),
     ],
 )
 def test_a_result_that_cannot_be_kept_is_refused_at_the_declaration(returns: Any, keep: Any, words: str) -> None:
@@ -333,9 +329,8 @@ def test_a_program_that_is_run_names_its_jobs_as_those_who_import_it(module: dic
 def test_a_handler_takes_nothing_an_input_a_context_or_both(kind: str, text: str, arguments: tuple[str, ...]) -> None:
     # contract: J3
     job = declared(text.replace("def handler", f"{kind}def handler"))
-    assert job.arguments("input", "ctx") == arguments
+    assert job.parameters.call(lambda *args: args, dict.fromkeys(job.parameters.names, "input"), "ctx") == arguments
     assert job.wants_context == ("ctx" in arguments)
-    assert job.takes_input == ("input" in arguments)
     assert job.is_async == bool(kind)
 
 
@@ -354,7 +349,7 @@ def test_the_input_may_be_a_single_value(jobs: Jobs, host: Host) -> None:
     def by_id(ctx: Context, order: Id[Invoice]) -> None: ...
 
     @jobs.job(**POLICY)
-    def by_customer(customer: Id[Customer]) -> None: ...
+    def by_customer(order: Id[Customer]) -> None: ...
 
     @jobs.job(**POLICY)
     def many(pairs: list[tuple[str, Decimal]] | None) -> None: ...
@@ -362,40 +357,38 @@ def test_the_input_may_be_a_single_value(jobs: Jobs, host: Host) -> None:
     send_invoice.enqueue(7)
     many.enqueue([("a", Decimal("1.50"))])
     many.enqueue(None)
-    assert [request.payload for request in host.written] == ["7", '[["a","1.50"]]', "null"]
-    assert send_invoice.decode(send_invoice.fingerprints[0], b"7") == 7
-    assert by_id.arguments(7, "ctx") == ("ctx", 7)
-    assert jobs.declare("remote", input=int, **POLICY).fingerprints == send_invoice.fingerprints
+    assert [request.payload for request in host.written] == [
+        '{"order":7}',
+        '{"pairs":[["a","1.50"]]}',
+        '{"pairs":null}',
+    ]
+    assert send_invoice.decode(send_invoice.fingerprints[0], b'{"order":7}') == {"order": 7}
+    assert jobs.declare("remote", signature=send_invoice.handler, **POLICY).fingerprints == send_invoice.fingerprints
     assert len({job.fingerprints for job in (send_invoice, by_id, by_customer)}) == 3, "ids of two models are two types"
-    with pytest.raises(EncodeTypeError, match="int: needs an int, not a value of type str"):
+    with pytest.raises(EncodeTypeError, match="parameter order: needs an int, not a value of type str"):
         send_invoice.enqueue("7")  # type: ignore[arg-type]
-    with pytest.raises(EnqueueTypeError, match="the input is missing; this job takes int"):
+    with pytest.raises(EnqueueTypeError, match="parameter 'order' is missing"):
         send_invoice.enqueue()  # type: ignore[misc]
     with pytest.raises(EncodeError, match="out of range"):
         send_invoice.enqueue(2**63)
 
 
-def test_many_inputs_that_are_tuples_are_given_as_pairs(jobs: Jobs, host: Host) -> None:
+def test_a_tuple_among_many_is_the_first_argument(jobs: Jobs, host: Host) -> None:
     # contract: J3 E1
     @jobs.job(**POLICY)
-    def move(place: tuple[int, int]) -> None: ...
+    def move(to: tuple[int, int]) -> None: ...
 
-    move.enqueue((1, 2))
-    move.enqueue_many([((3, 4), {}), move.using(key="k").prepare((5, 6))])
-    assert [(request.payload, request.key) for request in host.written] == [
-        ("[1,2]", None), ("[3,4]", None), ("[5,6]", "k"),
-    ]  # fmt: skip
-    with pytest.raises(EnqueueTypeError, match=r"item 0: a tuple must be a pair.*write \(input, \{\}\)"):
-        move.enqueue_many([(1, 2)])
+    move.enqueue_many([(3, 4), move.using(key="k").prepare((5, 6))])
+    assert [(each.payload, each.key) for each in host.written] == [('{"to":[3,4]}', None), ('{"to":[5,6]}', "k")]
 
 
 def test_an_earlier_input_may_become_a_single_value(jobs: Jobs) -> None:
     # contract: J10 J3
     upgrades: Any = ((OldPublish, lambda old: old.article), (str, lambda old: old))
     job = jobs.declare("news.publish", input=int, **POLICY, accepts=upgrades)
-    assert job.decode(job.fingerprints[1], b'{"article":1}') == 1
-    with pytest.raises(TypeError, match="must return the present input type: int: needs an int, not a value of type s"):
-        job.decode(job.fingerprints[2], b'"1"')
+    assert job.decode(job.fingerprints[1], b'{"old":{"article":1}}') == {"_input": 1}
+    with pytest.raises(TypeError, match=r"must return .* first argument: .* needs an int, not a value of type s"):
+        job.decode(job.fingerprints[2], b'{"old":"1"}')
 
 
 def test_types_may_be_local_to_a_function(jobs: Jobs) -> None:
@@ -411,7 +404,7 @@ def test_types_may_be_local_to_a_function(jobs: Jobs) -> None:
     @jobs.job(**POLICY)
     def job(input: Local, ctx: Context) -> Retry | None: ...
 
-    assert job.wire.payload_class is Local
+    assert job.fields == ("input", "inner")
 
 
 def test_types_may_come_from_the_handlers_closure() -> None:
@@ -426,7 +419,7 @@ def test_types_may_come_from_the_handlers_closure() -> None:
 
         return handler
 
-    assert Jobs().job(**POLICY)(make()).takes_input
+    assert Jobs().job(**POLICY)(make()).parameters.names
 
 
 @pytest.mark.parametrize(
@@ -445,31 +438,20 @@ def test_it_returns_none_or_outcomes(annotation: Any) -> None:
     assert Jobs().job(**POLICY)(handler)
 
 
-@pytest.mark.parametrize("annotation", [int, str | None, Retry | int, object, Any, list[Retry], dict, "list[Ack]"])
-def test_other_return_annotations_are_refused(annotation: Any) -> None:
+@pytest.mark.parametrize("annotation", [int, str | None, Retry | int, object, Any, list[Retry], dict, "Unknown"])
+def test_any_other_return_annotation_is_accepted(annotation: Any) -> None:
     # contract: J3
     def handler() -> None: ...
 
     handler.__annotations__["return"] = annotation
-    with pytest.raises(
-        DeclarationTypeError, match=r"the return annotation has .*, but a handler returns None or an outcome"
-    ):
-        Jobs().job(**POLICY)(handler)
+    assert Jobs().job(**POLICY)(handler).kept_result is None
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("def handler(a: Publish, b: OldPublish) -> None: ...", "'a', 'b' are 2 inputs"),
-        ("def handler(a: Context, b: Context) -> None: ...", "'a' and 'b' are both a Context"),
-        ("def handler(a) -> None: ...", "parameter 'a' has no annotation"),
-        ("def handler(a: Publish = None) -> None: ...", "has a default"),
-        ("def handler(*a: Publish) -> None: ...", "takes any number of arguments"),
-        ("def handler(**a: Publish) -> None: ...", "takes any keyword arguments"),
-        ("def handler(*, a: Publish) -> None: ...", "is keyword-only"),
-        ("def handler(a: set[int]) -> None: ...", "parameter 'a': set.*: a set has no order"),
-        ("def handler(a: Any) -> None: ...", "parameter 'a': "),
-        ("def handler(a: None) -> None: ...", "parameter 'a' is None"),
+        ("def handler(a: Context, b: Context) -> None: ...", "parameter b: a job takes at most one Context"),
+        ("def handler(a: None) -> None: ...", "parameter a: None alone"),
         ("def handler(a: 'Nowhere') -> None: ...", "'a' names 'Nowhere', which isn't defined"),
         ("def handler(a: '1 +') -> None: ...", "the annotation of parameter 'a' can't be read"),
         ("def handler() -> None: yield", "a generator can't be a handler"),
@@ -506,7 +488,7 @@ def test_a_decorated_handler_is_read_through_its_wrapper(jobs: Jobs) -> None:
     @traced
     def job(ctx: Context, input: Publish) -> None: ...
 
-    assert (job.arguments(1, 2), job.is_async) == ((2, 1), False)
+    assert (job.caller(100)({"input": 1}, 2), job.wants_context, job.is_async) == (None, True, False)
 
     async def later(input: Publish) -> None: ...
 
@@ -538,8 +520,8 @@ def test_other_ways_to_declare_a_job_lead_to_the_right_one(owner: Any) -> None:
     # contract: J1; case: U23
     def clean() -> None: ...
 
-    rule = r"declare a job with @app\.job\(max_attempts=5, timeout=30\)"
-    for decorate in (owner.job, owner.task, owner.actor):
+    rule = r"declare a job with @app\.job"
+    for decorate in (owner.task, owner.actor):
         with pytest.raises(DeclarationTypeError, match=rf"function 'clean' \(.*test_job.py:\d+\): {rule}"):
             decorate(clean)
     with pytest.raises(DeclarationTypeError, match=rule):
@@ -561,14 +543,14 @@ def test_a_job_shows_its_name_and_place_and_is_equal_to_itself_only(publish: Job
 
 def test_a_declared_job_has_the_same_limits_and_fingerprint(jobs: Jobs, publish: Job[Publish, Any]) -> None:
     # contract: J8
-    remote = jobs.declare("media.render", input=Publish, **POLICY)
+    remote = jobs.declare("media.render", signature=publish.handler, **POLICY)
     assert remote.fingerprints == publish.fingerprints
     assert not remote.has_handler
     with pytest.raises(DeclarationError, match=r"'media.render' \(.*test_job.py:\d+\) is declared without a handler"):
         _ = remote.handler
     with pytest.raises(DeclarationError, match=r"job 'media.render' \(.*test_job.py:\d+\): max_attempts is 0"):
         jobs.declare("media.render", input=Publish, max_attempts=0, timeout=1)
-    assert not jobs.declare("media.clock", **POLICY).takes_input
+    assert not jobs.declare("media.clock", **POLICY).parameters.names
 
 
 # --- groups (J11) --------------------------------------------------------------------------------------------
@@ -625,11 +607,11 @@ def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None
     # contract: J10
     job = accepting(lambda old: Publish(old.article, "old"))
     present, earlier = job.fingerprints
-    assert [job.knows(each) for each in (present, earlier, "0" * 64)] == [True, True, False]
-    assert job.decode(earlier, b'{"article":1}') == Publish(1, "old")
-    assert job.decode(present, '{"article":1,"channel":"new"}') == Publish(1, "new")
+    assert [job.knows(each, {}) for each in (present, earlier, "0" * 64)] == [True, True, False]
+    assert job.decode(earlier, b'{"old":{"article":1}}') == {"_input": Publish(1, "old")}
+    assert job.decode(present, '{"_input":{"article":1,"channel":"new"}}') == {"_input": Publish(1, "new")}
     with pytest.raises(CorruptPayload):
-        job.decode(earlier, b'{"article":1,"channel":"web"}')
+        job.decode(earlier, b'{"input":{"article":1,"channel":"web"}}')
     with pytest.raises(LookupError):
         job.decode("0" * 64, b"{}")
 
@@ -637,7 +619,7 @@ def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None
 def test_a_job_may_once_have_had_no_input() -> None:
     # contract: J10
     job = accepting(lambda _: Publish(0), old=None)
-    assert job.decode(job.fingerprints[1], b"null") == Publish(0)
+    assert job.decode(job.fingerprints[1], b"{}") == {"_input": Publish(0)}
 
 
 def test_a_failing_upgrade_passes_its_error_on() -> None:
@@ -647,16 +629,14 @@ def test_a_failing_upgrade_passes_its_error_on() -> None:
 
     job = accepting(upgrade)
     with pytest.raises(ZeroDivisionError):
-        job.decode(job.fingerprints[1], b'{"article":1}')
+        job.decode(job.fingerprints[1], b'{"old":{"article":1}}')
 
 
 def test_an_upgrade_to_something_else_is_an_error() -> None:
     # contract: J10
     job = accepting(lambda old: old)
-    with pytest.raises(
-        TypeError, match=r"must return the present input type: Publish: needs a Publish, not .* OldPublish"
-    ):
-        job.decode(job.fingerprints[1], b'{"article":1}')
+    with pytest.raises(TypeError, match=r"must return .* first argument: .* needs a Publish, not .* OldPublish"):
+        job.decode(job.fingerprints[1], b'{"old":{"article":1}}')
 
 
 @dataclass
@@ -672,13 +652,13 @@ async def _upgrade_later(old: OldPublish) -> Publish:
 @pytest.mark.parametrize(
     ("accepts", "words"),
     [
-        (((SameShape, print),), "SameShape, but another input type of the job has the same schema"),
+        (((SameShape, print),), "another signature of the job has the same schema"),
         (
             ((OldPublish, print), (OldPublish, print)),
-            "OldPublish, but another input type of the job has the same schema",
+            "another signature of the job has the same schema",
         ),
         (((OldPublish, _upgrade_later),), "async function as an upgrade"),
-        (((object, print),), "accepts: object"),
+        (((Secret, print),), "accepts: .* is a secret"),
     ],
 )
 def test_bad_earlier_inputs_are_refused(accepts: Any, words: str) -> None:
@@ -695,7 +675,7 @@ def test_a_plain_enqueue_takes_the_jobs_own_policy(publish: Job[Publish, Any], h
     assert publish.enqueue(Publish(1)) == Enqueued(1, True, State.PENDING)
     (request,) = host.written
     assert request == EnqueueRequest(
-        '{"article":1,"channel":"web"}', publish.parameters.fingerprint, None, None, None, 7, "news", None
+        '{"input":{"article":1,"channel":"web"}}', publish.parameters.fingerprint, None, None, None, 7, "news", None
     )
 
 
@@ -713,6 +693,9 @@ def test_every_option_reaches_the_record(publish: Job[Publish, Any], host: Host)
     ("delay", "delay_ms"),
     [
         (0, 0),
+        (-1, 0),
+        (timedelta(days=-1), 0),
+        ("5m", 300_000),
         (1.5, 1500),
         (timedelta(hours=1), 3_600_000),
         (timedelta(microseconds=1), 1),
@@ -752,7 +735,6 @@ def test_keys_up_to_the_bound_are_kept_as_they_are(publish: Job[Publish, Any], h
         ({"key": "é" * 513}, "key has 1,026 bytes"),
         ({"key": "a\0b"}, "key is .* NUL"),
         ({"key": "\ud800"}, "key is .* lone surrogate"),
-        ({"delay": -0.001}, "delay is .*out of bounds"),
         ({"delay": timedelta(days=3654)}, "delay is .*out of bounds"),
         ({"delay": float("inf")}, "delay is inf"),
         ({"delay": 1, "run_at": datetime(2027, 1, 1, tzinfo=UTC)}, "exclude each other"),
@@ -782,7 +764,7 @@ def test_options_out_of_bounds_are_refused_before_any_write(
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        ({"key": 5}, "key is 5, not a str"),
+        ({"key": 5.5}, "key is 5.5, not a str"),
         ({"key": b"k"}, "key is an object of type bytes"),
         ({"delay": b"1h"}, "delay is of type .*, not a timedelta"),
         ({"delay": True}, "delay is of type .*, not a timedelta"),
@@ -821,25 +803,25 @@ def test_a_wrong_input_is_refused_before_any_write(publish: Job[Publish, Any], h
     for wrong in (OldPublish(1), None, {"article": 1}, Publish("1"), Publish):
         with pytest.raises(EncodeTypeError, match=r"job 'news\.publish': "):
             publish.enqueue(wrong)
-    with pytest.raises(EncodeError, match=r"job 'news\.publish': Publish\.article"):
+    with pytest.raises(EncodeError, match=r"job 'news\.publish': parameter input\.article"):
         publish.enqueue(Publish(2**63))
-    with pytest.raises(TypeError, match="the input is missing"):
+    with pytest.raises(TypeError, match="parameter 'input' is missing"):
         publish.enqueue()
     assert host.calls == 0
 
 
-def test_several_values_are_refused_with_the_way_to_write_them(publish: Any, host: Host) -> None:
+def test_too_many_arguments_are_refused(publish: Any, host: Host) -> None:
     # contract: W2 E1
-    with pytest.raises(EnqueueTypeError, match=r"2 values are given.*dataclass"):
+    with pytest.raises(EnqueueTypeError, match=r"takes 1 positional argument, but got 2; its parameters are input"):
         publish.enqueue(1, "news")
-    with pytest.raises(EnqueueTypeError, match=r"2 values are given.*dataclass"):
+    with pytest.raises(EnqueueTypeError, match=r"takes 1 positional argument, but got 2; its parameters are input"):
         asyncio.run(publish.aenqueue(1, "news"))
     assert host.calls == 0
 
 
 def test_a_payload_is_bounded_in_bytes(publish: Job[Publish, Any], host: Host) -> None:
     # contract: W3
-    frame = len('{"article":1,"channel":""}')
+    frame = len('{"input":{"article":1,"channel":""}}')
     publish.enqueue(Publish(1, "x" * (1000 - frame)))
     for channel in ("x" * (1001 - frame), "é" * 500):
         with pytest.raises(EncodeError, match=r"has 1,\d\d\d bytes, more than job.payload_max of 1,000") as caught:
@@ -853,8 +835,8 @@ def test_a_job_without_input_takes_none(jobs: Jobs, host: Host) -> None:
     job = jobs.declare("clean", **POLICY)
     job.enqueue()
     job.using(key="once").enqueue()
-    assert [(request.payload, request.key) for request in host.written] == [("null", None), ("null", "once")]
-    with pytest.raises(EnqueueTypeError, match=r"takes no input.*was given a value of type Publish"):
+    assert [(request.payload, request.key) for request in host.written] == [("{}", None), ("{}", "once")]
+    with pytest.raises(EnqueueTypeError, match=r"takes 0 positional arguments, but got 1"):
         job.enqueue(Publish(1))
 
 
@@ -873,11 +855,6 @@ def test_many_are_one_call_in_order(publish: Job[Publish, Any], host: Host) -> N
     ("item", "error"),
     [
         (OldPublish(1), EncodeTypeError),
-        ((Publish(1), {"key": ""}), EnqueueValueError),
-        ((Publish(1), {"dealy": 1}), EnqueueTypeError),
-        ((Publish(1), {"connection": None}), EnqueueTypeError),
-        ((Publish(1), "key"), EnqueueTypeError),
-        ((Publish(1),), EnqueueTypeError),
         (None, EncodeTypeError),
     ],
 )

@@ -21,7 +21,7 @@ import pytest
 from typing_extensions import TypeAliasType
 
 from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EncodeTypeError
-from rowlock.model.payload.codec import NO_INPUT, wire_type
+from rowlock.model.payload.codec import wire_type
 from rowlock.model.payload.containers import NESTING_LIMIT
 
 T = TypeVar("T")
@@ -476,14 +476,3 @@ def test_one_type_is_compiled_once() -> None:
     assert wire_type(Box[int], where="job b").payload_class is Box
     unhashable: Callable[..., Any] = wire_type
     assert unhashable(Annotated[Node, []], where="job b").fingerprint == first.fingerprint
-
-
-def test_no_input() -> None:  # contract: J3
-    assert wire_type(None, where="job t") is NO_INPUT
-    assert NO_INPUT.payload_class is None
-    assert NO_INPUT.encode(None) == "null"
-    assert NO_INPUT.decode(b"null") is None
-    with pytest.raises(EncodeTypeError, match="takes no input"):
-        NO_INPUT.encode(Node(1))  # type: ignore[arg-type]
-    with pytest.raises(CorruptPayload, match="takes no input"):
-        NO_INPUT.decode("{}")

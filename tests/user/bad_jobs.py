@@ -27,7 +27,7 @@ app = App()
 
 
 @jobs.job(max_attempts=5, timeout=30)
-async def publish(input: Publish, ctx: Context) -> None: ...
+async def publish(ctx: Context, input: Publish) -> None: ...
 
 
 @jobs.job(max_attempts=5, timeout=30)

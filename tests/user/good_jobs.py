@@ -77,7 +77,7 @@ jobs = Jobs(database="default")
 
 
 @jobs.job(max_attempts=5, timeout=30, name="news.publish", aliases=("publish",), backoff=Backoff(base=1, cap=300))
-async def publish(input: Publish, ctx: Context) -> None:
+async def publish(ctx: Context, input: Publish) -> None:
     if ctx.attempt > 1:
         raise Snooze(60)
 
@@ -107,7 +107,7 @@ async def archive(ctx: Context, article: Id[Article]) -> None: ...
 
 
 @jobs.job(max_attempts=3, timeout=30)
-def greet(names: list[str], ctx: Context) -> None: ...
+def greet(ctx: Context, names: list[str]) -> None: ...
 
 
 @jobs.job(max_attempts=1, timeout=1)
@@ -198,7 +198,7 @@ async def enqueues_async(
 
 async def handlers(ctx: Context) -> None:
     """The plain function, for unit tests."""
-    assert_type(await publish.handler(Publish(1), ctx), None)
+    assert_type(await publish.handler(ctx, Publish(1)), None)
     assert_type(cleanup.handler(), None)
     assert_type(render.handler(ctx, Render(page=1)), Dead | None)
     assert_type(await tick.handler(ctx), Retry | Drop | None)
@@ -255,7 +255,7 @@ async def operates_async(session: AsyncSession) -> None:
 
 
 @jobs.job(max_attempts=3, timeout=30, keep_result="1h")
-def measure(input: Render, ctx: Context) -> list[int]:
+def measure(ctx: Context, input: Render) -> list[int]:
     ctx.progress(3, 10, "page 3")
     return [input.page]
 

@@ -22,7 +22,7 @@ class Publish:
 
 
 @app.job(max_attempts=5, timeout=30)
-def publish(input: Publish, ctx: Context) -> None: ...
+def publish(ctx: Context, input: Publish) -> None: ...
 
 
 @app.job(max_attempts=5, timeout=30)
@@ -71,8 +71,8 @@ async def test_cases(engine: Engine, aengine: AsyncEngine, connection: Connectio
 
 
 def test_the_handler_alone() -> None:
-    publish.handler(Publish(1), context(attempt=2))
-    publish.handler(Publish(1), context(publish, stop_reason=StopReason.DEADLINE))
+    publish.handler(context(attempt=2), Publish(1))
+    publish.handler(context(publish, stop_reason=StopReason.DEADLINE), Publish(1))
     send.handler({"id": 1}, context(send, id="a row's", key="accounts-7"))
     with fault("claimed", RuntimeError()):
         pass

@@ -88,7 +88,7 @@ def engine() -> sa.Engine:
 
 
 @jobs.job(name="news.publish", max_attempts=8, timeout=TIMEOUT_S, lease=LEASE_S, backoff=Backoff(base=0.1, cap=1))
-def publish(input: Publish, ctx: Context) -> None:
+def publish(ctx: Context, input: Publish) -> None:
     """Write an article's page, then note in its row which attempt did it."""
     with Session(engine()) as session:
         article = session.get_one(Article, input.article)

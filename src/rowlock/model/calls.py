@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 from rowlock.errors import EnqueueTypeError, EnqueueValueError, WrongDatabase
 from rowlock.model.job import Call, ConfiguredJob, Job
@@ -50,7 +50,7 @@ def shared_connection(
 
 def callback_of(then: object) -> Call:
     """Return the `then` of a batch as a call. Raises EnqueueTypeError, EnqueueValueError."""
-    call = cast("ConfiguredJob[...]", then).prepare() if isinstance(then, ConfiguredJob) else then
+    call = then.prepare() if isinstance(then, ConfiguredJob) else then
     if not isinstance(call, Call):
         raise EnqueueTypeError(f"app.batch: then is a {type(call).__name__}; give a job, or job.prepare(…)")
     if call.request.key is not None or call.request.batch is not None:

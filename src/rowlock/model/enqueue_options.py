@@ -14,7 +14,7 @@ import msgspec
 
 from rowlock.errors import EnqueueTypeError, EnqueueValueError
 from rowlock.model.batches import HEADER, Batch
-from rowlock.model.durations import MAX_DELAY, MILLISECOND, whole_ms
+from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
 from rowlock.model.settlement import State
 from rowlock.model.validation import (
     ENQUEUEING,
@@ -51,8 +51,9 @@ class EnqueueOptions(TypedDict, total=False):
     not blank. An int or a UUID is used as its string."""
     run_at: datetime | None
     """When the record is due: a datetime with a time zone, at most 9999-12-31. In the past means now."""
-    delay: timedelta | float | None
-    """How long until the record is due: a timedelta or seconds, 0..10 years. Give `run_at` or `delay`, not both."""
+    delay: Duration | None
+    """How long until the record is due: a timedelta, seconds or "5m", up to 10 years. Negative means now. Give `run_at`
+    or `delay`, not both."""
     timeout: Duration | None
     """The timeout of each attempt, with the bounds of a job's. A transactional job's own can only be shortened."""
     priority: int | None

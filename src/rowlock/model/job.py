@@ -268,7 +268,7 @@ class ConfiguredJob(Generic[P]):
         return await self._app().aenqueue_many(self._prepare_many(items, connection, detached, batch))
 
     def _app(self) -> Enqueuer:
-        return self._job._app()  # noqa: SLF001 - a job overrides this method
+        return self._job._app()  # noqa: SLF001 - a job overrides this  # pyright: ignore[reportPrivateUsage]
 
     def _read(self, options: Mapping[str, Any]) -> dict[str, Any]:
         job = self._job

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from types import FunctionType
 from typing import Any, Literal, NamedTuple, TypedDict, cast, get_type_hints
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
@@ -223,7 +224,7 @@ def _accepts(value: object, *, job: str) -> tuple[Earlier, ...]:
         raise DeclarationTypeError(f"{job}: accepts is {shown(value)}; {usage}")
     pairs: list[Earlier] = []
     for pair in cast("Sequence[object]", value):
-        if callable(pair) and not isinstance(pair, type):
+        if isinstance(pair, FunctionType):
             pairs.append(pair)
             continue
         if not isinstance(pair, tuple) or len(cast("tuple[object, ...]", pair)) != 2:

@@ -39,7 +39,7 @@ _ACCEPTED = (
     "Any, or unions, collections and payload classes of these"
 )
 _REFUSED: dict[Any, str] = {
-    abc.Callable: "a callable can't be stored; pass a name that the handler knows",
+    get_origin(abc.Callable[..., Any]): "a callable can't be stored; pass a name that the handler knows",
     type(None): "None alone has no value to store; leave it out, or make it optional",
     None: "None alone has no value to store; leave it out, or make it optional",
 }

@@ -166,7 +166,7 @@ def is_mapped(cls: type) -> bool:
 def why_forbidden(cls: type) -> str | None:
     """Say why a secret or an ORM object is never stored. Return None for other classes."""
     bases = {(base.__module__, base.__name__) for base in cls.__mro__}
-    if issubclass(cls, Secret) or bases & _SECRETS:
+    if Secret in cls.__mro__ or bases & _SECRETS:
         name = f"{cls.__module__.partition('.')[0]}.{cls.__name__}"
         return f"{name} is a secret, and payloads are readable; pass a reference to it instead"
     if is_mapped(cls) or ("django.db.models.base", "Model") in bases:

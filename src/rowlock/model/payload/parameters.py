@@ -138,7 +138,7 @@ class Parameters(WireType[Arguments]):
             except Misfit:  # a sentinel means "no value"
                 values[name] = None
         if self.first and self.fields:
-            first = values[self.first] or {}
+            first: Arguments = values[self.first] or {}
             values |= {name: first.get(name) for name in self.fields if self.is_field(name)}
         return values
 

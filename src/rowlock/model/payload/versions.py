@@ -38,12 +38,13 @@ class Versions:
             self._accept(each, names)
         self._readers: dict[str, str | None] = {each: each for each in self.declared}
 
-    def _accept(self, earlier: Earlier, names: Mapping[str, Any]) -> None:
+    def _accept(self, earlier: Any, names: Mapping[str, Any]) -> None:
         where = f"{self._job}: accepts"
-        function = earlier[1] if isinstance(earlier, tuple) else earlier
+        is_pair = issubclass(earlier.__class__, tuple)
+        function = earlier[1] if is_pair else earlier
         if inspect.iscoroutinefunction(function):
             raise DeclarationError(f"{where} has an async function as an upgrade; make it sync")
-        if isinstance(earlier, tuple):
+        if is_pair:
             old = Parameters.of_type(earlier[0], self.present.first or UNNAMED, where=where, names=names)
             upgrade = _Upgrade(old, function if old.names else lambda: function(None))
         else:

@@ -35,9 +35,17 @@ class JobPolicy(Protocol):
 
     name: str
     names: tuple[str, ...]
-    max_attempts: int
-    timeout_ms: int
     dedupe_ms: int
+
+    @property
+    def max_attempts(self) -> int:
+        """The attempts of each record."""
+        ...
+
+    @property
+    def timeout_ms(self) -> int:
+        """The timeout of a record that has none of its own."""
+        ...
 
 
 class Insertion:
