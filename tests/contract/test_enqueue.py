@@ -66,7 +66,7 @@ async def test_every_door_writes_the_same_record(app: App, send: Any, engine: sa
     found = rows(engine, "id, job, payload, queue, priority, state, attempt, max_attempts, timeout_ms, headers")
     assert [row[0] for row in found] == [answer.id for answer in answers]
     assert {tuple(row[1:]) for row in found} == {
-        ("send", '{"text":"a"}', "mail", 7, "pending", 0, 3, 30_000, '{"trace":"é"}')
+        ("send", '{"input":{"text":"a"}}', "mail", 7, "pending", 0, 3, 30_000, '{"trace":"é"}')
     }
 
 
@@ -92,7 +92,7 @@ def test_many_keep_their_order_and_answer_each_item(app: App, send: Any, engine:
     assert answers[2].id == there.id
     assert answers[4].id == answers[1].id
     payloads = {row[0]: row[1] for row in rows(engine, "id, payload")}
-    assert [payloads[answers[n].id] for n in (0, 1, 3, 5)] == [f'{{"text":"{n}"}}' for n in (0, 1, 3, 5)]
+    assert [payloads[answers[n].id] for n in (0, 1, 3, 5)] == [f'{{"input":{{"text":"{n}"}}}}' for n in (0, 1, 3, 5)]
 
 
 def test_thousands_at_once_are_whole_or_not_there(app: App, send: Any, engine: sa.Engine) -> None:
@@ -102,7 +102,7 @@ def test_thousands_at_once_are_whole_or_not_there(app: App, send: Any, engine: s
     assert [answers[n].id for n in range(2_400, 2_500)] == [answers[n].id for n in range(100)]
     assert len(rows(engine)) == 2_400
     payloads = {row[0]: row[1] for row in rows(engine, "id, payload")}
-    assert all(payloads[answers[n].id] == f'{{"text":"{n}"}}' for n in range(2_400))
+    assert all(payloads[answers[n].id] == f'{{"input":{{"text":"{n}"}}}}' for n in range(2_400))
 
 
 def test_one_invalid_item_refuses_the_whole_call_before_any_write(app: App, send: Any, engine: sa.Engine) -> None:
@@ -259,10 +259,10 @@ def test_a_payload_up_to_the_bound_is_kept_whole_and_a_larger_one_refused(
     app: App, send: Any, engine: sa.Engine
 ) -> None:
     # contract: W3
-    for size in (65_535, 65_536, 70_000, 1_048_576 - len('{"text":""}')):
+    for size in (65_535, 65_536, 70_000, 1_048_576 - len('{"input":{"text":""}}')):
         send.enqueue(Text("x" * size))
     assert [len(row[0]) for row in rows(engine, "payload")][-1] == 1_048_576
-    for text in ("x" * (1_048_577 - len('{"text":""}')), "é" * 600_000, "x" * 5_242_880):
+    for text in ("x" * (1_048_577 - len('{"input":{"text":""}}')), "é" * 600_000, "x" * 5_242_880):
         with pytest.raises(EncodeError, match="payload_max"):
             send.enqueue(Text(text))
     assert len(rows(engine)) == 4

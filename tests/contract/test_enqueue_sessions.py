@@ -257,7 +257,9 @@ def test_ids_are_right_where_each_row_commits_by_itself(
                 " (job, fingerprint, payload, max_attempts, timeout_ms) VALUES ('other', 'f', 'null', 1, 1); END"
             )
         answers = send.enqueue_many([Text(str(n)) for n in range(5)], connection=conn)
-        assert [payload(app, answer.id) for answer in answers] == [f'{{"text":"{n}"}}'.encode() for n in range(5)]
+        assert [payload(app, answer.id) for answer in answers] == [
+            f'{{"input":{{"text":"{n}"}}}}'.encode() for n in range(5)
+        ]
 
 
 def test_a_given_engine_stays_as_it_is(app_factory: AppFactory, database: Database) -> None:

@@ -387,7 +387,9 @@ def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[...,
 
 
 @pytest.mark.parametrize(
-    "payload", ['{"a":"S3CR3T"}', '{"a":1,"extra":"S3CR3T"}', "{}"], ids=["type", "extra", "missing"]
+    "payload",
+    ['{"input":{"a":"S3CR3T"}}', '{"input":{"a":1,"extra":"S3CR3T"}}', "{}"],
+    ids=["type", "extra", "missing"],
 )
 def test_a_payload_that_does_not_fit_its_fingerprint_is_corrupt_and_shows_no_value(
     version: Callable[..., Version], payload: str, caplog: pytest.LogCaptureFixture

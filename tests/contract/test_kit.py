@@ -193,7 +193,7 @@ def test_a_drain_goes_through_the_production_code(news: News, opened: Opened) ->
             "failed",
             "LookupError",
         )
-        assert row.payload == '{"id":1,"channel":"web"}'
+        assert row.payload == '{"input":{"id":1,"channel":"web"}}'
         t.advance(minutes=5)
         assert t.drain() == 1
         [row] = rows(t)

@@ -465,7 +465,7 @@ async def test_what_it_enqueues_on_its_connection_is_part_of_it(
     async with live.worker():
         await live.ended(job.enqueue(Charge("one")))
         await wait_until_async(lambda: any(row.job == "mail" and row.state == "succeeded" for row in live.rows()))
-    assert [row.payload for row in live.rows() if row.job == "mail"] == ['{"what":"2"}']
+    assert [row.payload for row in live.rows() if row.job == "mail"] == ['{"input":{"what":"2"}}']
 
 
 @KINDS
@@ -535,7 +535,7 @@ async def test_a_failure_hook_can_enqueue_what_the_handler_had_enqueued(
     async with live.worker():
         await live.ended(job.enqueue(Charge("one")))
         await wait_until_async(lambda: any(row.job == "mail" and row.state == "succeeded" for row in live.rows()))
-    assert [row.payload for row in live.rows() if row.job == "mail"] == ['{"what":"hook"}']
+    assert [row.payload for row in live.rows() if row.job == "mail"] == ['{"input":{"what":"hook"}}']
 
 
 async def test_an_error_that_is_its_own_cause_fails_the_attempt(live: Live, receipts: Callable[[], list[str]]) -> None:

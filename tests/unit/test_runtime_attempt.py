@@ -50,7 +50,7 @@ async def test_a_sync_and_an_async_handler_succeed_and_free_their_slots() -> Non
 
     lane = Lane(jobs)
     for job in (in_loop, in_thread):
-        assert (await lane.run(job, '{"n":1}')).state is State.SUCCEEDED
+        assert (await lane.run(job, '{"input":{"n":1}}')).state is State.SUCCEEDED
     assert threads[0] is threading.current_thread()
     assert threads[1].name.startswith("rowlock-job")
     assert not lane.slots.running
@@ -296,8 +296,8 @@ async def test_a_record_that_can_not_be_run_is_blocked_and_keeps_its_attempt() -
     cases = {
         Category.UNKNOWN_JOB: await lane.run(takes, job="another"),
         Category.SCHEMA_MISMATCH: await lane.run(takes, fingerprint="f" * 64),
-        Category.CORRUPT_PAYLOAD: await lane.run(takes, '{"n":"one"}'),
-        Category.INVALID_POLICY: await lane.run(takes, '{"n":1}', timeout_ms=4_000_000),
+        Category.CORRUPT_PAYLOAD: await lane.run(takes, '{"input":{"n":"one"}}'),
+        Category.INVALID_POLICY: await lane.run(takes, '{"input":{"n":1}}', timeout_ms=4_000_000),
     }
     for category, settlement in cases.items():
         assert (settlement.state, settlement.category, settlement.refund) == (State.BLOCKED, category, True)
@@ -319,7 +319,7 @@ async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
     async def takes(input: Input) -> None: ...
 
     lane = Lane(jobs)
-    settlement = await lane.run(takes, '{"text":"x"}', fingerprint=takes.fingerprints[1])
+    settlement = await lane.run(takes, '{"input":{"text":"x"}}', fingerprint=takes.fingerprints[1])
     assert (settlement.category, settlement.error_class) == (Category.FAILED, "SystemExit")
 
 
@@ -338,7 +338,7 @@ async def test_the_log_has_the_traceback_and_the_record_only_what_is_safe(caplog
     lane = Lane(jobs)
     lane.floor.failure = (lambda error, ctx: live.append((error, ctx.id)),)
     with caplog.at_level(logging.DEBUG):
-        settlement = await lane.run(fails, '{"n":4711}')
+        settlement = await lane.run(fails, '{"input":{"n":4711}}')
         safe = await lane.run(fails_safely)
     assert (settlement.error_class, settlement.summary) == ("ValueError", None)
     assert safe.summary == "the upstream said no\\x00"

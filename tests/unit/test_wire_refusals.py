@@ -104,28 +104,17 @@ def declare(annotation: Any) -> str:
         (Id[Both], "", "a primary key of 2 columns"),
         (Id[Article, UUID], "", "make them agree"),
         (Id["Nobody"], "", "names no known class"),
-        (int | str, "", "a union other than X | None"),
-        (int | str | None, "", "a union other than X | None"),
         (Callable[[], int], "", "a callable"),
         (typing.Callable, "", "a callable"),
-        (Any, "", "Any says nothing"),
-        (object, "", "object says nothing"),
         (None, "", "None alone"),
         (T, "", "open"),
         (list[T], "[]", "open"),
-        (set[int], "", "use list"),
-        (frozenset[int], "", "use tuple"),
-        (set, "", "use list"),
-        (list, "", "list[int]"),
-        (typing.List, "", "list[int]"),  # noqa: UP006 - the old spelling is the point
-        (tuple, "", "tuple[int, ...]"),
-        (tuple[()], "", "tuple[int, ...]"),
-        (dict, "", "dict[str, int]"),
-        (dict[int, str], "", "the keys of a dict must be str"),
-        (dict[MyStr, str], "", "the keys of a dict must be str"),
-        (tuple[int, set[int]], "[1]", "use list"),
-        (Mapping[str, int], "", "can't be stored"),
-        (Sequence[int], "", "can't be stored"),
+        (dict[float, str], "", "the keys of a dict must be"),
+        (int | Secret, "", "is a secret"),
+        (pydantic.ImportString, "", "import code"),
+        (tuple[int, set[Secret]], "[1][]", "is a secret"),
+        (Mapping[str, Custom], "{}", "can't be stored"),
+        (Sequence[Custom], "[]", "can't be stored"),
         (collections.OrderedDict[str, int], "", "can't be stored"),
         (complex, "", "can't be stored"),
         (bytearray, "", "can't be stored"),
@@ -154,7 +143,7 @@ def test_refused_when_declared(annotation: Any, part: str, rule: str) -> None:  
 
 def test_a_refusal_of_a_kind_is_a_type_error() -> None:  # contract: Z1
     with pytest.raises(err.DeclarationTypeError):
-        wire_type(dataclasses.make_dataclass("P", [("x", set[int])]), where=WHERE)
+        wire_type(dataclasses.make_dataclass("P", [("x", complex)]), where=WHERE)
 
 
 # --- records -------------------------------------------------------------------------------------------------
@@ -252,7 +241,7 @@ class BadId:
         (BadId, "BadId", "Id takes a class"),
         (list[NoInit | None], "list[].x", "init=False"),
         (Point, "Point", "NamedTuple"),
-        (dict[int, int], "dict", "keys of a dict must be str"),
+        (dict[bool, int], "dict", "keys of a dict must be"),
     ],
 )
 def test_refused_records(tp: Any, path: str, rule: str) -> None:  # contract: J3, J5, W1
@@ -340,17 +329,17 @@ class Doc(TypedDict):
         (Word, "yes", "", "needs a member of Word", True),
         (Literal["a", 1], "b", "", "none of the declared literals", False),
         (Literal["a", 1], True, "", "none of the declared literals", False),
-        (list[int], (1,), "", "needs a list", True),
+        (list[int], {1}, "", "needs a list", True),
         (list[int], [1, 2, "x"], "[2]", "needs an int", True),
-        (tuple[int, ...], [1], "", "needs a tuple", True),
-        (tuple[int, ...], Point(1), "", "needs a tuple", True),
+        (tuple[int, ...], {1}, "", "needs a tuple", True),
+        (tuple[int, ...], b"1", "", "needs a tuple", True),
         (tuple[int, int], (1,), "", "a tuple of 2 items, not of 1", True),
         (tuple[int, str], (1, 2), "[1]", "needs a str", True),
         (dict[str, int], {1: 1}, "{key of entry 0}", "needs a str", True),
         (dict[str, int], {"a": 1, "b\ud800": 1}, "{key of entry 1}", "lone surrogate", False),
         (dict[str, int], {"a": 1, OddStr("a"): 2}, "", "two keys with the same text", False),
         (dict[str, list[int]], {"a": [], "b": [1, None]}, "{entry 1}[1]", "needs an int", True),
-        (dict[str, int], collections.defaultdict(int), "", "needs a dict", True),
+        (dict[str, int], [("a", 1)], "", "needs a dict", True),
         (Parent, Child(1), "", "is a Child, a subclass of the declared Parent", True),
         (Parent, {"n": 1}, "", "needs a Parent, not a value of type dict", True),
         (Parent, Parent("x"), ".n", "needs an int", True),  # type: ignore[arg-type]

@@ -7,6 +7,7 @@ import sys
 import types
 from collections import abc
 from collections.abc import Mapping
+from datetime import datetime
 from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
 
 from rowlock.model.payload.annotations import Place
@@ -141,7 +142,8 @@ class Compiler:
         raise place.kind("the keys of a dict must be stored as str or as int; use such a type, or a list of pairs")
 
     def _class(self, tp: Any, cls: Any, place: Place) -> Shape:
-        scalar = SCALARS.get(cls)
+        is_aware = (cls.__module__, cls.__name__) == ("pydantic.types", "AwareDatetime")  # as every datetime here is
+        scalar = SCALARS.get(datetime if is_aware else cls)
         if scalar is not None:
             return scalar
         if why := why_forbidden(cls):

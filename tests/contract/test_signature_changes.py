@@ -1,0 +1,192 @@
+"""A job's signature changes while jobs wait: stored schemas are compared, through deploys and rollbacks."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, Context, Enqueued, Id, Jobs, State
+from rowlock.store import schema
+from support.waiting import wait_until
+
+NAMES = {
+    "Two": enum.StrEnum("Status", "a b"), "Three": enum.StrEnum("Status", "a b c"), "Context": Context, "Id": Id,
+    "A": type("A", (), {}), "B": type("B", (), {}),
+}  # fmt: skip
+
+
+@pytest.fixture
+def make_app(app_factory: Any, database_url: str) -> Callable[..., App]:
+    return lambda group, job: app_factory(group, settings={"database": {"default": {"url": database_url}}, "job": job})
+
+
+class Version:
+    """One version of a program, with a job for each signature. `got` has the arguments that each job ran with."""
+
+    def __init__(self, make: Callable[..., App], *signatures: str, unknown_ms: int = 60_000, **options: Any) -> None:
+        self.got: dict[int, dict[str, Any]] = {}
+        group = Jobs(max_attempts=1, timeout=30)
+        for n, signature in enumerate(signatures):
+            names = {**NAMES, "__name__": "shop", "note": lambda ctx, **arguments: self.got.update({ctx.id: arguments})}
+            exec(f"def handler(ctx: Context, {signature}): note(**locals())", names)
+            group.job(name=f"job{n}", **options)(names["handler"])
+        self.jobs = group.jobs
+        self.app = make(group, {"poll_ms": 20, "unknown_ms": unknown_ms})
+
+    def wait(self, made: list[Enqueued], state: State = State.SUCCEEDED) -> None:
+        wait_until(lambda: all(self.app.records.get(each.id).state is state for each in made))
+
+
+# Old and new parameters, an old call, what the new code gets for it, a new call, and whether the old code can run that.
+COMPATIBLE = [
+    ("a: int", "a: int, b: str = 'en'", {"a": 1}, {"a": 1, "b": "en"}, {"a": 2, "b": "de"}, False),
+    ("", "a=5", {}, {"a": 5}, {"a": 6}, False),
+    ("a: Two", "a: Three", {"a": NAMES["Two"].b}, {"a": "b"}, {"a": NAMES["Three"].c}, False),
+    ("a: int", "a: int | None", {"a": 1}, {"a": 1}, {"a": None}, False),
+    ("a: int", "a: int | str", {"a": 1}, {"a": 1}, {"a": "x"}, False),
+    ("a: int", "a: int = 3", {"a": 1}, {"a": 1}, {"a": 2}, False),
+    ("a", "a: list[int]", {"a": [1]}, {"a": [1]}, {"a": [2]}, True),
+    ("a: int, b: int", "b: int, *, a: int", {"a": 1, "b": 2}, {"a": 1, "b": 2}, {"a": 3, "b": 4}, True),
+]
+
+
+@pytest.mark.rest
+def test_a_deploy_and_a_rollback_lose_no_job_and_mix_up_no_argument(make_app: Any) -> None:
+    # contract: J10 S7
+    before, after, old_calls, upgraded, new_calls, backwards = zip(*COMPATIBLE, strict=True)
+    old, new = Version(make_app, *before), Version(make_app, *after)
+
+    def enqueue(version: Version, calls: Any) -> list[Enqueued]:
+        return [job.enqueue(**arguments) for job, arguments in zip(version.jobs, calls, strict=True)]
+
+    waiting = enqueue(old, old_calls)  # no old worker has ever run, so the enqueue has stored the schemas
+    with new.app.worker_thread():
+        new.wait(waiting)
+        assert tuple(new.got[each.id] for each in waiting) == upgraded
+        with old.app.worker_thread():
+            olds, news = enqueue(old, old_calls), enqueue(new, new_calls)
+            new.wait(olds + news)
+    for made, as_old, as_new in zip(olds + news, old_calls + new_calls, upgraded + new_calls, strict=True):
+        assert (old.got.get(made.id), new.got.get(made.id)) in [(as_old, None), (None, as_new)]
+
+    left = enqueue(new, new_calls)
+    with old.app.worker_thread():  # the rollback
+        old.wait(enqueue(old, old_calls) + [each for each, runs in zip(left, backwards, strict=True) if runs])
+    assert tuple(old.app.records.get(each.id).attempt == 1 for each in left) == backwards
+    with new.app.worker_thread():
+        new.wait(left)
+    assert tuple((old.got | new.got)[each.id] for each in left) == new_calls
+
+
+def test_what_does_not_fit_is_blocked_until_a_version_fits(make_app: Any) -> None:
+    # contract: J9 J10 S7
+    before = ["a: Id[A]", "a: int", "a: int", "a: int, b=1", "a"]
+    old = Version(make_app, *before)
+    new = Version(make_app, "a: Id[B]", "b: int = 0", "a: int, b: int", "a: int", "a: str", unknown_ms=0)
+    made = [job.enqueue(7) for job in old.jobs]
+    with new.app.worker_thread():
+        new.wait(made, State.BLOCKED)
+    assert ({new.app.records.get(each.id).error_category for each in made}, new.got) == ({"schema_mismatch"}, {})
+
+    fixed = Version(make_app, *(f"{each}, more=0" for each in before))
+    assert fixed.app.records.release().count == len(made)
+    with fixed.app.worker_thread():
+        fixed.wait(made)
+    assert [fixed.got[each.id]["a"] for each in made] == [7] * len(made)
+
+
+def test_a_keyword_finds_its_new_parameter(make_app: Any) -> None:
+    # contract: J10
+    old, new = Version(make_app, "**more"), Version(make_app, "size: int = 1, **more")
+    good, bad = old.jobs[0].enqueue(size=2, other=3), old.jobs[0].enqueue(size="large")
+    with new.app.worker_thread():
+        new.wait([good])
+        new.wait([bad], State.BLOCKED)
+    assert new.got == {good.id: {"size": 2, "more": {"other": 3}}}
+
+
+def test_a_function_in_accepts_converts_every_signature_that_fits_it(make_app: Any) -> None:
+    # contract: J10
+    def upgrade(first: str, last: str = "?") -> Any:
+        return new.jobs[0].prepare(f"{first} {last}", copies=2)
+
+    new = Version(make_app, "name: str, copies: int", accepts=[upgrade])
+    made = [
+        Version(make_app, "first: str").jobs[0].enqueue("Ada"),
+        Version(make_app, "first, last").jobs[0].enqueue("Ada", "King"),
+    ]
+    with new.app.worker_thread():
+        new.wait(made)
+    assert [new.got[each.id] for each in made] == [{"name": "Ada ?", "copies": 2}, {"name": "Ada King", "copies": 2}]
+
+
+@contextmanager
+def schema_statements() -> Iterator[list[str]]:
+    sent: list[str] = []
+
+    def note(_conn: Any, _cursor: Any, statement: str, *_: Any) -> None:
+        if "rowlock_payload_schema" in statement:
+            sent.append(statement)
+
+    sa.event.listen(sa.Engine, "before_cursor_execute", note)
+    try:
+        yield sent
+    finally:
+        sa.event.remove(sa.Engine, "before_cursor_execute", note)
+
+
+def stored(engine: sa.Engine) -> list[str]:
+    with engine.connect() as conn:
+        return list(conn.scalars(sa.select(schema.payload_schema.c.fingerprint)))
+
+
+def test_the_schema_survives_rollbacks_and_costs_no_statement_per_enqueue(make_app: Any, engine: sa.Engine) -> None:
+    # contract: W6
+    [job] = Version(make_app, "a").jobs
+    with schema_statements() as sent, engine.connect() as conn:
+        enqueue = job.using(conn).enqueue
+        enqueue(1)
+        conn.rollback()
+        with conn.begin_nested() as savepoint:
+            enqueue(2)
+            savepoint.rollback()
+        enqueue(3)
+        assert sent
+        sent.clear()
+        enqueue(4)
+        assert sent == []
+        conn.commit()
+        assert stored(engine) == [job.parameters.fingerprint]
+        enqueue(5)
+        conn.commit()
+        sent.clear()
+        job.enqueue(6)
+        enqueue(7)
+        assert sent == []
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has one writer")
+def test_first_enqueues_do_not_wait_for_each_other(make_app: Any, engine: sa.Engine) -> None:
+    # contract: W6
+    [one], [other] = Version(make_app, "a").jobs, Version(make_app, "a").jobs
+    with engine.connect() as first, engine.connect() as second:
+        one.using(first).enqueue(1)
+        assert stored(engine) == [one.parameters.fingerprint]
+        assert other.using(second).enqueue(2).created
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite writes it in the caller's transaction")
+def test_a_schema_that_cannot_be_stored_fails_no_enqueue(make_app: Any, engine: sa.Engine, caplog: Any) -> None:
+    # contract: W6
+    version = Version(make_app, "a")
+    with engine.begin() as conn:
+        conn.exec_driver_sql("ALTER TABLE rowlock_payload_schema ADD CONSTRAINT refuses CHECK (definition = '')")
+    with engine.begin() as conn:
+        made = [version.jobs[0].using(conn).enqueue(n) for n in range(2)]
+    version.wait(made, State.PENDING)
+    assert caplog.text.count("can't write to rowlock_payload_schema") == 1
