@@ -79,14 +79,14 @@ def post(engine: sa.Engine) -> Iterator[Post]:
 CORRUPT = {
     "no JSON": "{to: 1}",
     "nothing": "",
-    "a wrong type": '{"letter":{"to": 5, "copies": 1}}',
+    "a wrong type": '{"input":{"to": 5, "copies": 1}}',
     "a missing field": '{"copies": 1}',
-    "an unknown field": '{"letter":{"to": "a", "copies": 1, "bcc": "b"}}',
+    "an unknown field": '{"input":{"to": "a", "copies": 1, "bcc": "b"}}',
     "no record": "[]",
     "null": "null",
     "absurd nesting": "[" * 100_000,
-    "text behind it": '{"letter":{"to": "a", "copies": 1}} x',
-    "a number out of range": '{"letter":{"to": "a", "copies": 1' + "0" * 40 + "}}",
+    "text behind it": '{"input":{"to": "a", "copies": 1}} x',
+    "a number out of range": '{"input":{"to": "a", "copies": 1' + "0" * 40 + "}}",
 }
 POLICY = {
     "too many attempts": {"max_attempts": 101},
@@ -161,8 +161,8 @@ def test_names_and_inputs_of_yesterday_still_run(post: Post) -> None:
     old_fingerprint = post.post.fingerprints[1]
     by_alias, by_old_input, both = post.enqueue(), post.enqueue(), post.enqueue()
     post.spoil(by_alias, job="mail")
-    post.spoil(by_old_input, fingerprint=old_fingerprint, payload='{"letter":{"address": "b"}}')
-    post.spoil(both, job="mail", fingerprint=old_fingerprint, payload='{"letter":{"address": "c"}}')
+    post.spoil(by_old_input, fingerprint=old_fingerprint, payload='{"input":{"address": "b"}}')
+    post.spoil(both, job="mail", fingerprint=old_fingerprint, payload='{"input":{"address": "c"}}')
     assert post.case.drain() == 3
     assert dict(post.got) == {by_alias: Letter("a"), by_old_input: Letter("b", 2), both: Letter("c", 2)}
 
@@ -171,8 +171,8 @@ def test_what_an_upgrade_raises_is_a_failed_attempt_and_ends_nothing(post: Post)
     # contract: R4
     old_fingerprint = post.post.fingerprints[1]
     exits, corrupt, behind = post.enqueue(), post.enqueue(), post.enqueue()
-    post.spoil(exits, fingerprint=old_fingerprint, payload='{"letter":{"address": "exit"}}')
-    post.spoil(corrupt, fingerprint=old_fingerprint, payload='{"letter":{"to": "new shape"}}')
+    post.spoil(exits, fingerprint=old_fingerprint, payload='{"input":{"address": "exit"}}')
+    post.spoil(corrupt, fingerprint=old_fingerprint, payload='{"input":{"to": "new shape"}}')
     assert post.case.drain() == 3
     row = post.row(exits)
     assert (row.state, row.attempt, row.error_category, row.error_class) == ("pending", 1, "failed", "SystemExit")

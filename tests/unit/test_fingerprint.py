@@ -16,7 +16,7 @@ import pydantic
 import pytest
 
 from rowlock.model.payload.codec import wire_type
-from rowlock.model.payload.fingerprint import fingerprint
+from rowlock.model.payload.fingerprint import canonical
 from rowlock.model.payload.model_id import Id
 from rowlock.model.payload.parameters import Parameters
 
@@ -210,8 +210,8 @@ def test_recursion_is_told_by_depth() -> None:  # contract: W4
 
 
 def test_canonical_text() -> None:  # contract: W4
-    assert fingerprint({"b": 1, "a": ["é"]}) == fingerprint({"a": ["é"], "b": 1})
-    assert fingerprint(["a", "b"]) != fingerprint(["b", "a"])
+    assert canonical({"b": 1, "a": ["é"]}) == canonical({"a": ["é"], "b": 1})
+    assert canonical(["a", "b"]) != canonical(["b", "a"])
 
 
 @dataclass
