@@ -58,39 +58,12 @@ jobs.declare(input=Publish, max_attempts=5, timeout=30)  # error
 app.job(max_attempts=5)  # error
 
 
-@app.job  # error
-def without_options() -> None: ...
-
-
 @app.task  # error
 def of_another_library() -> None: ...
 
 
-@jobs.job(max_attempts=5, timeout=30)  # error
-def answers(input: Publish) -> int:
-    return input.article
-
-
-@jobs.job(max_attempts=5, timeout=30)  # error
-async def answers_later(input: Publish) -> str:
-    return str(input.article)
-
-
 jobs.job(max_attempts=5, timeout=30, keep_result=["1h"])  # error
 remote.result(1)  # error
-
-
-@jobs.job(max_attempts=5, timeout=30)  # error
-def two_inputs(input: Publish, other: Other) -> None: ...
-
-
-@jobs.job(max_attempts=5, timeout=30)  # error
-def keyword_only(*, input: Publish) -> None: ...
-
-
-class Service:
-    @jobs.job(max_attempts=5, timeout=30)  # error
-    def method(self, input: Publish, ctx: Context) -> None: ...
 
 
 # --- calling -----------------------------------------------------------------------------------------------
@@ -111,7 +84,7 @@ publish.enqueue(Other(1))  # error
 publish.enqueue(1)  # error
 publish.enqueue(article=1)  # error
 publish.enqueue(Publish(1), Publish(2))  # error
-publish.using(key=5).enqueue(Publish(1))  # error
+publish.using(key=5.5).enqueue(Publish(1))  # error
 publish.enqueue(Publish(1), dealy=5)  # error
 publish.using(run_at="tomorrow").enqueue(Publish(1))  # error
 publish.using(headers={"a": 1}).enqueue(Publish(1))  # error
@@ -119,7 +92,7 @@ cleanup.enqueue(Publish(1))  # error
 cleanup.enqueue("once")  # error
 send_invoice.enqueue()  # error
 send_invoice.enqueue("7")  # error
-send_invoice.enqueue(order=7)  # error
+send_invoice.enqueue(ordre=7)  # error
 send_invoice.enqueue(7, 8)  # error
 send_invoice.enqueue_many(["7"])  # error
 publish.enqueue_many([Publish(1), Other(1)])  # error
@@ -128,9 +101,9 @@ publish.enqueue_many(Publish(1))  # error
 
 
 async def connections(session: Session, async_session: AsyncSession, engine: Engine) -> None:
-    publish.using(async_session).enqueue(Publish(1))  # error
+    publish.enqueue_many([Publish(1)], connection=async_session)  # error
     publish.using(engine).enqueue(Publish(1))  # error
-    await publish.using(session).aenqueue(Publish(1))  # error
+    await publish.aenqueue_many([Publish(1)], connection=session)  # error
     await publish.aenqueue(Other(1))  # error
     publish.aenqueue(Publish(1))  # error
     app.bind(engine)  # error

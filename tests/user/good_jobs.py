@@ -128,14 +128,12 @@ def ping() -> None: ...
 pong = app.declare("pong", input=Publish, max_attempts=1, timeout=1)
 
 # Each shape of a handler gives its own type of job.
-assert_type(cleanup, Job[None, Callable[[], None]])
-assert_type(render, Job[Render, Callable[[Context, Render], Dead | None]])
-assert_type(remote, Job[Render, None])
-assert_type(remote_clock, Job[None, None])
-assert_type(remote_invoice, Job[int, None])
-assert_type(send_invoice, Job[int, Callable[[int], None]])
-assert_type(ping, Job[None, Callable[[], None]])
-assert_type(pong, Job[Publish, None])
+assert_type(cleanup, Job[[], Callable[[], None]])
+assert_type(remote, Job[[Render], None])
+assert_type(remote_clock, Job[[], None])
+assert_type(remote_invoice, Job[[int], None])
+assert_type(ping, Job[[], Callable[[], None]])
+assert_type(pong, Job[[Publish], None])
 
 
 def enqueues(session: Session, scoped: scoped_session[Session], connection: Connection) -> None:

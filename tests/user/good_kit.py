@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import assert_type
+from typing import Any, assert_type
 
 import pytest
 from sqlalchemy import Column, Connection, Engine, MetaData, String, Table
@@ -41,8 +41,8 @@ def test_publishes(rowlock_test: TestApp) -> None:
     assert_type(rowlock_test.advance(60), datetime)
     rowlock_test.drain(limit=10)
     found = rowlock_test.assert_enqueued(publish, where={"article": 1}, count=1, key="k", queue="q", state="dead")
-    assert_type(found, list[EnqueuedRecord[Publish]])
-    assert_type(rowlock_test.enqueued(publish)[0].input, Publish)
+    assert_type(found, list[EnqueuedRecord])
+    assert_type(rowlock_test.enqueued(publish)[0].arguments, dict[str, Any])
     rowlock_test.refute_enqueued(cleanup, state=State.DEAD)
     for record, exception in rowlock_test.failures:
         assert_type(record, Record)

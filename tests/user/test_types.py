@@ -79,6 +79,16 @@ def test_what_is_wrong_has_an_error_on_its_line(path: Path, reported: Report) ->
     assert {line: text[line - 1] for line in marked if line not in found} == {}, "no error where one is marked"
 
 
+def test_mypy_finds_the_same_wrong_calls(tmp_path: Path) -> None:
+    """contract: J3 E1"""
+    path = HERE / "bad_typed_calls.py"
+    command = [sys.executable, "-m", "mypy", "--follow-imports=silent", shutil.copy(path, tmp_path)]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=110)
+    lines = enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
+    found = {int(line.split(":")[1]) for line in ran.stdout.splitlines() if ": error:" in line}
+    assert found == {number for number, line in lines if line.endswith("# error")}, ran.stdout + ran.stderr
+
+
 def test_the_types_are_shipped() -> None:
     """contract: E1 (C92)"""
     assert (Path(rowlock.__file__).parent / "py.typed").is_file()

@@ -1,0 +1,74 @@
+"""Calls that pyright and mypy both refuse, each marked, beside calls that both accept. Not run, only read."""
+
+# pyright: reportMissingParameterType=false, reportUnknownParameterType=false
+
+from typing import Any
+
+from sqlalchemy.orm import Session
+
+from rowlock import App, BatchEnded, Context
+
+app = App(max_attempts=5, timeout="30s")
+
+
+@app.job
+def send(order: int, language: str = "en", *, copy: bool = False) -> bool:
+    return True
+
+
+@app.job(timeout="5m")
+async def deliver(ctx: Context, customer: int, body: dict[str, Any]) -> None: ...
+
+
+@app.job
+def bare(ctx: Context, customer: int, body: Any = None):
+    return True
+
+
+@app.job(queue="hooks")
+def hook(body: dict[str, Any], /, *ids: int, **labels: str) -> None: ...
+
+
+@app.job
+def finish(ended: BatchEnded, order: int) -> None: ...
+
+
+@app.job
+def untyped(user, language="en"): ...
+
+
+@app.job(timeout=5)
+def half_typed(ctx: Context, user, size: int = 1): ...
+
+
+async def calls(session: Session) -> None:
+    send.enqueue(7, language="de")
+    send.using(session, key=7, delay="5m").enqueue(order=7, copy=True)
+    send.enqueue_many([1, 2, send.prepare(3, "de")])
+    await deliver.aenqueue(3, {})
+    bare.enqueue(3, body=[])
+    hook.enqueue({}, 1, 2, colour="red")
+    untyped.enqueue(7, language="de")
+    untyped.enqueue_many([7])
+    half_typed.enqueue("ann", size=2)
+    app.enqueue_many([send.prepare(7), deliver.prepare(3, {})], connection=session)
+    app.declared_jobs["shop.send"].enqueue(7)
+    app.batch(then=finish.prepare(order=7))
+
+    send(7)  # error
+    send.enqueue("7")  # error
+    send.enqueue()  # error
+    send.enqueue(7, "de", True)  # error
+    send.enqueue(7, connection=session)  # error
+    send.using(session).enqueue(7, copy=1.5)  # error
+    send.using(dealy=5)  # error
+    send.enqueue_many(["7"])  # error
+    send.prepare(7, 8)  # error
+    await deliver.aenqueue("3", {})  # error
+    deliver.enqueue(3)  # error
+    deliver.enqueue(3, {}, 4)  # error
+    bare.enqueue("3")  # error
+    hook.enqueue({}, "1")  # error
+    hook.enqueue({}, colour=1)  # error
+    finish.prepare()  # error
+    app.enqueue_many([send])  # error
