@@ -359,6 +359,38 @@ def test_check_names_the_line_of_the_users_own_code(cli: Cli, folder: Path, line
     assert done.out.startswith(f"mine.py:6: {says}"), done.out
 
 
+LOOSE = """
+from typing import Any
+from rowlock import App, Context, Retry
+app = App("sqlite:///a.db", max_attempts=1, timeout=1)
+@app.job
+def loose(user, body: dict[str, Any], id: int | str): return True
+@app.job
+def annotated() -> int | Retry: ...
+@app.job
+def typed(ctx: Context, user: int | None):
+    def inner(): return 1
+    return Retry()
+@app.job(keep_result="1h")
+def kept() -> int: return 1
+"""
+
+
+def test_check_reports_loose_types_only_if_strict(cli: Cli, folder: Path) -> None:
+    # contract: J6
+    (folder / "loose.py").write_text(LOOSE)
+    assert cli("check", "loose:app").code == 0
+    done = cli("check", "--strict", "loose:app")
+    assert done.code == 1
+    assert [" ".join(line.split()[:6]) for line in done.out.splitlines()] == [
+        "loose.py:5: untyped job 'loose.loose': parameter user",
+        "loose.py:5: untyped job 'loose.loose': parameter body{}",
+        "loose.py:5: union job 'loose.loose': parameter id",
+        "loose.py:5: result job 'loose.loose' returns a",
+        "loose.py:7: result job 'loose.annotated' returns a",
+    ]
+
+
 def test_check_passes_a_program_that_only_enqueues(cli: Cli, folder: Path) -> None:
     # contract: J8
     (folder / "api.py").write_text(

@@ -6,7 +6,7 @@ import inspect
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from types import EllipsisType, FrameType, FunctionType
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeAlias, TypeVar, Unpack, overload
 
 from rowlock.errors import DeclarationError, DeclarationTypeError, EnqueueTypeError
 from rowlock.model.batches import BatchEnded
@@ -34,6 +34,9 @@ from rowlock.model.source_location import Site, caller, local_names, site_of, si
 from rowlock.model.validation import shown
 
 R = TypeVar("R")
+_Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concatenate[BatchEnded, ...], R]
+"""Functions that earlier overloads take. In the last overload, this keeps mypy from matching them a second time: it
+would call a function with an `Any` in its signature ambiguous, and check none of its enqueues."""
 
 
 class _Untyped:
@@ -135,7 +138,9 @@ class Jobs:
         self, function: Callable[Concatenate[BatchEnded, P], R], /, **options: Unpack[JobOptions]
     ) -> Job[P, Callable[Concatenate[BatchEnded, P], R]]: ...
     @overload
-    def job(self, function: Callable[P, R], /, **options: Unpack[JobOptions]) -> Job[P, Callable[P, R]]: ...
+    def job(
+        self, function: Callable[P, R] | _Injected[R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Callable[P, R]]: ...
     @overload
     def job(self, function: None = None, /, **options: Unpack[JobOptions]) -> Declarator: ...
     def job(self, function: Any = None, /, **options: Any) -> Any:
@@ -359,7 +364,7 @@ class Declarator:
         self, handler: Callable[Concatenate[BatchEnded, P], R], /
     ) -> Job[P, Callable[Concatenate[BatchEnded, P], R]]: ...
     @overload
-    def __call__(self, handler: Callable[P, R], /) -> Job[P, Callable[P, R]]: ...
+    def __call__(self, handler: Callable[P, R] | _Injected[R], /) -> Job[P, Callable[P, R]]: ...
     def __call__(self, handler: Callable[..., Any], /) -> Job[Any, Any]:
         """Declare `handler`."""
         return self._group.declare_handler(caller(), handler, self._options)
