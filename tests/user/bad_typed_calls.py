@@ -21,7 +21,7 @@ async def deliver(ctx: Context, customer: int, body: dict[str, Any]) -> None: ..
 
 
 @app.job
-def bare(ctx: Context, customer: int, body: Any = None):
+def bare(ctx: Context, customer: int, body: Any = None) -> bool:
     return True
 
 
