@@ -19,7 +19,7 @@ def ignore_result(value: object, _max_bytes: int) -> object:
 
     Two mistakes are passed on, and fail the attempt: a coroutine or generator that never ran, and `return Retry`.
     """
-    if issubclass(type(value), (Outcome, CoroutineType, GeneratorType, AsyncGeneratorType)):
+    if value is None or issubclass(type(value), (Outcome, CoroutineType, GeneratorType, AsyncGeneratorType)):
         return value
     return value if issubclass(type(value), type) and issubclass(cast("type", value), Outcome) else None
 

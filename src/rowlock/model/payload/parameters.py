@@ -57,6 +57,8 @@ class Parameters(WireType[Arguments]):
         self.defaults = {each.name: each.default for each in stored if each.default is not Parameter.empty}
         self._call_order = [each for each in parameters if each.kind in _POSITIONAL]
         self._positional = [each.name for each in stored if each.kind in _POSITIONAL and each.name != self.batch_ended]
+        self._plain = self._positional if len(self._positional) == len(parameters) else None
+        """The names, if the caller can give every parameter by position. Such calls take a shortcut."""
         self.keywords = frozenset(each.name for each in stored if each.kind in _KEYWORD)
         self._var_args = next((each.name for each in stored if each.kind is Parameter.VAR_POSITIONAL), None)
         self._var_kwargs = next((each.name for each in stored if each.kind is Parameter.VAR_KEYWORD), None)
@@ -86,6 +88,8 @@ class Parameters(WireType[Arguments]):
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], ended: BatchEnded | None = None) -> Arguments:
         """Return the arguments of a call by name. `ended` replaces a missing BatchEnded. Raises `EnqueueTypeError`."""
         # `inspect.Signature.bind` takes several times as long, and doesn't suggest a name for a misspelt one.
+        if self._plain is not None and len(args) == len(self._plain) and not kwargs:
+            return dict(zip(self._plain, args))  # noqa: B905 - the lengths are equal
         arguments: Arguments = {}
         if self.batch_ended is not None:
             arguments.update((self.batch_ended, each) for each in args if isinstance(each, BatchEnded))
@@ -115,6 +119,8 @@ class Parameters(WireType[Arguments]):
 
     def call(self, function: Callable[..., Any], arguments: Arguments, context: object) -> Any:
         """Call `function`, by position where possible, because a decorator's wrapper may have other names."""
+        if [*arguments] == self._plain:
+            return function(*arguments.values())
         kwargs = dict(arguments)
         if self.context is not None:
             kwargs[self.context] = context
