@@ -21,7 +21,7 @@ from rowlock.admin.schedules import Schedules
 from rowlock.admin.workers import Workers
 from rowlock.batches import NewBatch
 from rowlock.connections import Async, Binding, Sync, async_connection, sync_connection
-from rowlock.databases import Databases, Target, configured
+from rowlock.databases import Databases, configured
 from rowlock.declare import checks
 from rowlock.declare.checks import Finding
 from rowlock.declare.declarations import Declarations, groups_of
@@ -44,6 +44,7 @@ from rowlock.store.database import Database
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
 from rowlock.store.retention.lifecycles import Lifecycles
+from rowlock.store.targets import Target
 from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here
 from rowlock.worker.lifespan import opener
@@ -79,8 +80,9 @@ class App:
     """What a program declares and runs.
 
     Arguments: `url_or_engine` is the database named "default": a URL (sqlite:///file, postgresql://, mysql://,
-    mariadb://), an Engine or an AsyncEngine. `databases` has others by name. `settings` is the path of the settings
-    file, or its content as a dict. `include` has groups of jobs, or names of modules that contain groups.
+    mariadb://), an Engine, an AsyncEngine, or the pair `(engine, async_engine)`. `databases` has others by name.
+    `settings` is the path of the settings file, or its content as a dict. `include` has groups of jobs, or names of
+    modules that contain groups.
 
     `lifespan` opens what handlers share, such as an HTTP client: a function that returns an async context manager. Each
     worker enters it before its first claim, and leaves it after its last attempt. Handlers find what it yields at

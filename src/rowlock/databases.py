@@ -5,11 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import TypeAlias
-
-from sqlalchemy import Engine
-from sqlalchemy.engine import URL
-from sqlalchemy.ext.asyncio import AsyncEngine
 
 from rowlock.errors import DeclarationError, DeclarationTypeError, SettingsError
 from rowlock.model.job_options import database_name
@@ -17,8 +12,7 @@ from rowlock.model.settings.settings import DatabaseSettings, Settings
 from rowlock.model.validation import shown
 from rowlock.store.database import Database
 from rowlock.store.retention.telemetry import attach_telemetry
-
-Target: TypeAlias = str | URL | Engine | AsyncEngine
+from rowlock.store.targets import Target, is_target
 
 
 class Databases:
@@ -103,9 +97,10 @@ def _in_code(default: Target | None, others: Mapping[str, Target] | None) -> dic
         targets = {"default": default, **targets}
     for name, target in targets.items():
         database_name(name, who="App: databases")
-        if not isinstance(target, str | URL | Engine | AsyncEngine):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
+        if not is_target(target):
             raise DeclarationTypeError(
-                f"App: the database {name!r} is {shown(target)}; give a URL, an Engine or an AsyncEngine"
+                f"App: the database {name!r} is {shown(target)}; give a URL, an Engine or an AsyncEngine, "
+                f"or the pair (Engine, AsyncEngine)"
             )
     return targets
 

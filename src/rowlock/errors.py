@@ -103,7 +103,7 @@ class DatabaseUnavailable(DatabaseError):
 
 
 class LoginRefused(DatabaseError):
-    """The database refused the login, because the user, the password or the database name is wrong.
+    """The connection was refused: the user, the password, the database name, an option or a certificate is wrong.
 
     Trying again doesn't help, so Rowlock doesn't wait. The message never has a password.
     """

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from rowlock.declare.declarations import ignored_beside
 from rowlock.declare.source_check import direct_calls, users_modules
-from rowlock.errors import MissingDriver, RowlockError, StartRefused
+from rowlock.errors import RowlockError, StartRefused
 from rowlock.model.group import Jobs
 from rowlock.model.job import Job
 from rowlock.model.queue_table.subscription import Subscription
@@ -122,11 +122,8 @@ def _of_served(
         lease_of(served, timedelta(milliseconds=app.settings.job.lease_ms), db)
     except StartRefused as exc:
         yield "lease", str(exc)
-    if served.transactional and served.is_async:
-        try:
-            db.dialect.async_url(db.url)
-        except MissingDriver as exc:
-            yield "driver", f"{served.where}: {exc}"
+    if served.transactional and served.is_async and (why := db.undriven(is_async=True)):
+        yield "driver", f"{served.where}: {why}"
 
 
 def _of_subscription(app: Program, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:

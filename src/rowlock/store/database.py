@@ -20,12 +20,14 @@ from sqlalchemy import Engine
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from rowlock.errors import MissingDriver
+from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.model.settings.url import masked
 from rowlock.store import engines
 from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage, translated
-from rowlock.store.engines import PoolerFound, Target
+from rowlock.store.engines import PoolerFound
 from rowlock.store.sqlite_writer import Kind, WriterStopped, WriterThread
+from rowlock.store.targets import Target, given_engines, url_of
 from rowlock.store.types import SYSTEM, Clock
 from rowlock.store.wakeups import Wakeups
 
@@ -41,7 +43,7 @@ on a connection that the parent still uses."""
 class Database(Db):
     """A database by name. Makes its engines on first use: one sync, one async for each loop, and new ones after a fork.
 
-    Arguments: `target` a URL as users write it, an `Engine` or an `AsyncEngine`; `pool` the most
+    Arguments: `target` a URL as users write it, an `Engine`, an `AsyncEngine` or both; `pool` the most
     connections of each engine (None: 5, and 10 more under load); `wait_ms` how long one of Rowlock's own
     statements waits for a lock; `pooler` whether a transaction pooler stands in between, so that the next
     transaction may be in another session; `notify` whether programs tell each other of new records. Raises
@@ -52,7 +54,7 @@ class Database(Db):
         self, name: str, target: Target, *, clock: Clock = SYSTEM, pool: int | None = None, wait_ms: int = 2_000,
         pooler: bool = False, notify: bool = False,
     ) -> None:  # fmt: skip
-        super().__init__(name, engines.url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
+        super().__init__(name, url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
         self.target = target
         self.pool = pool
         self.telemetry: Database | None = None
@@ -66,7 +68,7 @@ class Database(Db):
         self._forget()
 
     def __repr__(self) -> str:
-        return f"Database({self.name!r}, {self.url.render_as_string(hide_password=True)!r})"
+        return f"Database({self.name!r}, {masked(str(self.url))!r})"
 
     @property
     def holds_by_session(self) -> bool:
@@ -78,12 +80,13 @@ class Database(Db):
         """Whether nobody writes beside a handler's transaction, so that no lease is renewed meanwhile."""
         return self.dialect.one_writer
 
-    def undriven(self) -> str | None:
-        """Say which driver a worker lacks here, or return None."""
+    def undriven(self, *, is_async: bool = False) -> str | None:
+        """Say which driver is missing, or which option of the URL no driver takes. Return None if all is well."""
+        needs_url = is_async if self.dialect.one_writer else not given_engines(self.target)
         try:
-            if not (self.dialect.one_writer or isinstance(self.target, AsyncEngine)):
-                self.dialect.async_url(self.url)
-        except MissingDriver as error:
+            if needs_url:
+                self.dialect.recipe(self, is_async=is_async)
+        except (MissingDriver, UnsupportedDatabase) as error:
             return str(error)
         return None
 

@@ -62,7 +62,10 @@ class Db:
         if self.in_transaction(conn):
             yield
             return
-        conn.exec_driver_sql(self.dialect.begin_pooled(self.wait_ms) if self.pooler else self.dialect.begin)
+        if self.pooler:
+            self.dialect.begin_pooled(conn, self.wait_ms)
+        else:
+            conn.exec_driver_sql(self.dialect.begin)
         conn.info["rowlock_transaction"] = True
         try:
             yield

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import sys
+import traceback
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -30,6 +33,27 @@ if TYPE_CHECKING:
     from rowlock.store.db import Db
 
 
+# libpq gives no SQLSTATE for a failed connection, and MySQL's drivers give a bad certificate the number of a network
+# failure. Only the text tells these from an outage.
+_BAD_LOGIN = re.compile(
+    r"authentication failed|no password supplied|pg_hba\.conf|not permitted to log in|no such (user|database)"
+    r"|(role|database) .* does not exist|permission denied for database|authentication method requirement"
+    r"|Tenant or user not found|public key retrieval|cryptography",
+    re.IGNORECASE,
+)
+_BAD_TLS = re.compile(
+    r"certificate|private key file|unknown ca|channel binding|does not support SSL|rejected SSL upgrade"
+    r"|(SSL|TLS)( connection)? (is )?required|TLS settings|insecure transport",
+    re.IGNORECASE,
+)
+_BAD_OPTION = re.compile(
+    r"invalid connection option|invalid \S+ value|unexpected keyword argument|bad value for"
+    r"|unrecognized configuration parameter|unsupported startup parameter|parameter must be one of"
+)
+_LOGIN = "the user, the password and the database's name in its URL"
+_SECRET_OPTION = re.compile(r"pass(word|wd)|secret|token", re.IGNORECASE)
+
+
 @contextmanager
 def translated(db: Db) -> Generator[None]:
     """Turn a missing table and a database that is not there into Rowlock's errors, and let the rest pass."""
@@ -49,6 +73,42 @@ def translated(db: Db) -> Generator[None]:
         raise unavailable(db, error) from error
 
 
+def connect_failed(db: Db, error: Exception) -> LoginRefused | DatabaseUnavailable:
+    """Return the error for a server connection that couldn't be opened, with the server's or the driver's reason.
+
+    No payload has been sent at that point, so the reason can't contain one.
+    """
+    reason = " ".join(str(driver_error(error)).split())
+    look_at = None
+    if _BAD_OPTION.search(reason):
+        look_at = "the options in its URL"
+    elif _BAD_TLS.search(reason):
+        look_at = "its TLS options and the server's certificate"
+    elif _BAD_LOGIN.search(reason):
+        look_at = _LOGIN
+    if _is_from_driver(db, error):
+        if not isinstance(error, OSError) and db.dialect.is_statement_fault(error):
+            look_at = look_at or _LOGIN
+    else:
+        # It is from the application's creator or listener, perhaps a token service that is down. Its text can hold
+        # credentials that Rowlock doesn't know.
+        look_at, reason = None, "raised by the engine's creator or listener"
+    options = (
+        value for name, values in db.url.normalized_query.items() if _SECRET_OPTION.search(name) for value in values
+    )
+    for secret in filter(None, (db.url.password, *options)):
+        reason = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", reason)
+    return refused(db, error, look_at, reason) if look_at else unavailable(db, error, reason)
+
+
+def _is_from_driver(db: Db, error: Exception) -> bool:
+    """Return whether a driver, SQLAlchemy or Rowlock raised the error, or the standard library on their behalf."""
+    ours = {*db.dialect.drivers, "sqlalchemy", "rowlock"}
+    callers = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
+    packages = [module.partition(".")[0].lower() for module in (*callers, type(error).__module__)]
+    return [name for name in packages if name not in sys.stdlib_module_names and name != "uvloop"][-1] in ours
+
+
 def not_migrated(db: Db) -> NotMigrated:
     """Return the error for a database without Rowlock's tables."""
     return NotMigrated(
@@ -56,33 +116,33 @@ def not_migrated(db: Db) -> NotMigrated:
     )
 
 
-def unavailable(db: Db, error: BaseException) -> DatabaseUnavailable:
-    """Return the error for a database that can't be reached. It names only the kind and the number of the cause."""
+def unavailable(db: Db, error: BaseException, reason: str = "") -> DatabaseUnavailable:
+    """Return the error for a database that can't be reached. The text of `error` is left out."""
     if db.dialect.is_read_only(error):
         return DatabaseUnavailable(
             f"database {db.name!r} ({where(db)}) takes no writes ({_cause(error)}): it's a standby, or a server that "
             f"is being replaced; if this lasts, look at the host in its URL"
         )
     return DatabaseUnavailable(
-        f"database {db.name!r} ({where(db)}) can't be reached, or broke off ({_cause(error)}); {db.dialect.remedy(db)}"
+        f"database {db.name!r} ({where(db)}) can't be reached, or broke off ({_cause(error, reason)}); "
+        f"{db.dialect.remedy(db)}"
     )
 
 
-def refused(
-    db: Db, error: BaseException, look_at: str = "the user, the password and the database's name in its URL"
-) -> LoginRefused:
+def refused(db: Db, error: BaseException, look_at: str = _LOGIN, reason: str = "") -> LoginRefused:
     """Return the error for a database that refuses the connection."""
     user = f" as {db.url.username!r}" if db.url.username else ""
     return LoginRefused(
-        f"database {db.name!r} ({where(db)}) refuses the connection{user} ({_cause(error)}); look at {look_at}"
+        f"database {db.name!r} ({where(db)}) refuses the connection{user} ({_cause(error, reason)}); look at {look_at}"
     )
 
 
-def _cause(error: BaseException) -> str:
+def _cause(error: BaseException, reason: str = "") -> str:
     original = driver_error(error)
     kind = type(original.__cause__ or original).__name__  # SQLAlchemy's own class may stand between
     number = error_number(error)
-    return kind if number is None else f"{kind}, error {number}"
+    cause = kind if number is None else f"{kind}, error {number}"
+    return f"{cause}: {reason}" if reason else cause
 
 
 def not_in_order(error: InvalidRequestError, what: str) -> RowlockError:

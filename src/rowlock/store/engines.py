@@ -1,29 +1,31 @@
 """Rowlock's own engines, made from a URL or after a given engine.
 
-The application's pool is never used: its traffic could starve claims and renewals.
+The application's pool is never used: its traffic could starve claims and renewals. But with a given engine, every
+connection to a server is opened by that engine's own creator and listeners, so none is less secure than its own.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Engine, create_engine, event, make_url
+from sqlalchemy import Dialect, Engine, create_engine, event
 from sqlalchemy.engine import URL, Connection
-from sqlalchemy.exc import ArgumentError, DisconnectionError
+from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, create_async_engine
-from sqlalchemy.pool import AssertionPool, QueuePool, StaticPool
+from sqlalchemy.pool import AsyncAdaptedQueuePool, Pool, PoolProxiedConnection, QueuePool
 
-from rowlock.errors import UnsupportedDatabase
+from rowlock.errors import RowlockError, UnsupportedDatabase
+from rowlock.store.bridge import BridgedConnection, bridged_dialect
 from rowlock.store.dialects import DIALECTS
-from rowlock.store.host_names import look_up_apart
+from rowlock.store.driver_errors import connect_failed
+from rowlock.store.targets import Target, given_engines
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
-
-Target = str | URL | Engine | AsyncEngine
-"""A database as a user gives it."""
 
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
@@ -35,7 +37,7 @@ class PoolerFound(Exception):  # noqa: N818 - it tells what happened; the caller
 
 
 NEEDS_SESSION = "asyncpg"
-"""This driver prepares every statement, which doesn't work through a pooler. There, Rowlock takes psycopg instead."""
+"""This driver prepares every statement, which is slow through a pooler. For a URL, Rowlock then takes another."""
 LOGGING_NAME = "rowlock"
 # SQLAlchemy's own log has statements with their parameters and rows: payloads. A program that logs everything must not
 # log those, so Rowlock's engines are quiet unless their logger is asked by name, and never tell parameters (S6).
@@ -49,26 +51,20 @@ for _kind in ("QueuePool", "AsyncAdaptedQueuePool"):
         _log.setLevel(logging.CRITICAL)
 
 
-def url_of(target: Target, name: str) -> URL:
-    """Return the URL of what a user gave as database `name`. Raises `UnsupportedDatabase`."""
-    if isinstance(target, AsyncEngine | Engine):
-        if isinstance(target.pool, StaticPool | AssertionPool):
-            # Threads that share a connection end each other's transactions: what was enqueued would be gone (E8).
-            raise UnsupportedDatabase(
-                f"database {name!r}: its engine has a {type(target.pool).__name__}, one connection for all, and "
-                f"Rowlock works on several at once; leave poolclass out"
-            )
-        return target.url
-    if isinstance(target, URL):
-        return target
-    text = "postgresql" + target[8:] if target.startswith("postgres:") else target
-    try:
-        return make_url(text)
-    except ArgumentError:
-        raise UnsupportedDatabase(
-            f"database {name!r}: its URL can't be read as one; write sqlite:///file.db, "
-            f"postgresql://…, mysql://… or mariadb://…"
-        ) from None
+class _OwnEngine(Engine):
+    """An engine that raises Rowlock's errors when it can't connect to its server."""
+
+    def __init__(self, db: Db, pool: Pool, dialect: Dialect, url: URL) -> None:
+        super().__init__(pool, dialect, url, logging_name=LOGGING_NAME, hide_parameters=True)
+        self._db = db
+
+    def raw_connection(self) -> PoolProxiedConnection:
+        try:
+            return super().raw_connection()
+        except Exception as error:
+            if self._db.dialect.one_writer or isinstance(error, RowlockError | PoolerFound):
+                raise
+            raise connect_failed(self._db, error) from error
 
 
 def sync_engine(db: Db, target: Target, most: int | None, *, for_handlers: bool = False) -> Engine:
@@ -77,52 +73,94 @@ def sync_engine(db: Db, target: Target, most: int | None, *, for_handlers: bool 
     They are in autocommit mode. `for_handlers` makes sessions as a user's program has them, and more than `most` when
     they are needed.
     """
-    given = isinstance(target, Engine)
-    if given:
-        engine = _recreated(target, roomy=for_handlers)
-    else:
-        url = db.dialect.sync_url(db.url)
-        engine = create_engine(url, **_options(db, most, is_async=False, for_handlers=for_handlers))
-    _listen(engine, db, given=given, for_handlers=for_handlers)
-    return engine
+    return _engine(db, target, most, is_async=False, for_handlers=for_handlers)
 
 
 def async_engine(db: Db, target: Target, most: int | None, *, for_handlers: bool = False) -> AsyncEngine:
     """Make an async engine like `sync_engine`, for the running loop."""
-    given = isinstance(target, AsyncEngine) and not (db.pooler and target.dialect.driver == NEEDS_SESSION)
-    if isinstance(target, AsyncEngine) and given:
-        engine = AsyncEngine(_recreated(target.sync_engine, roomy=for_handlers))
+    return AsyncEngine(_engine(db, target, most, is_async=True, for_handlers=for_handlers))
+
+
+def plain_engine(db: Db, target: Target, **options: Any) -> Engine:
+    """Make a sync engine without Rowlock's session settings. `options` go to `create_engine` if `target` is a URL."""
+    if (given := _given(db, target, is_async=False)) is None:
+        engine = _from_url(db, is_async=False, **options)
+        assert engine is not None
+        return engine
+    source = partial(_recreated, db, given, roomy=True)
+    return _bridged(db, source, {}) if given.dialect.is_async else source()
+
+
+def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_handlers: bool) -> Engine:
+    sizes = _pool_options(most, for_handlers=for_handlers)
+    given = _given(db, target, is_async=is_async)
+
+    def direct(template: Engine, *, roomy: bool) -> Engine:
+        engine = _recreated(db, template, roomy=roomy)
+        _listen(engine, db, given=given is not None, for_handlers=for_handlers)
+        return engine
+
+    options = sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT"}
+    template = given or _from_url(db, is_async=is_async, **options) or plain_engine(db, target, **options)
+    if template.dialect.is_async == is_async:
+        engine = direct(template, roomy=for_handlers)
     else:
-        # The sync driver's async side sends a statement whole, and needs nothing of the session after it.
-        sync = db.dialect.sync_url(db.url)
-        url = sync if db.pooler else db.dialect.async_url(db.url)
-        engine = create_async_engine(url, **_options(db, most, is_async=url != sync, for_handlers=for_handlers))
-    if not db.dialect.one_writer:
-        look_up_apart(engine.sync_engine.pool)
-    _listen(engine.sync_engine, db, given=given, for_handlers=for_handlers)
+        engine = _bridged(db, partial(direct, template, roomy=True), sizes)
+    _listen_idle(engine, db)
     return engine
 
 
-def _options(db: Db, most: int | None, *, is_async: bool, for_handlers: bool) -> dict[str, Any]:
-    options: dict[str, Any] = {
-        "logging_name": LOGGING_NAME,
-        "pool_logging_name": LOGGING_NAME,
-        "hide_parameters": True,
-        "connect_args": db.dialect.connect_args(is_async=is_async, wait_ms=db.wait_ms),
-    }
+def _given(db: Db, target: Target, *, is_async: bool) -> Engine | None:
+    """Return the application's engine to connect through, of the same kind if there is one."""
+    engines = given_engines(target)
+    for engine in engines:
+        if engine.dialect.is_async == is_async:
+            return engine
+    return engines[0] if engines and not db.dialect.one_writer else None  # a SQLite file is opened by its path
+
+
+def _from_url(db: Db, *, is_async: bool, **options: Any) -> Engine | None:
+    if (recipe := db.dialect.recipe(db, is_async=is_async)) is None:
+        return None
+    options |= {"connect_args": recipe.connect_args, "pool_logging_name": LOGGING_NAME}
+    if is_async:
+        engine = create_async_engine(recipe.url, poolclass=AsyncAdaptedQueuePool, **options).sync_engine
+    else:
+        engine = create_engine(recipe.url, **options)
+    if recipe.do_connect is not None:
+        event.listen(engine, "do_connect", recipe.do_connect)
+    return engine
+
+
+def _pool_options(most: int | None, *, for_handlers: bool) -> dict[str, Any]:
     if for_handlers:
-        return options | {"pool_size": most, "max_overflow": -1}
+        return {"pool_size": most, "max_overflow": -1}
     size, overflow = (POOL_SIZE, POOL_OVERFLOW) if most is None else (most, 0)
-    options |= {"isolation_level": "AUTOCOMMIT", "pool_size": size, "max_overflow": overflow, "pool_timeout": 10}
     # Nothing is left open when a connection is returned, so the pool need not roll back: one trip less.
-    return options | {"pool_reset_on_return": None}
+    return {"pool_size": size, "max_overflow": overflow, "pool_timeout": 10, "pool_reset_on_return": None}
 
 
-def _recreated(given: Engine, *, roomy: bool) -> Engine:
-    pool = given.pool.recreate()
+def _recreated(db: Db, template: Engine, *, roomy: bool) -> Engine:
+    pool = template.pool.recreate()
     if roomy and isinstance(pool, QueuePool):  # a connection for every slot, however small the user's own pool is
         pool._max_overflow = -1  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - no other way keeps the rest
-    return Engine(pool, given.dialect, given.url, logging_name=LOGGING_NAME, hide_parameters=True)
+    return _OwnEngine(db, pool, template.dialect, template.url)
+
+
+def _bridged(db: Db, make_source: Callable[[], Engine], pool_options: dict[str, Any]) -> Engine:
+    """Make an async engine on the connections of a sync one, or the other way round."""
+    source = make_source()
+    dialect = bridged_dialect(source.dialect)
+
+    def connect() -> Any:
+        # An async pool belongs to one event loop, and each bridged connection has its own.
+        return BridgedConnection(make_source() if source.dialect.is_async else source)
+
+    options = {name if name == "pool_size" else name.removeprefix("pool_"): v for name, v in pool_options.items()}
+    pool_class = AsyncAdaptedQueuePool if dialect.is_async else QueuePool
+    return _OwnEngine(
+        db, pool_class(connect, dialect=dialect, logging_name=LOGGING_NAME, **options), dialect, source.url
+    )
 
 
 def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
@@ -132,8 +170,7 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
     no planner's settings.
     """
 
-    def connected(dbapi_connection: Any, record: Any) -> None:
-        record.info["rowlock_made"] = time.monotonic()
+    def connected(dbapi_connection: Any, _record: Any) -> None:
         try:
             set_up(dbapi_connection)
         except BaseException:
@@ -149,13 +186,19 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
             # return to the pool SQLAlchemy would give the session the isolation level back that the engine has (C7).
             dbapi_connection.commit()
             engine.dialect.set_isolation_level(dbapi_connection, "AUTOCOMMIT")
-        db.dialect = DIALECTS[db.dialect.meet(dbapi_connection)]
+        dialect = DIALECTS[db.dialect.meet(dbapi_connection)]
+        if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
+            raise UnsupportedDatabase(
+                f"database {db.name!r}: its URL starts with {engine.name}://, but the server is {dialect.label}; "
+                f"write {dialect.name}://"
+            )
+        db.dialect = dialect
         if for_handlers:
             db.dialect.on_handler_connect(dbapi_connection, db)
             dbapi_connection.commit()
         else:
             db.dialect.on_connect(dbapi_connection, db)
-        if db.pooler and engine.dialect.driver == NEEDS_SESSION:
+        if db.pooler and not given and engine.dialect.driver == NEEDS_SESSION:
             raise PoolerFound
 
     def begin(conn: Connection) -> None:
@@ -164,13 +207,15 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
     # First of all: SQLAlchemy sends statements of its own, which a pooler or another kind of server may not take. But
     # with a given engine, it first has to see that engine's own isolation level.
     event.listen(engine, "connect", connected, insert=not given)
-    _listen_idle(engine, db)
     if for_handlers and db.dialect.one_writer:  # its driver begins only before a row is written
         event.listen(engine, "begin", begin)
 
 
 def _listen_idle(engine: Engine, db: Db) -> None:
     """Close a connection instead of using it, if others of its time failed, or if it was idle for long and is gone."""
+
+    def connected(_dbapi_connection: Any, record: Any) -> None:
+        record.info["rowlock_made"] = time.monotonic()
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
         if record.info["rowlock_made"] < db.trusted_from:
@@ -188,6 +233,7 @@ def _listen_idle(engine: Engine, db: Db) -> None:
     def returned(_dbapi_connection: Any, record: Any) -> None:
         record.info["rowlock_used"] = time.monotonic()
 
+    event.listen(engine, "connect", connected)
     event.listen(engine, "checkout", taken)
     event.listen(engine, "checkin", returned)
 

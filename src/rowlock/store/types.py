@@ -266,7 +266,11 @@ def error_number(error: BaseException) -> int | str | None:
     args: tuple[object, ...] = getattr(original, "args", ())
     if args and isinstance(args[0], int):
         return args[0]
-    return getattr(original, "sqlstate", None) or getattr(original, "sqlite_errorname", None)
+    return (
+        getattr(original, "sqlstate", None)
+        or getattr(original, "pgcode", None)
+        or getattr(original, "sqlite_errorname", None)
+    )
 
 
 class SettleResult(StrEnum):

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack
 
-from sqlalchemy import Connection, Engine, create_engine
+from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import URL
 
 from rowlock.admin.limits import Limits
@@ -27,6 +27,7 @@ from rowlock.store import schedules
 from rowlock.store.admin import records
 from rowlock.store.admin.records import Record
 from rowlock.store.database import Database
+from rowlock.store.engines import plain_engine
 from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
 from rowlock.testing.clock import REFUSALS, Parts, StandingClock
@@ -159,7 +160,7 @@ class TestApp:
         engine = self._engines.get(db.name)
         if engine is None:
             db.engine()  # makes the file and its tables
-            engine = self._engines[db.name] = create_engine(db.dialect.sync_url(db.url))
+            engine = self._engines[db.name] = plain_engine(db, db.target)
             self._ending.callback(engine.dispose)
         return engine
 

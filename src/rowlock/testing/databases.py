@@ -25,11 +25,11 @@ from rowlock.store import schema
 from rowlock.store.database import Arguments, Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.driver_errors import translated
-from rowlock.store.engines import Target
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.retention.telemetry import attach_telemetry
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sqlite_writer import Kind
+from rowlock.store.targets import Target
 from rowlock.store.types import Clock
 from rowlock.testing.transactions import CaseHandlers
 

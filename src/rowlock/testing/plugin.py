@@ -8,10 +8,8 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from sqlalchemy import create_engine
 
 from rowlock.app import App
-from rowlock.store.dialects import dialect_for
 from rowlock.testing import routing, servers
 from rowlock.testing.case import TestApp
 
@@ -108,7 +106,7 @@ def _engines(request: pytest.FixtureRequest, stack: ExitStack, server: str, app:
     try:
         for name in routing.names_of(app):
             url = stack.enter_context(servers.new_database(server))
-            engines[name] = create_engine(dialect_for(url).sync_url(url))
+            engines[name] = servers.engine_for(url)
             stack.callback(engines[name].dispose)
     except servers.NoServerError as error:
         request.config.stash.setdefault(_missing, {})[server] = str(error)

@@ -7,11 +7,12 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from sqlalchemy import Connection, Engine, event
-from sqlalchemy.ext.asyncio import AsyncEngine
 
 from rowlock.databases import Databases
 from rowlock.errors import KitError, RowlockError
+from rowlock.model.settings.url import masked
 from rowlock.store.database import Database
+from rowlock.store.targets import given_engines
 
 
 @contextmanager
@@ -23,9 +24,7 @@ def kept_away(own: Databases, in_cases: Callable[[], Iterable[Database]]) -> Gen
     guards: list[tuple[Engine, Callable[..., None]]] = []
     with suppress(RowlockError):  # the secrets of production can be missing here
         for db in own.all().values():
-            if isinstance(db.target, Engine | AsyncEngine):
-                engine = db.target if isinstance(db.target, Engine) else db.target.sync_engine
-                guards.append((engine, _guard(db, in_cases)))
+            guards += [(engine, _guard(db, in_cases)) for engine in given_engines(db.target)]
     for engine, refuse in guards:
         event.listen(engine, "do_connect", refuse)  # so that nothing waits for a server that isn't there
         event.listen(engine, "engine_connect", refuse)  # the pool can have connections already
@@ -39,15 +38,15 @@ def kept_away(own: Databases, in_cases: Callable[[], Iterable[Database]]) -> Gen
 
 def _guard(own: Database, in_cases: Callable[[], Iterable[Database]]) -> Callable[..., None]:
     def refuse(conn: Any, *_: Any) -> None:
-        if any(db.url == own.url for db in in_cases()):
+        if any(db.url == engine.url for db in in_cases() for engine in given_engines(own.target)):
             return
         if isinstance(conn, Connection):
             conn.close()
         raise KitError(
-            f"this would use {own.url!r}, the engine that App(…) was given for database {own.name!r}, and not the "
-            f"database of the test case. Handlers get the right session from a transactional job's ctx.session(), and "
-            f"tests from t.engine(). If the engine leads to a database for tests, give it to the case: "
-            f"TestApp(app, engine=engine)"
+            f"this would use {masked(str(own.url))}, the engine that App(…) was given for database {own.name!r}, "
+            f"and not the database of the test case. Handlers get the right session from a transactional job's "
+            f"ctx.session(), and tests from t.engine(). If the engine leads to a database for tests, give it to the "
+            f"case: TestApp(app, engine=engine)"
         )
 
     return refuse

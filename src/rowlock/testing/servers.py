@@ -9,13 +9,17 @@ from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
-from sqlalchemy import Engine, NullPool, create_engine, text
-from sqlalchemy.engine import URL, make_url
+from sqlalchemy import Engine, NullPool, text
+from sqlalchemy.engine import URL
 from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.errors import KitError, KitValueError, MissingDriver
-from rowlock.store.dialects import dialect_for
+from rowlock.model.settings.url import masked
+from rowlock.store.db import Db
+from rowlock.store.engines import plain_engine
+from rowlock.store.targets import url_of
 
 VARIABLES = {
     "postgresql": "ROWLOCK_TEST_POSTGRES_URL",
@@ -57,8 +61,8 @@ def server_of(kind: str) -> URL:
 def _find(kind: str, named: str | None) -> URL | str:
     """Return the server, or say what was tried."""
     if named:
-        refusal = _refusal(url := make_url(named))
-        return url if refusal is None else f"{VARIABLES[kind]} names {url!r}, which does not answer: {refusal}"
+        refusal = _refusal(url := url_of(named, kind))
+        return url if refusal is None else f"{VARIABLES[kind]} names {masked(named)}, which does not answer: {refusal}"
     tried: list[str] = []
     for url in _local(kind):
         if (refusal := _refusal(url)) is None:
@@ -79,10 +83,13 @@ def _local(kind: str) -> Iterator[URL]:
     yield URL.create(kind, "root", host="127.0.0.1", port=3306)
 
 
+def engine_for(url: URL, **options: Any) -> Engine:
+    """Create a sync engine that reads the URL as `App` does. `options` go to `create_engine`."""
+    return plain_engine(Db("test", url), url, **options)
+
+
 def _engine(url: URL) -> Engine:
-    return create_engine(
-        dialect_for(url).sync_url(url), poolclass=NullPool, connect_args={"connect_timeout": PATIENCE_S}
-    )
+    return engine_for(url.update_query_dict({"connect_timeout": str(PATIENCE_S)}), poolclass=NullPool)
 
 
 def _run(server: URL, statement: str) -> None:
@@ -95,6 +102,6 @@ def _refusal(url: URL) -> str | None:
     try:
         with _engine(url).connect() as conn:
             conn.execute(text("SELECT 1"))
-    except (SQLAlchemyError, OSError, MissingDriver) as error:
+    except (SQLAlchemyError, OSError, ValueError, MissingDriver) as error:
         return str(getattr(error, "orig", error)).strip().partition("\n")[0]
     return None

@@ -8,11 +8,11 @@ from __future__ import annotations
 import hashlib
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, Executable, literal, text
@@ -45,6 +45,17 @@ LONGEST_TURN_S = 10
 """How long a worker that stands still while it judges locks and limits can keep others from that."""
 
 
+CONNECT_TIMEOUT_S = 10
+
+
+class EngineRecipe(NamedTuple):
+    """The arguments of `create_engine` for one driver, and a listener for its `do_connect` event."""
+
+    url: URL
+    connect_args: dict[str, Any]
+    do_connect: Callable[..., Any] | None = None
+
+
 class Dialect(ABC):
     """The hooks for one kind of database. Each process has one instance, which keeps no state of a connection."""
 
@@ -64,16 +75,15 @@ class Dialect(ABC):
 
     # --- connecting ---------------------------------------------------------------------------------------
 
-    @abstractmethod
-    def sync_url(self, url: URL) -> URL:
-        """Return the URL with the sync driver. Raises `MissingDriver`."""
+    drivers: ClassVar[tuple[str, ...]]
+    """The drivers that the application's engine may use, by SQLAlchemy's names."""
 
     @abstractmethod
-    def async_url(self, url: URL) -> URL:
-        """Return the URL with the async driver. Raises `MissingDriver`."""
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        """Return how to create an engine for `db.url`. Raises `MissingDriver` and `UnsupportedDatabase`.
 
-    @abstractmethod
-    def connect_args(self, *, is_async: bool, wait_ms: int) -> dict[str, Any]: ...
+        Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
+        """
 
     def meet(self, connection: Any) -> str:
         """Return the name of the dialect that the server behind a new connection speaks.
@@ -109,8 +119,8 @@ class Dialect(ABC):
     handler_session: ClassVar[str | None] = None
     """The first statement of a handler's transaction behind a pooler: settings that its session can't be given."""
 
-    def begin_pooled(self, wait_ms: int) -> str:
-        """Return BEGIN with the settings of `on_connect`, for one transaction behind a pooler, in one round trip."""
+    def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
+        """Begin a transaction behind a pooler, with the settings of `on_connect`."""
         raise NotImplementedError
 
     def cluster(self, conn: Connection) -> str | None:

@@ -6,12 +6,8 @@ handler calls these functions one after the other.
 
 from __future__ import annotations
 
-import os
 import secrets
-import select
-import socket
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -25,6 +21,7 @@ from rowlock.model.settlement import Settlement
 from rowlock.store.db import Db
 from rowlock.store.driver_errors import broke_off
 from rowlock.store.sessions.protocols import RecordSource
+from rowlock.store.sockets import shut
 from rowlock.store.types import SettleResult
 
 _OWNER = "rowlock_handler"
@@ -221,40 +218,6 @@ class HandlerTransaction:
     def _refuse_rollback(self, _conn: Connection) -> None:
         if not self._ours and not self.flushes:
             _refuse("rollback")
-
-
-@contextmanager
-def _link(raw: Any) -> Generator[socket.socket]:
-    """Yield the socket of a driver's connection. Raises if the connection is closed."""
-    transport = getattr(raw, "_transport", None)  # asyncpg's and asyncmy's
-    link: Any = transport.get_extra_info("socket") if transport else getattr(raw, "_sock", None) or raw
-    with socket.socket(fileno=os.dup(link.fileno())) as copy:
-        yield copy
-
-
-def shut(raw: Any) -> None:
-    """Shut down the socket of a driver's connection, from any thread. Do nothing if it is closed."""
-    try:
-        with _link(raw) as link:
-            link.shutdown(socket.SHUT_RDWR)
-    except Exception:  # noqa: BLE001 - it is closed already
-        return
-
-
-def is_cut(raw: Any) -> bool:
-    """Return whether the server has closed a connection that nobody has used since.
-
-    Return False if that can't be seen, and for a connection that was closed here.
-    """
-    if not hasattr(select, "poll"):  # on Windows
-        return False
-    try:
-        with _link(raw) as link:
-            look = select.poll()
-            look.register(link, getattr(select, "POLLRDHUP", 0))  # POLLHUP and POLLERR are always reported
-            return bool(look.poll(0))
-    except Exception:  # noqa: BLE001 - it is closed already
-        return False
 
 
 def _refuse(what: str) -> NoReturn:

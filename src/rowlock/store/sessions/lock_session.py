@@ -20,8 +20,9 @@ from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.sessions import start_log
 from rowlock.store.sessions.advisory_keys import let_go
-from rowlock.store.sessions.handler_transaction import JOINED, HandlerTransaction, is_cut, shut
+from rowlock.store.sessions.handler_transaction import JOINED, HandlerTransaction
 from rowlock.store.sessions.protocols import LockSource, Skip
+from rowlock.store.sockets import is_cut, shut
 from rowlock.store.types import Claimed, Rescued, SettleResult
 
 NUMBER = "rowlock_session"

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
+from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.monitoring.health import HealthReport, LoopReport, Status
 from rowlock.worker.monitoring.metrics import Metric
 from rowlock.worker.process import http, startup
@@ -40,7 +41,7 @@ def main(
 
     If a handler can't be stopped, this doesn't return: the process ends here with 1, because nothing may wait for it.
     """
-    factory: Callable[[], asyncio.AbstractEventLoop] | None = None
+    factory: Callable[[], asyncio.AbstractEventLoop] = new_event_loop
     if uvloop:
         with suppress(ImportError):
             from uvloop import new_event_loop as factory
@@ -158,7 +159,8 @@ def in_thread(app: Program, *, queues: Collection[str] | None = None) -> Generat
 
     def body() -> None:
         try:
-            asyncio.run(serve())
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                runner.run(serve())
         except BaseException as error:  # noqa: BLE001 - the calling thread raises it
             failure.append(error)
         finally:

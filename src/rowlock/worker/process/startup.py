@@ -7,12 +7,9 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from sqlalchemy import Engine
 from sqlalchemy.engine import Connection
-from sqlalchemy.exc import SQLAlchemyError
-from sqlalchemy.ext.asyncio import AsyncEngine
 
-from rowlock.errors import DatabaseUnavailable, RowlockError, StartRefused
+from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.model.validation import counted
 from rowlock.store import schedules
 from rowlock.store.admin.pause import paused
@@ -22,6 +19,7 @@ from rowlock.store.migrations import migrate, verify
 from rowlock.store.own_thread import on_a_thread
 from rowlock.store.queue_tables.startup_check import prepare as prepare_table
 from rowlock.store.queue_tables.table_queue import TableQueue
+from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
 from rowlock.worker.attempts.handler import Rows
@@ -119,23 +117,14 @@ def planned(app: Program, *, queues: Collection[str] | None = None) -> Worker:
 
 
 async def _refuse_two_places(db: Database, installation: str) -> None:
-    """Check that a given engine and its URL lead to the same tables.
-
-    The engine is sync or async, and Rowlock needs both. It makes the other one from the URL.
-    """
-    if db.dialect.one_writer or not isinstance(db.target, Engine | AsyncEngine):
+    """Check that the sync and the async engine lead to the same tables, if the application gave both."""
+    if len(given_engines(db.target)) < 2:
         return
-    try:
-        other = await bounded(db, on_a_thread(lambda: db.run(verify)), TRY_S)
-    except (RowlockError, SQLAlchemyError, OSError):
-        if isinstance(db.target, AsyncEngine):  # a program with only async code never uses the sync engine
-            return
-        raise
+    other = await bounded(db, on_a_thread(lambda: db.run(verify)), TRY_S)
     if other != installation:
         raise StartRefused(
-            f"database {db.name!r}: the given engine and its URL lead to different tables (installations {other} and "
-            f"{installation}), and Rowlock connects in both ways; move what the engine sets in connect_args or in a "
-            f"listener into the URL, for example ?options=-csearch_path%3D… on PostgreSQL"
+            f"database {db.name!r}: its sync and its async engine lead to different tables (installations {other} and "
+            f"{installation}); give both the same database and search_path, or give only one of them"
         )
 
 

@@ -1,22 +1,71 @@
-"""A connection on which PostgreSQL tells a worker of new records."""
+"""A connection on which PostgreSQL notifies a worker of new jobs. Each notification names a queue."""
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 
-class Notifications:
-    """A connection of psycopg that listens. Each notification names a queue."""
+class LibpqNotifications:
+    """A connection of psycopg or psycopg2 that listens."""
 
     longest_pause_s = 0.02
 
-    def __init__(self, connection: Any) -> None:
-        connection.execute("LISTEN rowlock")
-        self.socket: int | None = connection.fileno()
+    def __init__(self, connection: Any, channel: str) -> None:
+        cursor = connection.cursor()
+        cursor.execute(f'LISTEN "{channel}"')
+        cursor.close()
         self._connection = connection
+        self._raw = getattr(connection, "driver_connection", connection)
+        self.socket: int | None = self._raw.fileno()
 
     def heard(self) -> set[str]:
-        return {notification.payload for notification in self._connection.notifies(timeout=0)}
+        raw = self._raw
+        if hasattr(raw, "pgconn"):  # psycopg; this level is the same for its sync and async connections
+            raw.pgconn.consume_input()
+            return {each.extra.decode(raw.info.encoding) for each in iter(raw.pgconn.notifies, None)}
+        raw.poll()
+        queues = {each.payload for each in raw.notifies}
+        raw.notifies.clear()
+        return queues
 
     def close(self) -> None:
         self._connection.close()
+
+
+class AsyncpgNotifications:
+    """A bridged connection of asyncpg that listens. Its event loop runs only during a call."""
+
+    longest_pause_s = 0.02
+
+    def __init__(self, connection: Any, channel: str) -> None:
+        self._connection = connection
+        self._channel = channel
+        self._queues: set[str] = set()
+        self.socket: int | None = connection.run_async(self._listen)
+
+    def heard(self) -> set[str]:
+        return self._connection.run_async(self._read)
+
+    def close(self) -> None:
+        self._connection.driver_thread.abort()  # asyncpg's own close waits for the server, which may be silent
+
+    async def _listen(self, raw: Any) -> int:
+        await raw.add_listener(self._channel, self._notified)
+        return raw._transport.get_extra_info("socket").fileno()  # noqa: SLF001 - asyncpg has no public way
+
+    def _notified(self, _connection: object, _pid: int, _channel: str, queue: str) -> None:
+        self._queues.add(queue)
+
+    async def _read(self, raw: Any) -> set[str]:
+        for _ in range(3):  # turns of the loop: read the socket, decrypt, run the callbacks
+            await asyncio.sleep(0)
+        if raw.is_closed():
+            raise ConnectionResetError("the server closed the connection")
+        queues, self._queues = self._queues, set()
+        return queues
+
+
+def listen(connection: Any, channel: str) -> LibpqNotifications | AsyncpgNotifications:
+    is_asyncpg = hasattr(getattr(connection, "driver_connection", None), "add_listener")
+    return (AsyncpgNotifications if is_asyncpg else LibpqNotifications)(connection, channel)

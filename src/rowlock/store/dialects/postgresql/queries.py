@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, Row
+from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, Row, error_number
 
 _TYPES = {"instant": "timestamptz"}
 MOST_RESERVED = 1_000
@@ -349,7 +349,7 @@ def _reserved(conn: Connection, hashes: Sequence[int], *, savepoint: bool) -> bo
         busy = conn.execute(_TRY_LOCKS, {"hashes": hashes}).first() is not None
         full = False
     except DBAPIError as error:
-        busy = full = getattr(error.orig, "sqlstate", None) == OUT_OF_MEMORY
+        busy = full = error_number(error) == OUT_OF_MEMORY
         if not full:
             raise
     if busy:

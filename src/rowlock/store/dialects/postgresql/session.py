@@ -19,7 +19,7 @@ class Greeting(NamedTuple):
 
 
 def greeting(connection: Any) -> Greeting:
-    """Return what the server said on this connection of psycopg or asyncpg."""
+    """Return what the server said on this connection of psycopg, psycopg2 or asyncpg."""
     raw = getattr(connection, "driver_connection", connection)
     if hasattr(raw, "get_server_pid"):
         said = raw.get_settings()
@@ -45,6 +45,10 @@ def set_in_session(connection: Any, db: DbLike, settings: str) -> None:
             cursor.close()
     if db.pooler and hasattr(raw, "prepare_threshold"):
         raw.prepare_threshold = None  # a prepared statement lives in one session, and the next may be another
+    elif db.pooler and hasattr(raw, "get_server_pid"):
+        # The same for asyncpg: unnamed statements, and no cache. SQLAlchemy's options for this are for new engines.
+        connection._prepared_statement_cache = None  # noqa: SLF001
+        connection._prepared_statement_name_func = lambda: ""  # noqa: SLF001
 
 
 def _execute(statement: str, asyncpg: Any) -> Any:

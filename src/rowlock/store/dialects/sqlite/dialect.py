@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import Connection
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
 from rowlock.store.dialects import claim_order
-from rowlock.store.dialects.base import Dialect
+from rowlock.store.dialects.base import Dialect, EngineRecipe
 from rowlock.store.dialects.sqlite import file
 from rowlock.store.dialects.sqlite import invalid_text as texts
 from rowlock.store.dialects.sqlite import queries as sql
@@ -62,25 +62,22 @@ class SQLite(Dialect):
 
     # --- connecting ---------------------------------------------------------------------------------------
 
-    def sync_url(self, url: URL) -> URL:
-        if not file.path_of(url):
+    drivers: ClassVar[tuple[str, ...]] = ("pysqlite", "aiosqlite")
+
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        if not file.path_of(db.url):
             raise UnsupportedDatabase(
                 "an in-memory SQLite database lives in one connection and dies with it; Rowlock needs a file: "
                 "write sqlite:///file.db"
             )
-        return url.set(drivername="sqlite+pysqlite")
-
-    def async_url(self, url: URL) -> URL:
         # Only for handlers: Rowlock's own async work runs on one thread (`WriterThread`).
-        if importlib.util.find_spec("aiosqlite") is None:
+        if is_async and importlib.util.find_spec("aiosqlite") is None:
             raise MissingDriver(
                 "on SQLite an async handler in a transaction needs a driver that is not installed: aiosqlite; "
                 "pip install 'rowlock[sqlite-async]', or write the handler as a plain def"
             )
-        return self.sync_url(url).set(drivername="sqlite+aiosqlite")
-
-    def connect_args(self, *, is_async: bool, wait_ms: int) -> dict[str, Any]:
-        return {"timeout": wait_ms / 1000, "check_same_thread": False}
+        url = db.url.set(drivername="sqlite+aiosqlite" if is_async else "sqlite+pysqlite")
+        return EngineRecipe(url, {"timeout": db.wait_ms / 1000, "check_same_thread": False})
 
     def meet(self, connection: Any) -> str:
         if sqlite3.sqlite_version_info < (3, 35):

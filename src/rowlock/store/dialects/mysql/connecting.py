@@ -1,0 +1,108 @@
+"""Opens the connections for a MySQL URL, with the same TLS rules on PyMySQL and asyncmy.
+
+The drivers disagree about a server that offers no TLS: PyMySQL before 1.2 silently goes on without it, and asyncmy
+always fails. So a subclass of each decides, after the server's greeting and before the password is sent.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import inspect
+from functools import cache, partial
+from typing import Any
+
+from sqlalchemy import Dialect
+from sqlalchemy.engine import URL
+
+from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.store.dialects.base import CONNECT_TIMEOUT_S, EngineRecipe
+from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
+
+CLIENT_SSL = 2048
+"""The protocol's capability flag for TLS."""
+FOR_OTHER_CLIENTS = (
+    *("reconnect", "connection_limit", "pool_timeout", "serverTimezone"),
+    *("allowPublicKeyRetrieval", "allow_public_key_retrieval"),
+)
+"""Options for Rails, Prisma, JDBC and asyncmy that Rowlock has no use for."""
+FOR_BOTH_DRIVERS = {"unix_socket", "charset", "connect_timeout", "init_command", "program_name"}
+
+
+def recipe(url: URL, backend: str, *, is_async: bool) -> EngineRecipe | None:
+    if importlib.util.find_spec("pymysql") is None:
+        raise MissingDriver(
+            "a URL of MySQL or MariaDB needs a driver that is not installed: pymysql; pip install 'rowlock[mysql]', "
+            "or give App your engine"
+        )
+    url = url.difference_update_query(FOR_OTHER_CLIENTS)
+    rest, tls = split_tls(url)
+    if is_async and not (set(rest.query) <= FOR_BOTH_DRIVERS and _has_asyncmy()):
+        return None
+    if any(name.startswith("read_default_") for name in rest.query):
+        raise UnsupportedDatabase(
+            "the database URL names an option file (read_default_file or read_default_group), whose TLS settings "
+            "Rowlock would miss; create an engine from the URL, and give App the engine"
+        )
+    query = {"connect_timeout": str(CONNECT_TIMEOUT_S), **rest.query, "charset": "utf8mb4"}
+    driver, connect = ("asyncmy", _connect_asyncmy) if is_async else ("pymysql", _connect_pymysql)
+    # The drivers would encode the password as Latin-1, but the server has it as UTF-8.
+    password = {"password": url.password.encode()} if url.password else {}
+    return EngineRecipe(rest.set(drivername=f"{backend}+{driver}", query=query), password, partial(connect, tls))
+
+
+def _has_asyncmy() -> bool:
+    """Return whether asyncmy 0.3 or newer is installed. Older ones fail MySQL's default login over TLS."""
+    if importlib.util.find_spec("asyncmy") is None:
+        return False
+    return "allow_public_key_retrieval" in inspect.signature(importlib.import_module("asyncmy").connect).parameters
+
+
+def _connect_pymysql(tls: Tls, _dialect: Dialect, _record: Any, _args: Any, params: dict[str, Any]) -> Any:
+    return _pymysql_class(tls.mode)(**params, ssl=tls.context(), ssl_disabled=tls.mode is Mode.DISABLED)
+
+
+def _connect_asyncmy(tls: Tls, dialect: Dialect, _record: Any, _args: Any, params: dict[str, Any]) -> Any:
+    async def connect() -> Any:
+        # Without TLS, MySQL's first login after a restart needs the server's RSA key. PyMySQL always asks for it.
+        connection = _asyncmy_class(tls.mode)(**params, ssl=tls.context(), allow_public_key_retrieval=True)
+        await connection.connect()
+        return connection
+
+    return dialect.connect(async_creator_fn=connect)
+
+
+def _goes_without_tls(mode: Mode, capabilities: int) -> bool:
+    if capabilities & CLIENT_SSL:
+        return False
+    if mode >= Mode.REQUIRED:
+        raise ValueError("TLS is required, but the server doesn't offer it")
+    return True
+
+
+@cache
+def _pymysql_class(mode: Mode) -> Any:
+    base: Any = importlib.import_module("pymysql.connections").Connection
+
+    class Connection(base):
+        def _request_authentication(self: Any) -> None:
+            if _goes_without_tls(mode, self.server_capabilities):
+                self.ssl = False
+                self.client_flag &= ~CLIENT_SSL
+            base._request_authentication(self)  # noqa: SLF001
+
+    return Connection
+
+
+@cache
+def _asyncmy_class(mode: Mode) -> Any:
+    base: Any = importlib.import_module("asyncmy.connection").Connection
+
+    class Connection(base):
+        async def _request_authentication(self: Any) -> None:
+            if _goes_without_tls(mode, self.server_capabilities):
+                self._ssl_context = None
+                self._client_flag &= ~CLIENT_SSL
+            await base._request_authentication(self)  # noqa: SLF001
+
+    return Connection

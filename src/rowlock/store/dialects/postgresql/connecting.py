@@ -1,0 +1,74 @@
+"""Reads a PostgreSQL URL, and chooses the driver for it.
+
+Options mean what they mean to libpq: https://www.postgresql.org/docs/current/libpq-connect.html
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sys
+
+from sqlalchemy.engine import URL
+
+from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.store.dialects.base import CONNECT_TIMEOUT_S, EngineRecipe
+
+FOR_OTHER_CLIENTS = (
+    *("pgbouncer", "supa", "connection_limit", "pool_timeout"),
+    *("statement_cache_size", "prepared_statement_cache_size"),
+)
+"""Options for Prisma, Supabase and asyncpg that affect neither security nor which tables are used."""
+SSL_MODES = {"true": "require", "1": "require", "false": "disable", "0": "disable", "no-verify": "require"}
+"""libpq's names for values of other clients. libpq itself reads `ssl=true` in a URL as `sslmode=require`."""
+LIBPQ_VARIABLES = ("PGSSL", "PGCHANNELBINDING", "PGREQUIRE", "PGGSS", "PGSERVICE", "PGOPTIONS", "PGHOSTADDR")
+"""Prefixes of environment variables that asyncpg ignores, or reads differently."""
+
+
+def recipe(url: URL, *, is_async: bool, pooler: bool) -> EngineRecipe | None:
+    url, driver = _for_libpq(url), _sync_driver(url)
+    if is_async and not pooler and _suits_asyncpg(url):
+        return EngineRecipe(
+            url.set(drivername="postgresql+asyncpg").difference_update_query(["sslmode"]),
+            {"timeout": CONNECT_TIMEOUT_S, "ssl": url.query.get("sslmode")},
+        )
+    if is_async and (driver == "psycopg2" or sys.platform == "win32"):  # psycopg refuses Windows' default loop
+        return None
+    query = {"connect_timeout": str(CONNECT_TIMEOUT_S), **url.query}
+    return EngineRecipe(url.set(drivername=f"postgresql+{driver}", query=query), {})
+
+
+def _sync_driver(url: URL) -> str:
+    for driver in ("psycopg2", "psycopg") if url.drivername.endswith("+psycopg2") else ("psycopg", "psycopg2"):
+        if importlib.util.find_spec(driver):
+            return driver
+    raise MissingDriver(
+        "PostgreSQL needs a driver that is not installed: psycopg or psycopg2; pip install 'rowlock[postgres]', or "
+        "'rowlock[psycopg2]'"
+    )
+
+
+def _suits_asyncpg(url: URL) -> bool:
+    """Return whether asyncpg, the fastest driver, would connect exactly as libpq does."""
+    return (
+        set(url.query) <= {"host", "port", "sslmode"}
+        and url.query.get("sslmode") in (None, "disable", "prefer", "require")
+        and not any(name.startswith(LIBPQ_VARIABLES) for name in os.environ)
+        and importlib.util.find_spec("asyncpg") is not None
+    )
+
+
+def _for_libpq(url: URL) -> URL:
+    """Translate the options of other clients. libpq refuses the remaining unknown ones by name."""
+    query = dict(url.difference_update_query(FOR_OTHER_CLIENTS).query)
+    if query.get("schema") == "public":  # Prisma's default
+        del query["schema"]
+    ssl = str(query.pop("ssl", "")).lower()
+    mode = str(query.get("sslmode", ssl))
+    mode = SSL_MODES.get(mode, mode)
+    refines = ssl in ("true", "1") and mode.startswith("verify-")
+    if ssl and SSL_MODES.get(ssl, ssl) != mode and not refines:
+        raise UnsupportedDatabase("the options ssl and sslmode of the database URL contradict each other; remove ssl")
+    if mode:
+        query["sslmode"] = mode
+    return url.set(query=query)

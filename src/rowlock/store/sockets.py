@@ -1,0 +1,44 @@
+"""The socket of a driver's connection."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+
+
+@contextmanager
+def _link(raw: Any) -> Generator[socket.socket]:
+    """Yield the socket of a driver's connection. Raises if the connection is closed."""
+    transport = getattr(raw, "_transport", None)  # asyncpg's and asyncmy's
+    link: Any = transport.get_extra_info("socket") if transport else getattr(raw, "_sock", None) or raw
+    with socket.socket(fileno=os.dup(link.fileno())) as copy:
+        yield copy
+
+
+def shut(raw: Any) -> None:
+    """Shut down the socket of a driver's connection, from any thread. Do nothing if it is closed."""
+    try:
+        with _link(raw) as link:
+            link.shutdown(socket.SHUT_RDWR)
+    except Exception:  # noqa: BLE001 - it is closed already
+        return
+
+
+def is_cut(raw: Any) -> bool:
+    """Return whether the server has closed a connection that nobody has used since.
+
+    Return False if that can't be seen, and for a connection that was closed here.
+    """
+    if not hasattr(select, "poll"):  # on Windows
+        return False
+    try:
+        with _link(raw) as link:
+            look = select.poll()
+            look.register(link, getattr(select, "POLLRDHUP", 0))  # POLLHUP and POLLERR are always reported
+            return bool(look.poll(0))
+    except Exception:  # noqa: BLE001 - it is closed already
+        return False

@@ -1,0 +1,78 @@
+"""A database as the application gives it: a URL, an engine, or a sync and an async engine."""
+
+from __future__ import annotations
+
+import re
+from typing import TypeAlias
+
+from sqlalchemy import Engine, make_url
+from sqlalchemy.engine import URL
+from sqlalchemy.exc import ArgumentError
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.pool import AssertionPool, StaticPool
+
+from rowlock.errors import UnsupportedDatabase
+from rowlock.store.dialects import dialect_for
+
+Target: TypeAlias = str | URL | Engine | AsyncEngine | tuple[Engine, AsyncEngine]
+
+SCHEMES = {"postgres": "postgresql", "mysql2": "mysql"}
+"""Schemes that hosting providers use, and SQLAlchemy doesn't know."""
+_SEVERAL_HOSTS = re.compile(r"(postgres[^:]*://(?:[^@]*@)?)([^@/?,]+(?:,[^@/?,]+)+)([/?][^@]*)?")
+
+
+def is_target(value: object) -> bool:
+    """Return whether `value` is a `Target`."""
+    match value:
+        case str() | URL() | Engine() | AsyncEngine() | tuple((Engine(), AsyncEngine())):
+            return True
+        case _:
+            return False
+
+
+def given_engines(target: Target) -> list[Engine]:
+    """Return the application's engines, the sync one first. An async engine is represented by its `sync_engine`."""
+    if isinstance(target, str | URL):
+        return []
+    engines = target if isinstance(target, tuple) else (target,)
+    return [engine.sync_engine if isinstance(engine, AsyncEngine) else engine for engine in engines]
+
+
+def url_of(target: Target, name: str) -> URL:
+    """Return the URL of database `name`. Raises `UnsupportedDatabase` for a URL or an engine that can't be used."""
+    if isinstance(target, str | URL):
+        url = _parsed(target.strip(), name) if isinstance(target, str) else target
+        scheme, plus, driver = url.drivername.partition("+")
+        return url.set(drivername=SCHEMES.get(scheme, scheme) + plus + driver)
+    engines = given_engines(target)
+    dialect = dialect_for(engines[0].url)
+    for engine in engines:
+        if isinstance(engine.pool, StaticPool | AssertionPool):
+            # Threads that share a connection end each other's transactions: what was enqueued would be gone (E8).
+            raise UnsupportedDatabase(
+                f"database {name!r}: its engine has a {type(engine.pool).__name__}, one connection for all, and "
+                f"Rowlock works on several at once; leave poolclass out"
+            )
+        if engine.driver not in dialect.drivers:
+            raise UnsupportedDatabase(
+                f"database {name!r}: its engine uses the driver {engine.driver}, which Rowlock doesn't support on "
+                f"{dialect.label}; give a URL, or an engine with one of {', '.join(dialect.drivers)}"
+            )
+    return engines[0].url
+
+
+def _parsed(text: str, name: str) -> URL:
+    try:
+        if several := _SEVERAL_HOSTS.fullmatch(text):  # libpq's host1:port1,host2:port2
+            hosts = [host if ":" in host else f"{host}:5432" for host in several[2].split(",")]
+            return make_url(several[1] + (several[3] or "")).update_query_dict({"host": hosts})
+        url = make_url(text)
+    except (ArgumentError, ValueError):
+        url = None
+    # After an unencoded @, the rest of the password would be read as the address, and show up in messages.
+    if url is None or (url.password is not None and "@" in f"{url.host}{url.database}"):
+        raise UnsupportedDatabase(
+            f"database {name!r}: its URL can't be read as one; write sqlite:///file.db, postgresql://…, mysql://… or "
+            f"mariadb://…, and percent-encode special characters in the password, such as %40 for @"
+        )
+    return url
