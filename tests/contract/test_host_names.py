@@ -13,6 +13,7 @@ from sqlalchemy import make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Jobs
+from rowlock.worker.event_loop import new_event_loop
 from support.databases import Database
 from support.proxy import Proxy
 from support.waiting import wait_until_async
@@ -27,11 +28,10 @@ def named_url(database: Database) -> Iterator[str]:
 
 
 async def enqueue_and_run(app: App, ping: Any) -> None:
-    """Do both while the default executor has no thread left. Nobody else may lose it, either."""
+    """Do both while the default executor has no thread left."""
     loop, go_on, begun = asyncio.get_running_loop(), threading.Event(), threading.Event()
     loop.set_default_executor(ThreadPoolExecutor(1))
     busy = loop.run_in_executor(None, lambda: (begun.set(), go_on.wait(30)))
-    theirs = asyncio.ensure_future(loop.getaddrinfo("localhost", 80))
     try:
         async with asyncio.timeout(8):
             record = await ping.aenqueue()
@@ -41,29 +41,36 @@ async def enqueue_and_run(app: App, ping: Any) -> None:
                     return (await app.records.aget(record.id)).state == "succeeded"
 
                 await wait_until_async(succeeded)
-        assert not theirs.done()
     finally:
         go_on.set()
         await busy
-        assert await theirs
         await app.aclose()
 
 
 @SERVERS
-async def test_its_name_is_looked_up_elsewhere(
+def test_its_name_is_looked_up_elsewhere(
     app_factory: Callable[..., App], jobs: Jobs, ping: Any, named_url: str
 ) -> None:
     # contract: L4; case: U33
     app_factory(jobs)
-    await enqueue_and_run(app_factory(jobs, url=named_url, migrate=False), ping)
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        runner.run(enqueue_and_run(app_factory(jobs, url=named_url, migrate=False), ping))
 
 
 @pytest.mark.databases("postgresql", reason="psycopg looks names up itself, and is what poolers get")
-async def test_so_it_is_for_a_given_engine(
-    app_factory: Callable[..., App], jobs: Jobs, ping: Any, named_url: str
-) -> None:
+def test_so_it_is_for_a_given_engine(app_factory: Callable[..., App], jobs: Jobs, ping: Any, named_url: str) -> None:
     # contract: L4, C8; case: U33
     app_factory(jobs)
     engine = create_async_engine(make_url(named_url).set(drivername="postgresql+psycopg"))
-    await enqueue_and_run(app_factory(jobs, url=engine, migrate=False), ping)
-    await engine.dispose()
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
+        runner.run(enqueue_and_run(app_factory(jobs, url=engine, migrate=False), ping))
+
+
+@SERVERS
+async def test_the_applications_loop_is_left_alone(app: App, ping: Any) -> None:
+    # contract: L4
+    loop = asyncio.get_running_loop()
+    before = loop.getaddrinfo
+    await ping.aenqueue()
+    await app.aclose()
+    assert loop.getaddrinfo == before

@@ -219,13 +219,13 @@ async def test_a_url_with_words_of_libpq_serves_every_kind_of_connection(
 
 
 @POSTGRESQL
-async def test_an_engine_that_leads_elsewhere_than_its_url_is_refused(database: Database, engine: sa.Engine) -> None:
+async def test_two_engines_that_lead_to_different_tables_are_refused(database: Database, engine: sa.Engine) -> None:
     # contract: E3, J5: records would be enqueued in one place, and looked for in another
     with engine.begin() as conn:
         conn.exec_driver_sql("CREATE SCHEMA apart")
     try:
         given = sa.create_engine(database.sync_url, connect_args={"options": "-csearch_path=apart"})
-        app = App(given)
+        app = App((given, create_async_engine(database.async_url)))
 
         @app.job(max_attempts=1, timeout=10, name="job")
         def job() -> None: ...

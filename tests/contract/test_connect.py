@@ -1,0 +1,354 @@
+"""Rowlock connects as the application does: passwords, TLS, providers' URLs, and engines of each driver."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import os
+import ssl
+import traceback
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from rowlock import App, Context, QueueTable, RowLock
+from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
+from rowlock.testing import TestApp
+from rowlock.worker.maintenance.listener import Listener
+from support.databases import Database
+from support.secured import PASSWORD, Secured, secured
+from support.urls import plain
+from support.waiting import wait_until_async
+
+SERVERS = ("postgresql", "mariadb", "mysql")
+POSTGRESQL_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "psycopg_async")
+EACH_DRIVER = pytest.mark.parametrize(
+    ("dialect", "driver"),
+    [("postgresql", driver) for driver in POSTGRESQL_DRIVERS]
+    + [(dialect, driver) for dialect in SERVERS[1:] for driver in ("pymysql", "mysqldb", "asyncmy")],
+)
+
+
+def on_mysql(*cases: tuple[Any, ...]) -> list[tuple[Any, ...]]:
+    return [(dialect, *case) for dialect in SERVERS[1:] for case in cases]
+
+
+def engine_of(url: sa.URL, driver: str, **options: Any) -> Any:
+    if driver == "mysqldb" and os.environ.get("CI") != "true":
+        pytest.importorskip("MySQLdb")
+    create = create_async_engine if "async" in driver else sa.create_engine
+    return create(url.set(drivername=f"{url.get_backend_name()}+{driver}"), **options)
+
+
+def tls_arguments(server: Secured, driver: str, ca: str) -> dict[str, Any]:
+    pem = server.client_pem
+    if driver.startswith("psycopg"):
+        return {"sslmode": "verify-full", "sslrootcert": ca, "sslcert": pem, "sslkey": pem}
+    if driver == "mysqldb":  # to it, "localhost" means the Unix socket
+        return {"host": "127.0.0.1", "ssl_mode": "VERIFY_CA", "ssl": {"ca": ca, "cert": pem, "key": pem}}
+    context = ssl.create_default_context(cafile=ca)
+    context.load_cert_chain(pem)
+    return {"ssl": context}
+
+
+@asynccontextmanager
+async def opened(target: Any, **options: Any) -> AsyncIterator[App]:
+    app = App(target, **options)
+    try:
+        yield app
+    finally:
+        await app.aclose()
+
+
+def is_encrypted(conn: sa.Connection, _db: object = None) -> bool:
+    if conn.dialect.name == "postgresql":
+        return conn.exec_driver_sql("SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()").scalar_one()
+    return bool(conn.exec_driver_sql("SHOW STATUS LIKE 'Ssl_cipher'").one()[1])
+
+
+async def encryption(target: Any) -> set[bool]:
+    """Connect async and sync. Async is first, because a sync login would fill MySQL's login cache."""
+    async with opened(target) as app:
+        db = app.databases["default"]
+        return {await db.arun(is_encrypted), db.run(is_encrypted)}
+
+
+async def assert_refused(target: Any, reason: str, kind: type[Exception] = LoginRefused) -> None:
+    async with opened(target) as app:
+        with pytest.raises(kind, match=reason) as on_loop:
+            await app.amigrate()
+        with pytest.raises(kind, match=reason) as sync:
+            app.migrate()
+    assert "S3CR3T" not in f"{on_loop.value} {sync.value}"
+
+
+# --- URLs ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("dialect", "options", "encrypted"),
+    [
+        ("postgresql", "", True),
+        ("postgresql", "sslmode=disable", False),
+        ("postgresql", "sslmode=require&channel_binding=require", True),
+        ("postgresql", "sslmode=require&supa=base-pooler.x&pgbouncer=true&schema=public", True),
+        ("postgresql", "ssl=require", True),
+        ("postgresql", "ssl=true&sslmode=verify-full&sslrootcert={ca}", True),
+        *on_mysql(
+            ("", True),
+            ("ssl-mode=DISABLED", False),
+            ("ssl-mode=REQUIRED&reconnect=true", True),
+            ("ssl=true&read_timeout=30", True),
+            ("sslaccept=strict&ssl-ca={ca}", True),
+            ("ssl_ca={ca}&ssl_verify_cert=true", True),
+        ),
+    ],
+)
+async def test_a_providers_url_works(dialect: str, options: str, encrypted: bool) -> None:  # contract: C8
+    server = secured(dialect)
+    url = server.with_options(server.new_url(), options).replace("postgresql:", "postgres:")
+    assert await encryption(url) == {encrypted}
+
+
+@pytest.mark.parametrize(
+    ("dialect", "options", "reason"),
+    [
+        ("postgresql", "sslmode=verify-full&sslrootcert={wrong_ca}", "certificate verify failed"),
+        ("postgresql", "sslmode=require&sslrootcert={wrong_ca}", "certificate verify failed"),
+        ("postgresql", "sslmode=verify-ca&sslrootcert=/missing.pem", "missing.pem"),
+        ("postgresql", "sslmod=require", "sslmod"),
+        ("postgresql", "sslmode=requir", "sslmode"),
+        *on_mysql(
+            ("ssl-ca={wrong_ca}", "certificate verify failed"),
+            ("ssl-mode=REQUIRED&ssl-ca={wrong_ca}", "certificate verify failed"),
+            ("sslaccept=strict", "certificate verify failed"),
+            ('ssl={{"rejectUnauthorized":true}}', "certificate verify failed"),
+            ("ssl-ca=/missing.pem", "missing.pem"),
+            ("sslmod=REQUIRED", "sslmod"),
+        ),
+    ],
+)
+async def test_a_refusal_gives_its_reason(dialect: str, options: str, reason: str) -> None:  # contract: C8
+    server = secured(dialect)
+    await assert_refused(server.with_options(server.new_url(), options), reason)
+
+
+@pytest.mark.parametrize(
+    ("dialect", "options"),
+    [
+        ("postgresql", "sslrootcert={ca}&sslcert={client_pem}&sslkey={client_pem}"),
+        *on_mysql(("ssl-ca={ca}&ssl-cert={client_pem}&ssl-key={client_pem}",)),
+    ],
+)
+async def test_only_the_strictest_mode_checks_the_host_name(dialect: str, options: str) -> None:  # contract: C8
+    server = secured(dialect)
+    url = server.with_options(server.new_url("strict").set(host="127.1"), options)  # not in the certificate
+    assert await encryption(f"{url}&sslmode=verify-ca") == {True}
+    await assert_refused(f"{url}&sslmode=verify-full", "match")
+
+
+@pytest.mark.parametrize("dialect", SERVERS)
+async def test_a_wrong_password_is_not_an_outage(dialect: str) -> None:  # contract: C8
+    server = secured(dialect)
+    url = server.new_url().set(password="S3CR3T-ü")
+    await assert_refused(plain(url), "password authentication failed|Access denied")
+    server.set_password("app", "S3CR3T-ü")
+    assert await encryption(plain(url)) == {True}
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_libpqs_environment_holds_for_async_connections(dialect: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    url = plain(secured(dialect).new_url())
+    monkeypatch.setenv("PGCHANNELBINDING", "require")
+    await assert_refused(f"{url}?sslmode=disable", "channel binding")
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_urls_work_without_psycopg_3(dialect: str, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: C8
+    server, find_spec = secured(dialect), importlib.util.find_spec
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "psycopg" else find_spec(name))
+    url = partial(server.with_options, server.new_url())
+    assert await encryption(url("")) == {True}
+    assert await encryption(url("sslmode=verify-full&sslrootcert={ca}&channel_binding=require")) == {True}
+    await assert_refused(url("sslmode=verify-full&sslrootcert={wrong_ca}"), "certificate verify failed")
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_a_url_can_list_several_hosts(dialect: str) -> None:
+    assert await encryption(plain(secured(dialect).new_url()).replace("@", "@127.0.0.1:1,")) == {True}
+
+
+@pytest.mark.parametrize("dialect", ["mysql"])
+async def test_the_scheme_of_mariadb_is_refused_for_mysql(database: Database) -> None:
+    await assert_refused(database.parsed.set(drivername="mariadb"), "write mysql://", UnsupportedDatabase)
+
+
+@pytest.mark.parametrize(
+    ("url", "says"),
+    [
+        ("postgresql://app:a@S3CR3T@db/shop", "percent-encode"),
+        ("postgresql://app:S3CR3T/shop", "can't be read"),
+        ("postgresql://db/shop?ssl=true&sslmode=disable", "contradict"),
+        ("mysql://db/shop?ssl-mode=DISABLED&ssl-ca=ca.pem", "both on and off"),
+        ("mysql://db/shop?ssl-mode=VERIFY", "VERIFY_IDENTITY"),
+        ("mysql://db/shop?read_default_file=my.cnf", "give App the engine"),
+    ],
+)
+def test_an_unclear_url_is_refused(url: str, says: str) -> None:  # contract: C8
+    with pytest.raises(UnsupportedDatabase, match=says) as refused:
+        App(url).migrate()
+    assert "S3CR3T" not in "".join(traceback.format_exception(refused.value))
+
+
+# --- engines -------------------------------------------------------------------------------------------------
+
+
+@EACH_DRIVER
+async def test_all_connections_of_a_worker_get_the_connect_args(dialect: str, driver: str) -> None:  # contract: C8
+    server = secured(dialect)
+    arguments = tls_arguments(server, driver, server.ca) | {"passwd" if driver == "mysqldb" else "password": PASSWORD}
+    engine = engine_of(server.new_url("strict").set(password="wrong"), driver, connect_args=arguments)
+    inbox = sa.Table("inbox", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("body", sa.Text))
+    seen: dict[str, bool] = {}
+    async with opened(engine) as app:
+
+        @app.job(name="plain", max_attempts=1, timeout=30, transactional=True)
+        def in_thread(text: str, ctx: Context) -> None:
+            seen[text] = is_encrypted(ctx.connection)
+
+        @app.job(name="async", max_attempts=1, timeout=30, transactional=True)
+        async def on_loop(text: str, ctx: Context) -> None:
+            rows = await ctx.aconnection.stream(sa.select(sa.literal(text)))
+            [streamed] = await rows.scalars().all()
+            seen[streamed] = await ctx.aconnection.run_sync(is_encrypted)
+
+        @app.subscribe(QueueTable(inbox, id="id", payload="body", claim=RowLock()))
+        async def locked(body: str, ctx: Context) -> None:
+            seen[body] = await ctx.aconnection.run_sync(is_encrypted)
+
+        await app.amigrate()
+        app.databases["default"].run(
+            lambda conn, _: (inbox.create(conn), conn.execute(inbox.insert(), {"body": "row"}))
+        )
+        ids = [in_thread.enqueue("sync 🔒").id, (await on_loop.aenqueue("async 🔒")).id]
+        async with app.worker():
+            await wait_until_async(lambda: len(seen) == 3)
+        assert seen == {"sync 🔒": True, "async 🔒": True, "row": True}
+        assert [app.records.get(id_).state for id_ in ids] == ["succeeded"] * 2
+
+        with TestApp(app, engine=engine) as case, case.engine().connect() as conn:
+            assert is_encrypted(conn)
+        if isinstance(engine, sa.Engine):
+            engine.dispose()
+
+
+@EACH_DRIVER
+async def test_no_connection_accepts_a_certificate_that_the_engine_refuses(dialect: str, driver: str) -> None:
+    # contract: C8
+    server = secured(dialect)
+    engine = engine_of(server.new_url(), driver, connect_args=tls_arguments(server, driver, server.wrong_ca))
+    await assert_refused(engine, "(?i)certificate.*look at its TLS options")
+
+
+@EACH_DRIVER
+async def test_do_connect_supplies_each_new_password(dialect: str, driver: str) -> None:  # contract: C8
+    server = secured(dialect)
+    engine = engine_of(server.new_url(), driver, connect_args=tls_arguments(server, driver, server.ca))
+    tokens: list[str] = []
+
+    @sa.event.listens_for(getattr(engine, "sync_engine", engine), "do_connect")
+    def sign_in(_dialect: Any, _record: Any, _args: Any, params: dict[str, Any]) -> None:
+        if not tokens:
+            raise RuntimeError("the vault refuses the key S3CR3T")
+        params["passwd" if driver == "mysqldb" else "password"] = tokens[-1]
+
+    def connect_and_drop(conn: sa.Connection, _db: object) -> None:
+        assert is_encrypted(conn)
+        conn.invalidate()
+
+    await assert_refused(engine, "RuntimeError: raised by the engine's creator or listener", DatabaseUnavailable)
+    async with opened(engine) as app:
+        for token in ("first", "second"):
+            tokens.append(token)
+            server.set_password("app", token)
+            await app.databases["default"].arun(connect_and_drop)
+            app.databases["default"].run(connect_and_drop)
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+@pytest.mark.parametrize(("driver", "option"), [("psycopg2", "creator"), ("asyncpg", "async_creator")])
+async def test_a_creator_opens_every_connection(dialect: str, driver: str, option: str) -> None:  # contract: C8
+    dsn = plain(secured(dialect).new_url()).replace(" ", "%20")
+    creator = partial(importlib.import_module(driver).connect, dsn)
+    assert await encryption(engine_of(sa.make_url("postgresql://"), driver, **{option: creator})) == {True}
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_with_both_engines_each_serves_its_own_kind(database: Database) -> None:  # contract: C8
+    async with opened((engine_of(database.parsed, "psycopg2"), engine_of(database.parsed, "asyncpg"))) as app:
+        db = app.databases["default"]
+        assert db.run(lambda conn, _: conn.dialect.driver) == "psycopg2"
+        assert await db.arun(lambda conn, _: conn.dialect.driver) == "asyncpg"
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+@pytest.mark.parametrize("driver", POSTGRESQL_DRIVERS)
+async def test_a_worker_listens_with_each_driver(dialect: str, driver: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: K4, C8
+    server = secured(dialect)
+    engine = engine_of(server.new_url("strict"), driver, connect_args=tls_arguments(server, driver, server.ca))
+    heard: list[Any] = []
+    init = Listener.__init__
+    monkeypatch.setattr(Listener, "__init__", lambda self, *args: init(self, *args[:-1], heard.append))
+    async with opened(engine) as app:
+
+        @app.job(name="ping", max_attempts=1, timeout=30)
+        def ping() -> None: ...
+
+        async with app.worker():
+            await wait_until_async(lambda: heard == [None])  # None: a new connection listens
+            server.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'")
+            await wait_until_async(lambda: heard == [None, None])
+            app.databases["default"].run(lambda conn, _: conn.exec_driver_sql("NOTIFY rowlock, 'mail'"))
+            await wait_until_async(lambda: {"mail"} in heard)
+
+
+@pytest.mark.parametrize(("dialect", "driver"), [("postgresql", "psycopg2"), *on_mysql(("mysqldb",), ("pymysql",))])
+async def test_an_async_call_on_a_sync_engine_can_be_cancelled(dialect: str, driver: str) -> None:
+    # contract: C8. The check for leftover threads shows that the driver stops waiting, too.
+    server = secured(dialect)
+    engine = engine_of(server.new_url(), driver, connect_args=tls_arguments(server, driver, server.ca))
+    sleep, running = "SELECT SLEEP(600)", "information_schema.processlist WHERE db = DATABASE() AND info"
+    if dialect == "postgresql":
+        sleep, running = "SELECT pg_sleep(600)", "pg_stat_activity WHERE query"
+    async with opened(engine) as app:
+
+        async def ask(sql: str) -> Any:
+            return await app.databases["default"].arun(lambda conn, _: conn.exec_driver_sql(sql).scalar())
+
+        sleeping = asyncio.create_task(ask(sleep))
+        await wait_until_async(partial(ask, f"SELECT 1 FROM {running} = '{sleep}'"))
+        sleeping.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await sleeping
+        assert await ask("SELECT 7") == 7
+
+
+def test_another_driver_is_refused_by_name() -> None:  # contract: C8
+    with pytest.raises(UnsupportedDatabase, match=r"driver pg8000.*psycopg, psycopg2, asyncpg"):
+        App(sa.create_engine("postgresql+pg8000://db/shop"))
+
+
+# --- last, because it restarts the servers --------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("dialect", SERVERS)
+async def test_a_server_without_tls_is_used_only_if_the_url_allows_it(dialect: str) -> None:  # contract: C8
+    url = plain(secured(dialect, tls=False).new_url())
+    assert await encryption(url) == {False}
+    await assert_refused(f"{url}?sslmode=require", "look at its TLS options")
