@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any
 
 import pytest
 import sqlalchemy as sa
@@ -134,3 +136,20 @@ def test_a_handler_that_always_fails_is_no_proof(shop: Shop) -> None:
     with pytest.raises(KitError, match="'fails' is dead without a crash"):
         assert_idempotent(fails, 7, shop.receipts)
     assert len(shop.t.failures) == 1
+
+
+@pytest.mark.parametrize("closes", [True, False])
+@pytest.mark.parametrize("connect", [Session, sa.Engine.connect])
+def test_the_open_transaction_of_a_dead_handler_is_rolled_back(shop: Shop, connect: Any, closes: bool) -> None:
+    # contract: X6
+    with ExitStack() as left_open:
+
+        @shop.jobs.job(max_attempts=3, timeout=30)
+        def replace(number: int) -> None:
+            with ExitStack() as closed:
+                conn = (closed if closes else left_open).enter_context(connect(shop.engine))
+                conn.execute(sa.delete(Receipt))
+                conn.execute(sa.insert(Receipt).values(id=1, number=number))
+                conn.commit()
+
+        assert_idempotent(replace, 7, shop.receipts)

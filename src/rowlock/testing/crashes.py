@@ -19,6 +19,7 @@ from sqlalchemy import Connection, Engine, event
 
 from rowlock.model.job import Job
 from rowlock.model.outcomes import Retry
+from rowlock.worker.attempts.transactional import open_here
 
 
 class Crash(BaseException):
@@ -31,6 +32,8 @@ class Attempt:
     def __init__(self, line: Callable[[], int | None]) -> None:
         self.line = line
         self.dead = False
+        self.connections: set[Connection] = set()
+        """The sync connections that it has used, except that of a transactional job."""
 
 
 _attempt: ContextVar[Attempt | None] = ContextVar("rowlock_crashes", default=None)
@@ -73,6 +76,8 @@ class Crashes:
             yield
         except BaseException:
             if attempt.dead:
+                for conn in attempt.connections:
+                    _roll_back(conn)
                 raise Retry from None  # it has spent an attempt, and nobody is told of a failure
             raise
         finally:
@@ -112,11 +117,18 @@ class Crashes:
     def watched(self) -> Generator[None]:
         """Count each statement and each commit of the handler, on every engine."""
 
-        def statement(_conn: Connection, _cursor: Any, text: str, *_: Any) -> None:
+        def statement(conn: Connection, _cursor: Any, text: str, *_: Any) -> None:
+            attempt, own = _attempt.get(), open_here()
+            if attempt is not None and not conn.dialect.is_async and (own is None or own.sync is not conn):
+                attempt.connections.add(conn)
             self._pass(f"before {' '.join(text.split())[:60]}")
 
-        def commit(_conn: Connection) -> None:
-            self._pass("before COMMIT")
+        def commit(conn: Connection) -> None:
+            try:
+                self._pass("before COMMIT")
+            except Crash:
+                _roll_back(conn)  # SQLAlchemy doesn't: it assumes that a failed commit has ended the transaction
+                raise
 
         event.listen(Engine, "before_cursor_execute", statement)
         event.listen(Engine, "commit", commit)
@@ -125,3 +137,9 @@ class Crashes:
         finally:
             event.remove(Engine, "before_cursor_execute", statement)
             event.remove(Engine, "commit", commit)
+
+
+def _roll_back(conn: Connection) -> None:
+    """Undo a dead handler's open transaction, as the database does when a process dies."""
+    if not conn.closed and not conn.invalidated:
+        conn.dialect.do_rollback(conn.connection)
