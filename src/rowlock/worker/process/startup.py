@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -50,6 +51,7 @@ async def prepare(
     records of `dead` workers are freed, so that nobody waits for the end of their leases. Raises `StartRefused`,
     `NotMigrated`, `SchemaTooNew`, and what the application's own validation raises.
     """
+    _refuse_green_threads()
     worker = planned(app, queues=queues)
     databases = list(app.databases.values())
     installations: dict[str, str] = {}
@@ -82,6 +84,19 @@ async def _look_at(app: Program, db: Database, worker: Worker, dead: Collection[
     if dead:
         await bounded(db, db.arun(free, dead), TRY_S)
     return await bounded(db, db.aread(paused), TRY_S)
+
+
+def _refuse_green_threads() -> None:
+    for module, is_patched, threads in (
+        ("gevent.monkey", "is_module_patched", "threading"),
+        ("eventlet.patcher", "is_monkey_patched", "thread"),
+    ):
+        if module in sys.modules and getattr(sys.modules[module], is_patched)(threads):
+            raise StartRefused(
+                f"{module.partition('.')[0]} has monkey-patched this process, and a worker needs real threads to renew "
+                f"its leases. Enqueueing works here. Run the worker with `rowlock run`, and patch only in the web "
+                f"server's entry point"
+            )
 
 
 def _prepared(conn: Connection, db: Database, rows: Rows) -> None:
