@@ -83,7 +83,7 @@ class _Spans:
             | {"messaging.message.id": str(ctx.id), "rowlock.queue": ctx.queue, "rowlock.attempt": ctx.attempt},
         )
         self._open[_attempt_of(ctx)] = span, None
-        _outer.set(context.attach(trace.set_span_in_context(span)))
+        _outer.set(context.attach(trace.set_span_in_context(span, creator)))  # with the enqueue's baggage
 
     def end(self, ctx: Context) -> None:
         if (outer := _outer.get()) is not None:

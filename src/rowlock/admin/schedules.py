@@ -108,7 +108,8 @@ class Schedules:
     def run(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> int:
         """Make one extra record of a scheduled job now, and return its id. The schedule goes on as before.
 
-        Raises NotFound if the application has no such schedule.
+        Raises NotFound if the application has no such schedule. With `overlap="skip"`, this run counts like a scheduled
+        one, and the call raises InvalidState while the last run is pending or running.
         """
         return run(*self._change(schedules.run_now, name, by), connection, who="schedules.run")
 

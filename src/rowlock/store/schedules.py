@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import ColumnElement, LargeBinary, column, literal_column, select
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import NotFound
+from rowlock.errors import InvalidState, NotFound
 from rowlock.model.cron.catch_up import plan
 from rowlock.model.cron.schedule import Schedule, floor_minute
 from rowlock.model.durations import whole_ms
@@ -247,7 +247,18 @@ def resume(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
 
 
 def _run_now(conn: Connection, db: Database, job: AnyJob, by: str | None) -> int:
-    [made] = db.dialect.insert(conn, db, _rows(job, [database_now(conn, db)]))
+    now, skips = database_now(conn, db), _schedule(job).overlap == "skip"
+    if skips:
+        if not read(conn, db).of(job):  # no worker has seen the schedule yet
+            _insert(conn, db, [_first(db, job, now, floor_minute(now), None)])
+        if _is_active(conn, last := last_of(_locked(conn, db, job.names)).last_id):
+            raise InvalidState(
+                f'schedule {job.name!r} has overlap="skip", and its last run (record {last}) is still pending or '
+                f"running; wait for it, or cancel it"
+            )
+    [made] = db.dialect.insert(conn, db, _rows(job, [now]))
+    if skips:
+        conn.execute(schema.cursor.update().where(_named(db, job.names)).values(last_id=made.id))
     audit.note(conn, db, audit.Action.RUN, detail={"schedule": job.name}, by=by)
     return made.id
 
