@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, suppress
+from contextvars import copy_context
 from datetime import timedelta
-from time import monotonic
+from functools import partial
 from typing import Any
 
 from rowlock.admin.filters import checked_id, checked_timeout
 from rowlock.admin.records import Records
 from rowlock.databases import pick
-from rowlock.errors import DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
+from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.store.admin.explain import Explanation
@@ -21,17 +22,9 @@ from rowlock.store.database import Database
 from rowlock.store.results import Found, find
 from rowlock.worker.application import Program
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 1.0
-"""Between two looks of a wait. Each pause is half as long again as the one before."""
-WITHOUT_RESULT = frozenset(State) - {State.SUCCEEDED}
-
-
-async def until_settled(seconds: float, settled: asyncio.Event) -> bool:
-    """Wait for a worker, at most `seconds` if it is in another process. Return whether it makes sense to look again."""
-    with suppress(TimeoutError):
-        await asyncio.wait_for(settled.wait(), seconds)
-    settled.clear()
-    return True
+GRACE_S = 30.0
+"""How long after its timeout a wait ends even if the database doesn't answer."""
+UNFINISHED = (State.PENDING, State.RUNNING)
 
 
 class Results:
@@ -40,28 +33,41 @@ class Results:
     def __init__(self, program: Program) -> None:
         self._program = program
         self._records = Records(program)
-        self.pause: Callable[[float, asyncio.Event], Awaitable[bool]] = until_settled
-        """What `wait` does between two looks. A test case runs due records instead."""
 
     def get(self, job: Job[Any, Any], id: int) -> Any:
         """Return what the handler returned for this record. See `Job.result`."""
-        found = _own(job, id, self._database(job, id).run(find, id))
-        if found.state in WITHOUT_RESULT:
-            raise _nothing(job, self._records.explain(id, database=job.database))
-        return _value(job, id, found)
+        db = self._database(job, id)
+        return self._answer(db, job, id, db.run(find, id), explain=True)
 
     async def wait(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
-        """Look again and again until the record has ended. See `Job.wait`."""
+        """Wait until the job has ended, and return its result. See `Job.wait`."""
+        timeout_s = checked_timeout(timeout).total_seconds()
+        with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
+            return await asyncio.wait_for(asyncio.wrap_future(answer), timeout_s + GRACE_S)
+        raise _no_answer(job, id)
+
+    def wait_sync(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
+        """`wait` for code without an event loop."""
+        timeout_s = checked_timeout(timeout).total_seconds()
+        with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
+            return answer.result(timeout_s + GRACE_S)
+        raise _no_answer(job, id)
+
+    def _waiting(self, job: Job[Any, Any], id: int, timeout_s: float) -> AbstractContextManager[Future[Any]]:
         db = self._database(job, id)
-        until, pause_s = monotonic() + checked_timeout(timeout).total_seconds(), FIRST_PAUSE_S
-        with db.wakeups.awaiting(id) as settled:
-            while (found := _own(job, id, await db.aread(find, id))).state in (State.PENDING, State.RUNNING):
-                left_s = until - monotonic()
-                if left_s <= 0 or not await self.pause(min(pause_s, left_s), settled):
-                    break
-                pause_s = min(pause_s * 1.5, LONGEST_PAUSE_S)
-        if found.state in WITHOUT_RESULT:
-            raise _nothing(job, await self._records.aexplain(id, database=job.database))
+        return db.result_poller.waiting(id, timeout_s, partial(copy_context().run, self._answer, db, job, id))
+
+    def _answer(self, db: Database, job: Job[Any, Any], id: int, found: Found, explain: bool) -> Any:
+        """Return the result that was found, or raise why there is none. A failure is always explained."""
+        while _own(job, id, found).state not in (State.SUCCEEDED, None):
+            if found.state in UNFINISHED and not explain:
+                raise NotFinished(f"record {id} of job {job.name!r} is {found.state}, so it has no result yet")
+            # This is a later read. If the job has succeeded or was deleted by now, begin again.
+            with suppress(NotFound):
+                why = self._records.explain(id, database=job.database)
+                if why.state is not State.SUCCEEDED:
+                    raise _nothing(job, why)
+            found = db.run(find, id)
         return _value(job, id, found)
 
     def _database(self, job: Job[Any, Any], id: int) -> Database:
@@ -97,7 +103,7 @@ def _value(job: Job[Any, Any], id: int, found: Found) -> Any:
 
 def _nothing(job: Job[Any, Any], why: Explanation) -> JobFailed | NotFinished:
     message = f"record {why.id} of job {job.name!r} is {why.state}, so it has no result: {why.sentence}"
-    if why.state in (State.PENDING, State.RUNNING):
+    if why.state in UNFINISHED:
         return NotFinished(message)
     return JobFailed(
         why.id, why.state, message, category=why.facts.get("category"), error_class=why.facts.get("error_class")
@@ -108,3 +114,7 @@ def _not_found(job: Job[Any, Any], id: int) -> NotFound:
     return NotFound(
         f"job {job.name!r} has no record {id}: it was deleted, or the transaction that enqueued it isn't committed yet"
     )
+
+
+def _no_answer(job: Job[Any, Any], id: int) -> DatabaseUnavailable:
+    return DatabaseUnavailable(f"database {job.database!r} didn't answer in time whether record {id} has a result")

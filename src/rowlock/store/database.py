@@ -21,10 +21,11 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.errors import MissingDriver
-from rowlock.store import engines
+from rowlock.store import engines, results
 from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.engines import PoolerFound, Target
+from rowlock.store.result_poller import ResultPoller
 from rowlock.store.sqlite_writer import Kind, WriterStopped, WriterThread
 from rowlock.store.types import SYSTEM, Clock
 from rowlock.store.wakeups import Wakeups
@@ -72,6 +73,12 @@ class Database(Db):
     def holds_by_session(self) -> bool:
         """Whether a session can hold single records here, by row locks or keys."""
         return self.dialect.row_locks
+
+    @property
+    def result_poller(self) -> ResultPoller:
+        """Serves the callers of this process that wait for a job."""
+        self._after_fork()
+        return self._result_poller
 
     @property
     def writes_alone(self) -> bool:
@@ -268,4 +275,5 @@ class Database(Db):
         )
         self._writer: WriterThread | None = None
         self.wakeups = Wakeups()
+        self._result_poller = ResultPoller(lambda ids: self.run(results.find_many, ids))
         self.trusted_from = 0.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -47,14 +47,23 @@ def keep(conn: Connection, db: Db, settlements: Sequence[Settlement]) -> None:
 
 
 def find(conn: Connection, db: Db, id: int) -> Found:
-    """Return what is there of a record and its result, with one statement. The record may be gone before its result."""
-    value = f"CASE WHEN r.expires_at > {db.dialect.callers_now(db)} THEN {db.dialect.raw('value')} END"
-    statement = (
-        f"SELECT j.job, j.state, {value} FROM (SELECT 1 AS one) AS always"
-        f" LEFT JOIN rowlock_job j ON j.id = {int(id)} LEFT JOIN rowlock_result r ON r.record = {int(id)}"
-    )
-    [(job, state, found)] = fetch(conn, text(statement), db.now_params())
-    return Found(job, None if state is None else State(state), found)
+    """Return what is there of a record and its result. The record may be gone before its result."""
+    return find_many(conn, db, [id])[id]
+
+
+def find_many(conn: Connection, db: Db, ids: Collection[int]) -> dict[int, Found]:
+    """`find` for each id. One statement reads both the state and the result of a job, so they fit together."""
+    found, wanted, dialect = dict.fromkeys(ids, Found(None, None, None)), sorted(ids), db.dialect
+    for start in range(0, len(wanted), dialect.max_batch):
+        these = dialect.in_ids(wanted[start : start + dialect.max_batch])
+        statement = (
+            f"SELECT id, job, state, NULL FROM rowlock_job WHERE id {these} UNION ALL"
+            f" SELECT record, NULL, NULL, {dialect.raw('value')} FROM rowlock_result"
+            f" WHERE record {these} AND expires_at > {dialect.callers_now(db)}"
+        )
+        for id, job, state, value in fetch(conn, text(statement), db.now_params()):
+            found[id] = found[id]._replace(value=value) if state is None else Found(job, State(state), found[id].value)
+    return found
 
 
 def stored(conn: Connection, db: Db, id: int) -> bytes | None:

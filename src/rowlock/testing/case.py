@@ -14,7 +14,6 @@ from sqlalchemy.engine import URL
 
 from rowlock.admin.limits import Limits
 from rowlock.admin.records import Records
-from rowlock.admin.results import until_settled
 from rowlock.admin.schedules import Schedules
 from rowlock.app import App
 from rowlock.errors import KitError, KitTypeError, KitValueError, MissingDriver
@@ -107,7 +106,7 @@ class TestApp:
             raise KitError("this case is open already; make a second TestApp for a second case")
         with ExitStack() as ending:
             databases = make_databases(routing.names_of(self.app), self._given, Clock(self._clock.now), ending)
-            self._open = routing.OpenCase(self.app, databases, self, self._pause)
+            self._open = routing.OpenCase(self.app, databases, self, lambda: None if self._draining else self)
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)
             self._ending = ending.pop_all()
@@ -316,12 +315,6 @@ class TestApp:
         self._opened()
         if self._draining:
             raise KitError("this case is being drained already, or has a worker; that runs what handlers enqueue, too")
-
-    async def _pause(self, seconds: float, settled: asyncio.Event) -> bool:
-        """Run what is due, in place of the worker that a result is waited for. Return whether there was anything."""
-        if self._draining:  # a handler waits, or a test with a real worker
-            return await until_settled(seconds, settled)
-        return await self.adrain() > 0
 
     async def _drain(self, limit: int) -> int:
         routing.make_current(self._opened())

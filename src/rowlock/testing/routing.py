@@ -6,22 +6,21 @@ block, the drain or the handler that is running. Elsewhere, as in a thread of th
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Collection, Generator, Iterator, Mapping
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
-from rowlock.admin.results import until_settled
 from rowlock.app import App, Parts
 from rowlock.databases import Databases
 from rowlock.errors import KitError
 from rowlock.model.settings.settings import JobSettings, Settings
 from rowlock.store.database import Database
 from rowlock.testing.production import kept_away
+from rowlock.testing.results import CaseResults, Drains
 
 
 @dataclass(frozen=True, eq=False)
@@ -32,8 +31,8 @@ class OpenCase:
     databases: Mapping[str, Database]
     owner: object = None
     """The `TestApp`."""
-    pause: Callable[[float, asyncio.Event], Awaitable[bool]] = until_settled
-    """What `await job.wait(…)` does between two looks."""
+    if_idle: Callable[[], Drains | None] = lambda: None
+    """Returns the `TestApp`, unless a drain or a worker is running its jobs."""
 
 
 _entered: ContextVar[tuple[OpenCase, ...]] = ContextVar("rowlock_cases", default=())
@@ -51,8 +50,8 @@ class Router(Mapping[str, Database]):
         own = app._parts.databases  # noqa: SLF001 - made for the kit  # pyright: ignore[reportPrivateUsage]
         self._ending.enter_context(kept_away(own, lambda: (db for case in self.open for db in case.databases.values())))
         self._ending.enter_context(other_parts(app, self, settings_of(app)))
-        self._ending.callback(setattr, app.results, "pause", app.results.pause)
-        app.results.pause = self._pause
+        self._ending.callback(setattr, app, "results", app.results)
+        app.results = CaseResults(app, self._idle_case)
 
     def end(self) -> None:
         """Give the application its own parts back."""
@@ -63,8 +62,8 @@ class Router(Mapping[str, Database]):
         """The case that an enqueue belongs to here."""
         return next((case for case in reversed(_entered.get()) if case in self.open), self.open[-1])
 
-    def _pause(self, seconds: float, settled: asyncio.Event) -> Awaitable[bool]:
-        return self.current.pause(seconds, settled)
+    def _idle_case(self) -> Drains | None:
+        return self.current.if_idle()
 
     def __getitem__(self, name: str) -> Database:
         return self.current.databases[name]

@@ -256,8 +256,8 @@ class Slots:
         if (headers := attempt.record.headers) is not None and HEADER in str(headers):
             self.on_member()
         attempt.series.settled[outcome] += 1
-        if attempt.id in self.db.wakeups.awaited:
-            self.db.wakeups.settled(attempt.id)
+        if attempt.id in self.db.result_poller.awaited:
+            self.db.result_poller.settled(attempt.id)
         if self.resources.tell_settled:
             self._tell("settled", attempt, outcome, state=state)
         if state is State.BLOCKED:

@@ -1,0 +1,57 @@
+"""Waiting for a result in a test case, which has no worker: the wait itself runs what is due."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from time import monotonic
+from typing import Any, Protocol
+
+from rowlock.admin.filters import checked_timeout
+from rowlock.admin.results import Results
+from rowlock.errors import NotFinished
+from rowlock.model.job import Job
+from rowlock.worker.application import Program
+
+
+class Drains(Protocol):
+    """A test case."""
+
+    def drain(self) -> int:
+        """Run due jobs, and return the number of attempts."""
+        ...
+
+    async def adrain(self) -> int:
+        """`drain` for coroutines."""
+        ...
+
+
+class CaseResults(Results):
+    """The results of the current case. `idle_case` returns it, or None while a drain or a worker runs its jobs."""
+
+    def __init__(self, program: Program, idle_case: Callable[[], Drains | None]) -> None:
+        super().__init__(program)
+        self._idle_case = idle_case
+
+    async def wait(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
+        """Drain until the job has ended, or nothing is due."""
+        deadline = monotonic() + checked_timeout(timeout).total_seconds()
+        while (case := self._idle_case()) is not None:
+            if self._has_ended(job, id) or monotonic() >= deadline or not await case.adrain():
+                return self.get(job, id)
+        return await super().wait(job, id, timeout)
+
+    def wait_sync(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
+        """`wait` for code without an event loop."""
+        deadline = monotonic() + checked_timeout(timeout).total_seconds()
+        while (case := self._idle_case()) is not None:
+            if self._has_ended(job, id) or monotonic() >= deadline or not case.drain():
+                return self.get(job, id)
+        return super().wait_sync(job, id, timeout)
+
+    def _has_ended(self, job: Job[Any, Any], id: int) -> bool:
+        try:
+            self.get(job, id)
+        except NotFinished:
+            return False
+        return True
