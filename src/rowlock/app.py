@@ -203,7 +203,8 @@ class App:
     def bind(self, connection: Sync | Async) -> AbstractContextManager[None]:
         """Let every enqueue in the `with` block join this connection or session. Blocks can be nested.
 
-        Takes every kind of connection that `connection=` takes, sync or async. Raises ConnectionTypeError.
+        Takes every kind of connection that `connection=` takes, sync or async. Raises ConnectionTypeError, and
+        TransactionMisuse in a sync FastAPI dependency, whose binding wouldn't reach the endpoint.
         """
         return self._binding.bind(connection)
 
@@ -232,6 +233,7 @@ class App:
         Write `with app.batch(then=send_summary) as batch:`, or `async with`, and in the block
         `thumbnail.enqueue(7, batch=batch)`. The block is one transaction: that of `connection`, which can be everything
         that an enqueue takes, or of a bound connection, or else one of its own. Every enqueue in the block joins it.
+        In your transaction the block is a savepoint: if it raises, all that was written in it is undone.
 
         `then` is a job whose input is a `BatchEnded`. Handlers of the batch's records can add more with
         `batch=ctx.batch`. Without any record, `then` is enqueued at the end of the block. Raises EnqueueTypeError, and
@@ -239,9 +241,12 @@ class App:
         """
         if not isinstance(then, Job) or not then.knows(PAYLOAD.fingerprint):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
             raise EnqueueTypeError(f"app.batch: then is {shown(then)}; give a job whose input is a BatchEnded")
-        return NewBatch(
-            self._database_of(then), self._binding, then, lambda: self._joined(then, connection, detached=False)
-        )
+
+        def joined() -> object:
+            found, own = self._joined(then, connection, detached=False), open_here()
+            return own.for_savepoint() if own is not None and found is (own.aconnection or own.sync) else found
+
+        return NewBatch(self._database_of(then), self._binding, then, joined)
 
     def _joined(self, job: Job[Any, Any], connection: object, detached: bool) -> object:
         """Return the given or bound connection, or that of the transactional handler that enqueues. Else None."""

@@ -8,11 +8,13 @@ from contextlib import (
     AbstractContextManager,
     asynccontextmanager,
     contextmanager,
-    nullcontext,
+    suppress,
 )
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
+
+from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.connections import Binding, async_connection, sync_connection
 from rowlock.errors import ConnectionTypeError
@@ -31,7 +33,8 @@ WHO = "app.batch"
 class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]):
     """A batch that begins with a `with` or an `async with` block.
 
-    `joined` returns the connection whose transaction the block joins. If that is None, the block has its own.
+    `joined` returns the connection whose transaction the block joins with a savepoint. If that is None, the block has a
+    transaction of its own.
     """
 
     def __init__(self, db: Database, binding: Binding, then: Job[Any, Any], joined: Callable[[], Any]) -> None:
@@ -61,30 +64,61 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
     @contextmanager
     def _sync(self) -> Generator[Batch]:
         joined = self._joined()
-        with self._db.begin() if joined is None else nullcontext(joined) as caller:
+        with self._db.begin() if joined is None else _savepoint(self._db, joined) as caller:
             run = partial(operate.run, self._db, caller=sync_connection(caller, who=WHO), what=WHO)
-            batch = run(_begin(self._db, self._then, joined=joined is not None))
-            with self._binding.bind(caller):
+            batch = run(_begin(self._db, self._then))
+            with self._binding.bind(caller, WHO):
                 yield batch
             run(_end_empty(self._db, batch))
 
     @asynccontextmanager
     async def _async(self) -> AsyncGenerator[Batch]:
         joined = self._joined()
-        async with self._db.abegin() if joined is None else nullcontext(joined) as caller:
+        async with self._db.abegin() if joined is None else _asavepoint(self._db, joined) as caller:
             run = partial(operate.arun, self._db, caller=await async_connection(caller, who=WHO), what=WHO)
-            batch = await run(_begin(self._db, self._then, joined=joined is not None))
-            with self._binding.bind(caller):
+            batch = await run(_begin(self._db, self._then))
+            with self._binding.bind(caller, WHO):
                 yield batch
             await run(_end_empty(self._db, batch))
 
 
-def _begin(db: Database, then: Job[Any, Any], *, joined: bool) -> Operation[Batch]:
-    if joined and (yield Step(db.dialect.is_autocommit)):
+@contextmanager
+def _savepoint(db: Database, caller: Any) -> Generator[Any]:
+    operate.run(db, _require_transaction(db), sync_connection(caller, who=WHO), what=WHO)
+    savepoint = caller.begin_nested()
+    try:
+        yield caller
+        savepoint.commit()
+    except BaseException:
+        # After a deadlock or a lost connection, the savepoint is gone with its transaction. The first error says so.
+        with suppress(SQLAlchemyError):
+            savepoint.rollback()
+        raise
+
+
+@asynccontextmanager
+async def _asavepoint(db: Database, caller: Any) -> AsyncGenerator[Any]:
+    await operate.arun(db, _require_transaction(db), await async_connection(caller, who=WHO), what=WHO)
+    savepoint = await caller.begin_nested()
+    try:
+        yield caller
+        await savepoint.commit()
+    except BaseException:
+        with suppress(SQLAlchemyError):
+            await savepoint.rollback()
+        raise
+
+
+def _require_transaction(db: Database) -> Operation[None]:
+    if (yield Step(db.dialect.is_autocommit)):
         raise ConnectionTypeError(
             f"{WHO}: the connection commits each statement by itself (autocommit), and the block has to be one "
             f"transaction; give a connection without autocommit, or none"
         )
+    yield Step(lambda conn: batches.before_savepoint(conn, db))
+
+
+def _begin(db: Database, then: Job[Any, Any]) -> Operation[Batch]:
     id: int = yield Step(lambda conn: batches.begin(conn, db, then))
     return Batch(id, db.name)
 

@@ -13,7 +13,7 @@ from sqlalchemy.exc import InvalidRequestError, UnboundExecutionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
-from rowlock.errors import ConnectionTypeError, EnqueueValueError
+from rowlock.errors import ConnectionTypeError, EnqueueValueError, TransactionMisuse
 from rowlock.store import operation as operate
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import not_in_order
@@ -30,6 +30,8 @@ _ACCEPTED = (
     "accepted are a SQLAlchemy Session, scoped_session or Connection by enqueue, "
     "and an AsyncSession, async_scoped_session or AsyncConnection by aenqueue"
 )
+_THREAD_POOLS = ("anyio.", "starlette.concurrency", "trio.", "concurrent.futures.")
+"""Modules that run each call in a context of its own. Context variables that the call sets are lost."""
 
 
 class _Bound:
@@ -48,10 +50,16 @@ class Binding:
         self._variable: ContextVar[_Bound | None] = ContextVar("rowlock_bound", default=None)
 
     @contextmanager
-    def bind(self, connection: Sync | Async) -> Generator[None]:
-        """Bind a connection for the block. Raises ConnectionTypeError."""
+    def bind(self, connection: Sync | Async, who: str = "app.bind") -> Generator[None]:
+        """Bind a connection for the block. Raises ConnectionTypeError, TransactionMisuse."""
         if not isinstance(connection, _SYNC + _ASYNC):
-            raise _refused(connection, "app.bind")
+            raise _refused(connection, who)
+        if _entered_by_thread_pool():
+            raise TransactionMisuse(
+                f"{who} can't be used in a generator that a thread pool runs, such as a sync FastAPI dependency: "
+                f"enqueues after its `yield` wouldn't join the transaction. Move the block into the endpoint, or into "
+                f"an `async def` dependency, which works for sync sessions and sync endpoints, too"
+            )
         outer = self._variable.get()
         bound = _Bound(connection, outer)
         self._variable.set(bound)
@@ -79,6 +87,22 @@ class Binding:
                 f"pass the connection to join it, or detached=True to join none"
             )
         return connection
+
+
+def _entered_by_thread_pool() -> bool:
+    """Return whether a thread pool is entering the calling block, so that its body will run in another context.
+
+    Python can't tell that a context is about to be dropped. But the stack shows who holds the block: the first caller
+    that isn't itself a context manager or a generator. With an ExitStack, any caller can hold it.
+    """
+    frame, entering, in_exit_stack = inspect.currentframe(), True, False
+    while frame is not None and (entering or in_exit_stack) and (frame := frame.f_back) is not None:
+        if frame.f_globals.get("__name__", "").startswith(_THREAD_POOLS):
+            return entering
+        code = frame.f_code
+        in_exit_stack |= code.co_name == "enter_context"
+        entering = code.co_name in ("__enter__", "enter_context") or bool(code.co_flags & inspect.CO_GENERATOR)
+    return False
 
 
 def sync_connection(given: Any, *, who: str) -> Connection:

@@ -15,6 +15,7 @@ from rowlock import (
     App,
     Context,
     CorruptPayload,
+    DatabaseUnavailable,
     Dead,
     JobFailed,
     Jobs,
@@ -24,18 +25,19 @@ from rowlock import (
     ResultExpired,
     Retry,
 )
-from rowlock.admin import results as waits
 from rowlock.model.outcomes import Result
 from rowlock.model.settlement import Settlement, State
+from rowlock.store import result_poller as waits
 from rowlock.store import schema
+from rowlock.store.admin import explain as explaining
 from rowlock.store.jobs.settle import settle
 from rowlock.store.results import stored
 from rowlock.store.types import SettleResult
 from rowlock.testing import TestApp
 from support.databases import Database
-from support.jobtable import JobTable, statements
+from support.jobtable import JobTable, failing, statements
 from support.live import Live
-from support.waiting import BOUND
+from support.waiting import BOUND, wait_until_async
 
 POLICY: Any = {"max_attempts": 2, "timeout": 30, "keep_result": "1h"}
 
@@ -296,19 +298,17 @@ async def test_a_wait_ends_with_the_job_if_a_worker_of_this_process_runs_it(
     monkeypatch.setattr(waits, "FIRST_PAUSE_S", 3_600.0)
     monkeypatch.setattr(waits, "LONGEST_PAUSE_S", 3_600.0)
 
-    async def pause(seconds: float, settled: asyncio.Event) -> bool:
-        paused.set()
-        return await waits.until_settled(seconds, settled)
+    loop, poll = asyncio.get_running_loop(), waits.ResultPoller._poll
+    monkeypatch.setattr(waits.ResultPoller, "_poll", lambda *args: (poll(*args), loop.call_soon_threadsafe(paused.set)))
 
     @live.jobs.job(**POLICY)
     async def count() -> int:
         await paused.wait()
         return 5
 
-    live.app.results.pause = pause
     async with live.worker():
         assert await asyncio.wait_for(count.wait(count.enqueue().id, timeout=3_600), BOUND) == 5
-    assert not live.app.databases["default"].wakeups.awaited
+    assert not live.app.databases["default"].result_poller.awaited
 
 
 async def test_a_wait_ends_at_its_time_and_says_why(app_factory: Callable[..., App], database: Database) -> None:
@@ -343,3 +343,64 @@ async def test_in_a_case_a_wait_runs_what_is_due(app_factory: Callable[..., App]
         later = count.enqueue(delay=60).id
         with pytest.raises(NotFinished, match="it is not due before"):  # the clock stands still: at once
             await count.wait(later, timeout=3_600)
+
+
+@pytest.mark.parametrize("waits_for_it", [False, True])
+def test_a_job_that_succeeds_between_two_reads_has_not_failed(
+    app: App, ping: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, waits_for_it: bool
+) -> None:
+    # contract: P1
+    id, explain = ping.enqueue().id, type(app.records).explain
+
+    def late(*args: Any, **options: Any) -> Any:
+        with engine.begin() as conn:
+            conn.execute(schema.job.update().values(state="succeeded", finished_at=schema.job.c.created_at))
+        return explain(*args, **options)
+
+    monkeypatch.setattr(type(app.records), "explain", late)
+    assert (app.results.wait_sync(ping, id, 0) if waits_for_it else ping.result(id)) is None
+
+
+def test_an_explanation_is_of_one_moment(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: H4
+    id, now = ping.enqueue().id, explaining.database_now
+
+    def cancel_then_pause(*args: Any) -> Any:
+        app.records.cancel(id)
+        app.queues.pause("default")
+        return now(*args)
+
+    monkeypatch.setattr(explaining, "database_now", cancel_then_pause)
+    assert app.records.explain(id).reason == "no_worker"  # it was never pending in a paused queue
+
+
+@pytest.mark.rest
+async def test_a_thousand_waiters_share_their_polls_and_one_connection(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: P1
+    ids = [each.id for each in ping.enqueue_many([None] * 1_000)]
+    own = app.databases["default"].engine()
+    with statements(own) as sent:
+        waiting = [asyncio.create_task(ping.wait(id, timeout=60)) for id in ids]
+        await wait_until_async(lambda: sent)
+        waiting.pop().cancel()
+        with engine.begin() as conn:
+            conn.execute(schema.job.update().values(state="succeeded", finished_at=schema.job.c.created_at))
+        assert await asyncio.gather(*waiting) == [None] * 999
+    assert len(sent) < 500
+    assert own.pool.checkedin() + own.pool.checkedout() == 1
+
+
+async def test_a_wait_outlasts_an_outage_until_its_timeout(app: App, ping: Any) -> None:
+    # contract: P1
+    id = ping.enqueue().id
+    app.records.cancel(id)
+    with failing(sa.Engine, lambda sent: "UNION ALL" in sent, lambda: DatabaseUnavailable("down"), 3):
+        with pytest.raises(DatabaseUnavailable):
+            await ping.wait(id, timeout=0)
+        with pytest.raises(JobFailed):
+            await ping.wait(id, timeout=BOUND)
+
+
+def test_in_a_case_a_sync_wait_runs_what_is_due(case: TestApp, ping: Any) -> None:
+    # contract: P1 X1
+    assert case.app.results.wait_sync(ping, ping.enqueue().id, 60) is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from rowlock.admin.filters import checked_id
 from rowlock.databases import pick
 from rowlock.store.batches import BatchStatus, get
+from rowlock.store.db import in_snapshot
 from rowlock.worker.application import Program
 
 
@@ -20,8 +21,8 @@ class Batches:
 
     def get(self, id: int, *, database: str | None = None) -> BatchStatus:
         """Return one batch, with the number of its records in each state. Raises NotFound."""
-        return pick(self._program.databases, database).run(get, checked_id(id))
+        return pick(self._program.databases, database).run(in_snapshot(get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> BatchStatus:
         """`get` from a coroutine."""
-        return await pick(self._program.databases, database).aread(get, checked_id(id))
+        return await pick(self._program.databases, database).aread(in_snapshot(get), checked_id(id))

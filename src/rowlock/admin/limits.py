@@ -13,6 +13,7 @@ from rowlock.model.limits import AT_ONCE_MAX, RATE_MAX
 from rowlock.store.admin import limits
 from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.database import Database
+from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import Program
 
@@ -31,11 +32,11 @@ class Limits:
 
     def list(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
         """Return the limits of a database, with the numbers that count now. Workers write them there at their start."""
-        return pick(self._program.databases, database).run(limits.list_)
+        return pick(self._program.databases, database).run(in_snapshot(limits.list_))
 
     async def alist(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
         """`list` from a coroutine."""
-        return await pick(self._program.databases, database).aread(limits.list_)
+        return await pick(self._program.databases, database).aread(in_snapshot(limits.list_))
 
     def set(
         self, name: str, *, at_once: int | None = None, rate: int | None = None, connection: Sync | None = None,

@@ -33,6 +33,7 @@ from rowlock.store.admin.records import Filter, Page, Record
 from rowlock.store.admin.release import Known, Release
 from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.database import Database
+from rowlock.store.db import in_snapshot
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.jobs.known_jobs import Pair
 from rowlock.store.operation import Operation
@@ -58,11 +59,11 @@ class Records:
 
     def get(self, id: int, *, database: str | None = None) -> Record:
         """Return one record, without its payload. Raises NotFound."""
-        return self._database(database).run(records.get, checked_id(id))
+        return self._database(database).run(in_snapshot(records.get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> Record:
         """`get` from a coroutine."""
-        return await self._database(database).aread(records.get, checked_id(id))
+        return await self._database(database).aread(in_snapshot(records.get), checked_id(id))
 
     def payload(self, id: int, *, database: str | None = None) -> bytes:
         """Return one record's payload as it is stored. It may contain secrets. Raises NotFound."""
@@ -92,27 +93,27 @@ class Records:
         last one. Raises FilterError.
         """
         wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
-        return self._database(database).run(records.list_, wanted, limit=limit, after=after)
+        return self._database(database).run(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     async def alist(
         self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[RecordFilter]
     ) -> Page:
         """`list` from a coroutine."""
         wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
-        return await self._database(database).aread(records.list_, wanted, limit=limit, after=after)
+        return await self._database(database).aread(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
         """Return how many records each queue has in each of these states. Pending ones that are due are counted apart.
 
         More than 10,000 succeeded or cancelled records are estimated. `count.estimated` says so.
         """
-        return tuple(self._database(database).run(counts, states))
+        return tuple(self._database(database).run(in_snapshot(counts), states))
 
     async def acounts(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[Count, ...]:
         """`counts` from a coroutine."""
-        return tuple(await self._database(database).aread(counts, states))
+        return tuple(await self._database(database).aread(in_snapshot(counts), states))
 
     def failures(self, *, database: str | None = None) -> tuple[Failure, ...]:
         """Return dead and blocked records in groups with the same job and error, the last failure first.
@@ -131,12 +132,12 @@ class Records:
         `error_text=False` hides the text of the last error, which can contain arguments. Raises NotFound.
         """
         db = self._database(database)
-        return db.run(explain, checked_id(id), *self._known(db), error_text=error_text)
+        return db.run(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
 
     async def aexplain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
         """`explain` from a coroutine."""
         db = self._database(database)
-        return await db.aread(explain, checked_id(id), *self._known(db), error_text=error_text)
+        return await db.aread(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
 
     def attempts(self, id: int, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
         """Return the last attempts of a record that didn't succeed, newest first. `limit` is 1..1,000."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 HEADER = "rowlock-batch"
 """The header of a record that was enqueued with a batch: the batch's id."""
@@ -16,6 +16,8 @@ class Batch:
     id: int
     database: str = "default"
     """The name of its database. All records of a batch are in one."""
+    member: int | None = field(default=None, compare=False, repr=False)
+    """In `ctx.batch`: the id of the running job. Every batch that it belongs to waits for the jobs that it adds."""
 
 
 @dataclass(frozen=True)

@@ -130,7 +130,7 @@ class Context:
     def batch(self) -> Batch | None:
         """The batch that the record was enqueued with, to add more records to it: `enqueue(…, batch=ctx.batch)`."""
         id = batch_id(self.headers)
-        return None if id is None else Batch(id, self.database)
+        return None if id is None else Batch(id, self.database, self.id)
 
     @property
     def stopping(self) -> bool:

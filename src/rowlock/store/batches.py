@@ -18,7 +18,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState, NotFound
-from rowlock.model.batches import BatchEnded
+from rowlock.model.batches import Batch, BatchEnded
 from rowlock.model.limits import fill, values_of
 from rowlock.model.payload.codec import wire_type
 from rowlock.model.settlement import State
@@ -108,6 +108,15 @@ def begin(conn: Connection, db: Db, then: Job[Any, Any]) -> int:
     return int(key[0])
 
 
+def before_savepoint(conn: Connection, db: Db) -> None:
+    """Make the driver begin the caller's transaction.
+
+    sqlite3 begins it only at the first write. A savepoint before that would commit when it is released.
+    """
+    if db.dialect.one_writer:
+        conn.exec_driver_sql("UPDATE rowlock_batch SET id = id WHERE 0 = 1")
+
+
 def keep_open(conn: Connection, db: Db, batches: Iterable[int]) -> None:
     """Keep these batches from ending before this transaction does. Raises InvalidState if one has ended."""
     c = schema.batch.c
@@ -124,13 +133,14 @@ def keep_open(conn: Connection, db: Db, batches: Iterable[int]) -> None:
             raise InvalidState(f"batch {id} has ended, and takes no more records; nothing was enqueued")
 
 
-def add(conn: Connection, db: Db, members: Collection[tuple[int, int]]) -> None:
-    """Add records to batches. `members` are pairs of both ids. A record that is there already stays as it is."""
-    pairs = sorted(set(members))
+def add(conn: Connection, db: Db, members: Collection[tuple[Batch, int]]) -> None:
+    """Add records to batches. `members` are pairs of a batch and an id. A record that is there stays as it is."""
+    added_by = {(batch.id, id): "NULL" if batch.member is None else int(batch.member) for batch, id in members}
+    pairs = sorted(added_by)
     for start in range(0, len(pairs), CHUNK):
-        rows = ", ".join(f"({batch}, {record})" for batch, record in pairs[start : start + CHUNK])
+        rows = ", ".join(f"({batch}, {id}, {added_by[batch, id]})" for batch, id in pairs[start : start + CHUNK])
         there = db.dialect.or_update("batch, record", "record")
-        conn.exec_driver_sql(f"INSERT INTO rowlock_member (batch, record) VALUES {rows} {there}")
+        conn.exec_driver_sql(f"INSERT INTO rowlock_member (batch, record, added_by) VALUES {rows} {there}")
 
 
 # --- ending a batch -----------------------------------------------------------------------------------------------
@@ -186,6 +196,8 @@ def _end(conn: Connection, db: Db, id: int) -> Then | None:
     counts = _counts(conn, id)
     if any(state in counts for state in NOT_ENDED):  # replayed just now, or added by one that has ended since
         return None
+    if _adopt_children(conn, id):
+        return _end(conn, db, id)
     ended = BatchEnded(id, *(counts[state].number if state in counts else 0 for state in (*ENDED, PURGED)))
     # A later version of the library may have written more than this one knows.
     known = {name: value for name, value in json.loads(request).items() if name in Row._fields}
@@ -202,6 +214,33 @@ def _end(conn: Connection, db: Db, id: int) -> Then | None:
         )
     )  # fmt: skip
     return Then(id, made.id, row.job, row.queue)
+
+
+def _adopt_children(conn: Connection, id: int) -> bool:
+    """Add the jobs that members of this batch have added to another one. Return whether there were new ones.
+
+    By its key, a job can belong to several batches, but its `ctx.batch` is the first of them.
+    """
+    c, other = schema.member.c, schema.member.alias().c
+    sharing = select(other.batch).distinct().where(c.batch == id, other.record == c.record, other.batch != id)
+    others = conn.execute(sharing).scalars().all()
+    if not others:
+        return False
+    children: dict[int, list[Any]] = {}
+    for batch in others:
+        for row in conn.execute(select(schema.member).where(c.batch == batch, c.added_by.is_not(None))):
+            children.setdefault(row.added_by, []).append(row)
+    members = set(conn.execute(select(c.record).where(c.batch == id)).scalars())
+    parents, new = list(members), list[dict[str, Any]]()
+    while parents:
+        for child in children.get(parents.pop(), ()):
+            if child.record not in members:
+                members.add(child.record)
+                parents.append(child.record)
+                new.append(child._asdict() | {"batch": id})
+    if new:
+        conn.execute(schema.member.insert(), new)
+    return bool(new)
 
 
 def _counts(conn: Connection, id: int) -> dict[str, _Count]:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Hashable
+from collections.abc import Callable, Generator, Hashable
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import text
 from sqlalchemy.engine import URL, Connection
@@ -15,6 +15,10 @@ from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.notify_throttle import NotifyThrottle
 from rowlock.store.types import SYSTEM, Clock
+
+D = TypeVar("D", bound="Db")
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class Db:
@@ -77,6 +81,26 @@ class Db:
             if not conn.invalidated and not conn.closed:
                 conn.info.pop("rowlock_transaction", None)
 
+    @contextmanager
+    def snapshot(self, conn: Connection) -> Generator[None]:
+        """Let all reads of the block see the same moment. Within another transaction it adds nothing."""
+        if self.in_transaction(conn):
+            yield
+            return
+        for statement in self.dialect.begin_snapshot:
+            conn.exec_driver_sql(statement)
+        try:
+            yield
+        except Exception:  # after anything else, `Database` closes the connection
+            if not conn.invalidated:
+                rollback(conn)
+            raise
+        conn.exec_driver_sql("COMMIT")
+
+    def join_turn(self, conn: Connection) -> None:
+        """Take the lock of `in_turn` in a caller's transaction, until the caller ends that."""
+        self.dialect.lock_turn(conn, self)
+
     def in_turn(self, conn: Connection) -> AbstractContextManager[None]:
         """Begin the transaction that judges locks and limits. No two workers have it at the same time."""
         return self.dialect.in_turn(conn, self)
@@ -90,6 +114,16 @@ class Db:
         if self.clock.bound is None and not self.dialect.one_writer:
             return {}
         return {"rl_now": self.dialect.to_db(self.clock.host_now())}
+
+
+def in_snapshot(read: Callable[Concatenate[Connection, D, P], T]) -> Callable[Concatenate[Connection, D, P], T]:
+    """Wrap a store function with several reads, so that they see the same moment. Not for a caller's connection."""
+
+    def wrapped(conn: Connection, db: D, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with db.snapshot(conn):
+            return read(conn, db, *args, **kwargs)
+
+    return wrapped
 
 
 def database_now(conn: Connection, db: Db) -> datetime:

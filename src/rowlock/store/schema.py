@@ -119,6 +119,7 @@ member = Table(
     Column("batch", BigInteger, primary_key=True, autoincrement=False),
     Column("record", BigInteger, primary_key=True, autoincrement=False),
     Column("outcome", String(16)),
+    Column("added_by", BigInteger),  # the job whose handler added this one
 )
 """The records of batches. `outcome` says how one ended that was deleted before its batch had ended."""
 

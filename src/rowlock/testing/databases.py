@@ -133,6 +133,14 @@ class ConnectionDatabase(Database):
         """Wait for nobody: other cases would have their turn until they end, and don't see these records."""
         return self.transaction(conn)
 
+    def join_turn(self, conn: Connection) -> None:
+        """Wait for nobody, as in `in_turn`."""
+
+    @contextmanager
+    def snapshot(self, conn: Connection) -> Generator[None]:
+        """Do nothing: only this connection changes the jobs of the case."""
+        yield
+
     def _prepare(self, raw: Any) -> None:
         self.dialect = DIALECTS[self.dialect.meet(raw)]
         cursor = raw.cursor()

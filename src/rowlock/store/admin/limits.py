@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from sqlalchemy import func, or_, select
+from sqlalchemy import ColumnElement, func, or_, select
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import FilterError, NotFound
@@ -21,7 +20,7 @@ from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
 from rowlock.store.db import database_now
 from rowlock.store.jobs.room import in_work, read_numbers
-from rowlock.store.operation import Operation, Step
+from rowlock.store.operation import On, Operation, Step
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -59,25 +58,35 @@ def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
             continue
         columns = ", ".join(numbers)
         statement = f"INSERT INTO rowlock_limit (name, {columns}) VALUES (:name, :at_once, :rate, :every_ms)"
-        with _changing(conn, db, limit.name):
+        with db.in_turn(conn):
             if not db.dialect.insert_new(conn, statement, {"name": limit.name, **numbers}):
                 conn.execute(schema.limit.update().where(c.name == limit.name).values(numbers))
+            _reopen(conn, db, limit.name)
         if limit.name in known:
             changed.append(limit.name)
     return changed
 
 
-@contextmanager
-def _changing(conn: Connection, db: Db, limit: str) -> Generator[None]:
-    """Let workers look again at the records that wait for this limit, when the block has changed it.
+def _reopen(conn: Connection, db: Db, limit: str) -> None:
+    """Let workers check the jobs again that wait for a changed limit.
 
-    No claim judges by the earlier numbers meanwhile, and then says that nobody needs to look.
+    Call this with the lock of `in_turn`. Otherwise a claim could park them again by the earlier numbers.
     """
-    name = schema.line.c.limit_name
-    waiting = or_(name == limit, func.substr(name, 1, len(limit) + 1) == f"{limit}:")
-    with db.in_turn(conn):
-        yield
-        conn.execute(schema.line.update().where(waiting).values(opens_at=database_now(conn, db)))
+    waiting = _is_of(schema.line.c.limit_name, limit)
+    conn.execute(schema.line.update().where(waiting).values(opens_at=database_now(conn, db)))
+
+
+def left_over(conn: Connection, _db: Db, jobs: Collection[str], known: Collection[str]) -> list[str]:
+    """Return the limits beside the `known` ones that pending records of these jobs were enqueued with."""
+    c = schema.job.c
+    pending = select(c.id).where(c.state == "pending", c.job.in_(jobs)).limit(1)
+    others = [name for name in read_numbers(conn) if name not in known]
+    return [name for name in others if conn.execute(pending.where(_is_of(c.limit_name, name))).first()]
+
+
+def _is_of(name: ColumnElement[str], limit: str) -> ColumnElement[bool]:
+    """Return the condition that a stored name is this limit, with any value of `per`."""
+    return or_(name == limit, func.substr(name, 1, len(limit) + 1) == f"{limit}:")
 
 
 def list_(conn: Connection, db: Db) -> tuple[LimitInfo, ...]:
@@ -112,9 +121,17 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
                 f"limit {shown(name)} has no rate in the program, so there is no window of time for this number; "
                 f"set at_once, or declare the limit with rate= and every="
             )
-        with _changing(conn, db, name):
-            conn.execute(schema.limit.update().where(c.name == db.dialect.as_text(name)).values(dict(numbers)))
+        conn.execute(schema.limit.update().where(c.name == db.dialect.as_text(name)).values(dict(numbers)))
+        _reopen(conn, db, name)
         told = {column.removeprefix("set_"): value for column, value in numbers.items()}
         audit.note(conn, db, Action.LIMIT, detail={"limit": name, **told}, by=by)
 
-    yield Step(write)
+    def write_alone(conn: Connection) -> None:
+        with db.in_turn(conn):
+            write(conn)
+
+    if (yield Step(lambda conn: db.in_transaction(conn) or db.dialect.is_autocommit(conn))):
+        yield Step(write_alone, On.OWN)
+    else:  # in the caller's transaction, which `in_turn` would commit
+        yield Step(db.join_turn)
+        yield Step(write)

@@ -55,6 +55,8 @@ class Dialect(ABC):
     transactional_ddl: ClassVar[bool]
     one_writer: ClassVar[bool] = False
     """One transaction at a time can write, so Rowlock's async work shares one thread and its transactions."""
+    begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
+    """Begins a transaction whose reads all see the same moment, and that holds no writer up."""
     begin: ClassVar[str] = "BEGIN"
     aging: ClassVar[TimeColumns] = TimeColumns()  # how retention meets tables of any shape
     name_hash: ClassVar[str | None] = None  # of a cursor: its column, where names are too long for an index
@@ -202,6 +204,9 @@ class Dialect(ABC):
     @abstractmethod
     def claim_ids(self, conn: Connection, db: DbLike, source: Source, ids: Sequence[int]) -> list[Claimed]:
         """Take ownership of those of these records that are still due. Skip what others have locked."""
+
+    def lock_turn(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - with one writer, any write does it
+        """Take the lock of `in_turn` in an open transaction, without changing a setting of the session."""
 
     @abstractmethod
     def in_turn(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:

@@ -67,7 +67,7 @@ def _enqueue_members(
 
     def add(conn: Connection, results: Sequence[Enqueued]) -> None:
         pairs = zip(requests, results, strict=True)
-        batches.add(conn, db, [(request.batch.id, each.id) for request, each in pairs if request.batch is not None])
+        batches.add(conn, db, [(request.batch, each.id) for request, each in pairs if request.batch is not None])
 
     def write(conn: Connection) -> list[Enqueued]:
         with db.transaction(conn):

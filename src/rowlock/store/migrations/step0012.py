@@ -32,6 +32,7 @@ CREATE TABLE rowlock_member (
   batch bigint NOT NULL,
   record bigint NOT NULL,
   outcome text COLLATE "C",
+  added_by bigint,
   PRIMARY KEY (batch, record)
 )""",
         **_INDEXES,
@@ -58,6 +59,7 @@ CREATE TABLE rowlock_member (
   batch bigint NOT NULL,
   record bigint NOT NULL,
   outcome varchar(16) {text},
+  added_by bigint,
   PRIMARY KEY (batch, record)
 ) ENGINE=InnoDB ROW_FORMAT=DYNAMIC""",
         **_INDEXES,
@@ -82,6 +84,7 @@ CREATE TABLE rowlock_member (
   batch integer NOT NULL,
   record integer NOT NULL,
   outcome text,
+  added_by integer,
   PRIMARY KEY (batch, record)
 ) WITHOUT ROWID""",
         **_INDEXES,

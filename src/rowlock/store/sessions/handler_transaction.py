@@ -98,6 +98,10 @@ class HandlerTransaction:
             )  # fmt: skip
         return self._asession
 
+    def for_savepoint(self) -> AsyncSession | Session | AsyncConnection | Connection:
+        """Return what to begin a savepoint on. A session has to know of it, or it flushes earlier changes into it."""
+        return self._asession or self._session or self.aconnection or self.sync
+
     def _require(self, what: str, *, is_async: bool) -> None:
         if self._ended:
             raise TransactionMisuse(f"{what}: the attempt has ended, and so has its transaction")

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from rowlock.model.validation import counted
-from rowlock.store.admin.limits import declare
+from rowlock.store.admin.limits import declare, left_over
 from rowlock.store.jobs.known_jobs import announce, block_unknown, left_behind, runnable_blocked, strangers
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -51,6 +51,7 @@ class Announcer(Service):
         self._began_at = monotonic()
         self._listed = False
         self._warned: set[str] = set()
+        self._known_limits = {limit.name for limit in registry.limits}
 
     async def work(self) -> float:
         """Announce if it is time. Then look at the pending records that this program doesn't know."""
@@ -65,6 +66,7 @@ class Announcer(Service):
                         "database %r: another running program declares other numbers for %s; the last one to say so "
                         "counts, once a minute", db.name, ", ".join(f"limit {name!r}" for name in others),
                     )  # fmt: skip
+            await self._warn_of_removed_limits()
             self._announced_at = monotonic() - 0.001  # the next round may come early by the timer's resolution
         if not self._listed:
             blocked_pairs = await self.ask(db.aread(runnable_blocked, registry.names))
@@ -86,6 +88,17 @@ class Announcer(Service):
                 )  # fmt: skip
                 self._resources.events.tell_moved(blocked, db.name, self._resources.tally)
         return min(self._pause_s, LOOK_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
+
+    async def _warn_of_removed_limits(self) -> None:
+        if self._listed and monotonic() - self._began_at > DEPLOY_S:
+            return
+        for name in await self.ask(self.db.aread(left_over, self._registry.names, self._known_limits)):
+            self._known_limits.add(name)
+            log.warning(
+                "database %r: this program no longer uses limit %r, but it still applies to the jobs that were "
+                "enqueued with it; to let them run faster, raise it with `rowlock limits set %s`",
+                self.db.name, name, name,
+            )  # fmt: skip
 
     def _say_runnable(self, count: int) -> None:
         if count:

@@ -91,17 +91,20 @@ class ClaimHooks(Dialect):
     def claim_ids(self, conn: Connection, db: DbLike, source: Source, ids: Sequence[int]) -> list[Claimed]:
         return self._take(conn, db, source, len(ids), self._each(list(ids), source, db), None)
 
+    def lock_turn(self, conn: Connection, db: DbLike) -> None:
+        # A change, not only a lock: in a cluster, the commit fails if another server has let somebody in.
+        conn.exec_driver_sql(
+            "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
+            " ON DUPLICATE KEY UPDATE value = MOD(value, 1000000) + 1"
+        )
+
     @contextmanager
     def in_turn(self, conn: Connection, db: DbLike) -> Generator[None]:
         # If this process stands still or loses its network, the server ends the session. Others wait for it.
         conn.exec_driver_sql(f"SET @rowlock_wait = @@SESSION.wait_timeout, SESSION wait_timeout = {LONGEST_TURN_S}")
         try:
             with db.transaction(conn):
-                # A change, not only a lock: in a cluster, the commit fails if another server has let somebody in.
-                conn.exec_driver_sql(
-                    "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
-                    " ON DUPLICATE KEY UPDATE value = MOD(value, 1000000) + 1"
-                )
+                self.lock_turn(conn, db)
                 yield
         except Exception:
             self._end_turn(conn)

@@ -1,0 +1,242 @@
+"""No call commits the caller's transaction, and a rollback undoes each of them (E2)."""
+
+import inspect
+from collections.abc import Callable
+from contextlib import ExitStack, contextmanager
+from operator import attrgetter
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from fastapi import Depends, FastAPI, HTTPException
+from fastapi.testclient import TestClient
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session, registry
+
+from rowlock import App, BatchEnded, Context, Jobs, Lease, QueueTable, TransactionMisuse
+from rowlock.store import schema
+from rowlock.store.admin.limits import declare
+from rowlock.testing import TestApp
+
+ONCE: Any = {"max_attempts": 1, "timeout": 30}
+OWN = sa.Table(
+    "own", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("payload", sa.Text),
+    sa.Column("lease", sa.DateTime), sa.Column("token", sa.String(64)),
+)  # fmt: skip
+
+
+class Shop:
+    """An application in which each call has something to change."""
+
+    def __init__(self, app: App, jobs: Jobs, ping: Any, engine: sa.Engine) -> None:
+        @jobs.job(**ONCE)
+        def then(batch: BatchEnded) -> None: ...
+
+        @jobs.subscribe(
+            QueueTable(OWN, id="id", payload="payload", lease="lease", token="token", claim=Lease()), timeout=30
+        )
+        def subscription(text: str) -> None: ...
+
+        def nothing() -> None: ...
+
+        self.app, self.job, self.engine, self.then, self.subscription = app, ping, engine, then, subscription
+        OWN.create(engine)
+        for name in ("daily", "paused", "changed", "removed"):
+            jobs.job(**ONCE, name=name, schedule="0 0 * * *", overlap="skip")(nothing)
+        app.limit("api", at_once=5)
+        app.databases["default"].run(declare, app.declared_limits.values())
+        app.queues.pause("paused")
+        app.schedules.pause("paused")
+        app.schedules.pause("changed")
+        app.schedules.pause("removed")
+        pending, dead, blocked = (each.id for each in ping.enqueue_many([None] * 3))
+        with engine.begin() as conn:
+            conn.execute(schema.cursor.update().where(schema.cursor.c.name == "changed").values(fingerprint="f" * 64))
+            conn.execute(schema.cursor.update().where(schema.cursor.c.name == "removed").values(name="gone"))
+            for id, state, category in ((dead, "dead", "failed"), (blocked, "blocked", "unknown_job")):
+                ended = {"state": state, "error_category": category, "finished_at": schema.job.c.created_at}
+                conn.execute(schema.job.update().where(schema.job.c.id == id).values(ended))
+        self.calls: dict[str, Callable[[Any, Any], Any]] = {
+            "job.enqueue": lambda call, conn: call(key="k", connection=conn),
+            "job.enqueue_many": given([None] * 2),
+            "subscription.insert": given("7"),
+            "app.limits.set": given("api", at_once=1),
+            "app.limits.reset": given("api"),
+            "app.queues.pause": given("default"),
+            "app.queues.resume": given("paused"),
+            "app.records.cancel": given(pending),
+            "app.records.replay": given(dead),
+            "app.records.purge": given(dead),
+            "app.records.release": given(blocked),
+            "app.schedules.accept": given("changed"),
+            "app.schedules.forget": given("gone"),
+            "app.schedules.run": given("daily"),
+            "app.schedules.pause": given("daily"),
+            "app.schedules.resume": given("paused"),
+        }
+
+    def committed(self) -> dict[str, set[Any]]:
+        with self.engine.connect() as conn:
+            return contents(conn)
+
+
+def given(*args: Any, **options: Any) -> Callable[[Any, Any], Any]:
+    return lambda call, conn: call(*args, **options, connection=conn)
+
+
+def contents(conn: Any) -> dict[str, set[Any]]:
+    return {table.name: set(conn.execute(table.select())) for table in (OWN, *schema.metadata.sorted_tables)}
+
+
+def async_twin(name: str) -> str:
+    return ".a".join(name.rsplit(".", 1))
+
+
+@pytest.fixture
+def shop(app: App, jobs: Jobs, ping: Any, engine: sa.Engine) -> Shop:
+    return Shop(app, jobs, ping, engine)
+
+
+@pytest.mark.databases("sqlite", reason="E2: only signatures are read")
+def test_every_call_that_takes_a_connection_is_covered_here(shop: Shop) -> None:
+    # contract: E2
+    owners = ["app", "job", "subscription", *(f"app.{name}" for name in vars(shop.app) if name[0] != "_")]
+    found = {
+        f"{owner}.{name}"
+        for owner in owners
+        for name, method in inspect.getmembers(type(attrgetter(owner)(shop)), inspect.isfunction)
+        if name[0] != "_" and "connection" in inspect.signature(method).parameters
+    }
+    blocks, behind_job_enqueue = {"app.bind", "app.batch"}, {"app.enqueue", "app.aenqueue"}
+    assert found - blocks - behind_job_enqueue == {*shop.calls, *map(async_twin, shop.calls)}
+
+
+@pytest.mark.parametrize("writes_first", [False, True])
+def test_a_rollback_undoes_every_call(shop: Shop, writes_first: bool) -> None:
+    # contract: E2
+    before = shop.committed()
+    for name, call in shop.calls.items():
+        with Session(shop.engine) as session:
+            if writes_first:
+                session.execute(OWN.insert())
+            call(attrgetter(name)(shop), session)
+            assert contents(session) != before, name
+        assert shop.committed() == before, name
+
+
+@pytest.mark.rest
+async def test_a_rollback_undoes_every_async_call(shop: Shop, async_engine: Any) -> None:
+    # contract: E2
+    before = shop.committed()
+    async with async_engine() as engine:
+        for name, call in shop.calls.items():
+            async with engine.connect() as conn:
+                await call(attrgetter(async_twin(name))(shop), conn)
+                assert await conn.run_sync(contents) != before, name
+            assert shop.committed() == before, name
+    await shop.app.aclose()
+
+
+@pytest.mark.parametrize("connect", [Session, sa.Engine.connect])
+def test_a_batch_block_is_a_savepoint(shop: Shop, connect: Any) -> None:
+    # contract: P3
+    before = shop.committed()
+    with connect(shop.engine) as conn:
+        with shop.app.batch(then=shop.then, connection=conn) as batch:
+            shop.job.enqueue(batch=batch)
+        conn.rollback()
+        conn.execute(OWN.insert().values(id=1))
+        with pytest.raises(KeyError), shop.app.batch(then=shop.then, connection=conn) as batch:
+            shop.job.enqueue(batch=batch)
+            conn.execute(OWN.insert().values(id=2))
+            raise KeyError
+        conn.commit()
+    assert shop.committed() == before | {"own": {(1, None, None, None)}}
+
+
+def test_a_failed_batch_block_keeps_what_its_handler_added_before(shop: Shop, jobs: Jobs) -> None:
+    # contract: P3 E7
+    class Own: ...
+
+    registry().map_imperatively(Own, OWN)
+
+    @jobs.job(**ONCE, transactional=True)
+    def outer(ctx: Context) -> None:
+        ctx.session().add(Own())
+        with pytest.raises(KeyError), shop.app.batch(then=shop.then):
+            ctx.session().flush()
+            raise KeyError
+        kept.append(ctx.session().query(Own).delete())
+
+    kept: list[int] = []
+    with TestApp(shop.app, engine=shop.engine) as t:
+        outer.enqueue()
+        t.drain()
+    assert kept == [1]
+
+
+async def test_an_async_batch_block_is_a_savepoint(shop: Shop, async_engine: Any) -> None:
+    # contract: P3
+    before = shop.committed()
+    async with async_engine() as engine, AsyncSession(engine) as session:
+        async with shop.app.batch(then=shop.then, connection=session) as batch:
+            await shop.job.aenqueue(batch=batch)
+        await session.rollback()
+        with pytest.raises(KeyError):
+            async with shop.app.batch(then=shop.then, connection=session) as batch:
+                await shop.job.aenqueue(batch=batch)
+                raise KeyError
+        await session.commit()
+    assert shop.committed() == before
+    await shop.app.aclose()
+
+
+@pytest.mark.databases("sqlite", reason="E2: it is about context variables")
+def test_a_binding_reaches_a_fastapi_endpoint_or_is_refused(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E2
+    def unbound():
+        with Session(engine) as session, session.begin():
+            yield session
+
+    of_request = Depends(unbound)
+
+    def sync(session=of_request):
+        with app.bind(session):
+            yield
+
+    def wrapped(session=of_request):
+        with contextmanager(sync)(session):
+            yield
+
+    def stacked(session=of_request):
+        def set_up() -> None:
+            stack.enter_context(app.bind(session))
+
+        with ExitStack() as stack:
+            set_up()
+            yield
+
+    async def coroutine(session=of_request):
+        with app.bind(session):
+            yield
+
+    def order():
+        ping.enqueue()
+        raise HTTPException(422)
+
+    def binds_itself(session=of_request):
+        with ExitStack() as stack:
+            stack.enter_context(contextmanager(sync)(session))
+            order()
+
+    def post(endpoint: Any, dependency: Any) -> int:
+        api = FastAPI()
+        api.post("/", dependencies=[Depends(dependency)])(endpoint)
+        with TestClient(api) as client:
+            return client.post("/").status_code
+
+    for dependency in (sync, wrapped, stacked):
+        with pytest.raises(TransactionMisuse, match="`async def` dependency"):
+            post(order, dependency)
+    assert post(order, coroutine) == post(binds_itself, unbound) == 422
+    assert not app.records.list().items
