@@ -37,6 +37,7 @@ nav:
   - Home: index.md
   - Getting started: getting-started.md
   - Guides:
+      - Connect to your database: connecting.md
       - Enqueue in your transaction: transactions.md
       - See what your jobs do: dashboard.md
       - Find out why a job failed: failures.md

@@ -1,6 +1,7 @@
 """A newcomer's path: docs/getting-started.md followed to the letter in an empty folder, with a worker that is killed.
 
 Once with this interpreter, and once from a clean clone with a virtual environment of its own.
+The README's example is followed from a wheel, on servers with passwords.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from support import pages
+from support.secured import secured
 from support.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -143,3 +145,56 @@ def test_a_clean_clone_and_a_new_environment_lead_there_too(people: list[Newcome
     where = person.runs(["python", "-c", "import rowlock; print(rowlock.__file__)"])
     assert where.startswith(str(clone)), "the clone's own package is what is tried"
     follow(person)
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("wheel")
+    subprocess.run([sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder, ROOT], check=True)
+    return next(folder.glob("*.whl"))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("dialect", "extra", "driver", "verified"),
+    [
+        ("postgresql", "postgres", "psycopg", "sslmode=verify-full&sslrootcert={ca}"),
+        ("postgresql", "psycopg2", "psycopg2", "sslmode=verify-full&sslrootcert={ca}"),
+        ("mariadb", "mysql", "pymysql", "ssl_ca={ca}"),
+        ("mysql", "mysql", "pymysql", "ssl_ca={ca}"),
+    ],
+)
+def test_the_readme_works_from_a_wheel_with_a_password_and_after_a_restart(
+    people: list[Newcomer], tmp_path: Path, wheel: Path, dialect: str, extra: str, driver: str, verified: str
+) -> None:
+    # contract: C8, K2
+    venv = tmp_path / "venv"
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", venv], check=True)
+    pip = [sys.executable, "-m", "pip", "--python", venv]
+    subprocess.run([*pip, "install", "-q", "--no-compile", f"{wheel}[{extra}]"], check=True)
+    assert any(venv.glob("lib/*/site-packages/psycopg")) == (extra == "postgres")
+
+    for tls in (True, False):
+        server = secured(dialect, tls=tls)
+        database = server.new_url()
+        url = server.with_options(database, verified if tls else "")
+        folder = tmp_path / f"tls-{tls}"
+        folder.mkdir()
+        page = (ROOT / "README.md").read_text().replace('App("sqlite:///shop.db"', f'App("{url}"')
+        (folder / "README.md").write_text(page.replace("sqlite:///shop.db", url.replace(":", f"+{driver}:", 1)))
+        people.append(person := Newcomer(folder / "README.md", venv / "bin", folder))
+        person.types("def send_invoice(")
+        person.starts("rowlock run shop:app")
+        person.sees("ready:")
+        person.types("CREATE TABLE customer_order")
+        person.sees("invoice for order 7")
+
+        server.restart()
+        # Another user enqueues: a login as the worker's user would fill MySQL's login cache for the worker.
+        shop = (folder / "shop.py").read_text()
+        (folder / "shop.py").write_text(shop.replace(url, str(server.url.set(database=database.database))))
+        person.runs(["python", "-c", "import shop; shop.send_invoice.enqueue(8)"])
+        person.sees("invoice for order 8")
+        assert person.ends(signal.SIGTERM) == 0
+        assert "S3CR3T" not in person.log.read_text()

@@ -66,6 +66,8 @@ class Dialect(ABC):
     transactional_ddl: ClassVar[bool]
     one_writer: ClassVar[bool] = False
     """One transaction at a time can write, so Rowlock's async work shares one thread and its transactions."""
+    begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
+    """Begins a transaction whose reads all see the same moment, and that holds no writer up."""
     begin: ClassVar[str] = "BEGIN"
     aging: ClassVar[TimeColumns] = TimeColumns()  # how retention meets tables of any shape
     name_hash: ClassVar[str | None] = None  # of a cursor: its column, where names are too long for an index
@@ -212,6 +214,9 @@ class Dialect(ABC):
     @abstractmethod
     def claim_ids(self, conn: Connection, db: DbLike, source: Source, ids: Sequence[int]) -> list[Claimed]:
         """Take ownership of those of these records that are still due. Skip what others have locked."""
+
+    def lock_turn(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - with one writer, any write does it
+        """Take the lock of `in_turn` in an open transaction, without changing a setting of the session."""
 
     @abstractmethod
     def in_turn(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
@@ -403,8 +408,9 @@ class Dialect(ABC):
 
     # --- sessions -------------------------------------------------------------------------------------------
 
-    session_id: ClassVar[str] = "0"
-    """SQL for the name of the session that a statement runs in: no other one ever has it."""
+    def session_id(self, conn: Connection) -> Any:
+        """Return an identifier of the connection's session that no other session ever has."""
+        return 0
 
     def driver_autocommits(self, raw: Any) -> bool:
         """Return whether a driver's connection is in autocommit mode. Doesn't ask the server."""
