@@ -227,7 +227,7 @@ async def test_all_connections_of_a_worker_get_the_connect_args(dialect: str, dr
             [streamed] = await rows.scalars().all()
             seen[streamed] = await ctx.aconnection.run_sync(is_encrypted)
 
-        @app.subscribe(QueueTable(inbox, id="id", payload="body", claim=RowLock()))
+        @app.subscribe(QueueTable(inbox, id="id", payload="body", claim=RowLock()), transactional=True)
         async def locked(body: str, ctx: Context) -> None:
             seen[body] = await ctx.aconnection.run_sync(is_encrypted)
 

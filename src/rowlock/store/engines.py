@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, create_async_en
 from sqlalchemy.pool import AsyncAdaptedQueuePool, Pool, PoolProxiedConnection, QueuePool
 
 from rowlock.errors import RowlockError, UnsupportedDatabase
+from rowlock.store import sockets
 from rowlock.store.bridge import BridgedConnection, bridged_dialect
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.driver_errors import connect_failed
@@ -178,6 +179,8 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
             raise
 
     def set_up(dbapi_connection: Any) -> None:
+        if engine.driver == "mysqldb":
+            sockets.remember(dbapi_connection)
         if for_handlers:  # on SQLite the `begin` event begins
             isolation = "AUTOCOMMIT" if db.dialect.one_writer else "READ COMMITTED"
             engine.dialect.set_isolation_level(dbapi_connection, isolation)

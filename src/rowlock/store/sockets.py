@@ -6,13 +6,27 @@ import os
 import select
 import socket
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
+
+
+def remember(raw: Any) -> None:
+    """Note the socket of a new mysqlclient connection. Its `fileno()` can't be called while another thread uses it."""
+    with suppress(OSError):  # on Windows, a socket isn't a file
+        raw.rowlock_socket = raw.fileno(), os.fstat(raw.fileno())
 
 
 @contextmanager
 def _link(raw: Any) -> Generator[socket.socket]:
     """Yield the socket of a driver's connection. Raises if the connection is closed."""
+    if remembered := getattr(raw, "rowlock_socket", None):
+        descriptor = os.dup(remembered[0])
+        if not os.path.samestat(os.fstat(descriptor), remembered[1]):
+            os.close(descriptor)
+            raise ConnectionError("the connection is closed, and its descriptor was reused")
+        with socket.socket(fileno=descriptor) as copy:
+            yield copy
+        return
     transport = getattr(raw, "_transport", None)  # asyncpg's and asyncmy's
     link: Any = transport.get_extra_info("socket") if transport else getattr(raw, "_sock", None) or raw
     with socket.socket(fileno=os.dup(link.fileno())) as copy:

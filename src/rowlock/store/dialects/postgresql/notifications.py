@@ -13,7 +13,7 @@ class LibpqNotifications:
 
     def __init__(self, connection: Any, channel: str) -> None:
         cursor = connection.cursor()
-        cursor.execute(f'LISTEN "{channel}"')
+        cursor.execute(f"LISTEN {channel}")
         cursor.close()
         self._connection = connection
         self._raw = getattr(connection, "driver_connection", connection)
