@@ -12,11 +12,23 @@ from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import claims, drain, enqueue, latency, pages, processes, program, schedules, sweep, tables
+from bench import claims, drain, enqueue, latency, notify, pages, processes, program, schedules, sweep, tables
 from bench.places import Place, place
 from bench.results import Results
 
-PARTS = ("drain", "limits", "enqueue", "latency", "claims", "schedules", "sweep", "tables", "processes", "pages")
+PARTS = (
+    "drain",
+    "limits",
+    "enqueue",
+    "latency",
+    "notify",
+    "claims",
+    "schedules",
+    "sweep",
+    "tables",
+    "processes",
+    "pages",
+)
 SCHEDULES = 1_000
 ENQUEUES = 200
 KINDS = ("sqlite", "postgresql", "mariadb")
@@ -155,6 +167,17 @@ def _latency(here: Place, options: argparse.Namespace, results: Results) -> None
         results.add(here.kind, "latency", {"from": where}, dict(cost), text)
 
 
+def _notify(here: Place, options: argparse.Namespace, results: Results) -> None:
+    for transaction in notify.TRANSACTIONS if here.kind == "postgresql" else ():
+        if not results.has(here.kind, "notify", what := {"transaction": transaction}):
+            base, rate = notify.measure(here, transaction, options.singles, options.rounds)
+            text = (
+                f"{rate:>7,.0f}/s   without {base:>7,.0f}/s   ratio {rate / base:.2f}   "
+                f"{notify.ENQUEUERS} enqueuers, {transaction} transactions"
+            )
+            results.add(here.kind, "notify", what, {"rate": rate, "base": base, "ratio": rate / base}, text)
+
+
 def _claims(here: Place, options: argparse.Namespace, results: Results) -> None:
     if all(results.has(here.kind, "claims", {"what": name}) for name in claims.WHAT):
         return
@@ -230,6 +253,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "limits": _limits,
     "enqueue": _enqueue,
     "latency": _latency,
+    "notify": _notify,
     "claims": _claims,
     "schedules": _schedules,
     "sweep": _sweep,

@@ -114,5 +114,5 @@ def test_servers_are_within_ten_times_the_bounds_too(tmp_path: Path, kind: str) 
         pytest.skip(done.stderr)
     found = rows(tmp_path)
     parts = {"drain", "limits", "enqueue", "latency", "claims", "schedules", "sweep", "tables", "processes", "pages"}
-    assert {row["part"] for row in found} == parts
+    assert {row["part"] for row in found} == parts | ({"notify"} if kind == "postgresql" else set())
     within_ten_times_the_bounds(found)
