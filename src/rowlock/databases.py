@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import TypeAlias
@@ -16,6 +15,7 @@ from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings
 from rowlock.model.validation import shown
 from rowlock.store.database import Database
+from rowlock.store.process_lock import ProcessLock
 from rowlock.store.retention.telemetry import attach_telemetry
 
 Target: TypeAlias = str | URL | Engine | AsyncEngine
@@ -28,7 +28,7 @@ class Databases:
         self.names = names
         self._make = make
         self._made: Mapping[str, Database] | None = None
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def all(self) -> Mapping[str, Database]:
         """The databases by name. Raises SettingsError if a secret in a URL is missing, and UnsupportedDatabase."""

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 import time
-import weakref
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -25,6 +23,8 @@ from rowlock.store import engines, results
 from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.engines import PoolerFound, Target
+from rowlock.store.loop_engine import LoopEngine
+from rowlock.store.process_lock import ProcessLock
 from rowlock.store.result_poller import ResultPoller
 from rowlock.store.sqlite_writer import Kind, WriterStopped, WriterThread
 from rowlock.store.types import SYSTEM, Clock
@@ -63,7 +63,7 @@ class Database(Db):
         self.for_handlers = 0
         """The connections of `pool` that are reserved for handlers' transactions in a worker of this process."""
         self.notify = notify
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
         self._forget()
 
     def __repr__(self) -> str:
@@ -77,7 +77,9 @@ class Database(Db):
     @property
     def result_poller(self) -> ResultPoller:
         """Serves the callers of this process that wait for a job."""
-        self._after_fork()
+        if self._pid != os.getpid():
+            with self._lock:
+                self._after_fork()
         return self._result_poller
 
     @property
@@ -132,9 +134,7 @@ class Database(Db):
                 try:
                     return await self._on_connection(engine, function, args, kwargs)
                 except PoolerFound:
-                    with self._lock:  # the next engine has a driver that can work through it
-                        if self._async_engines.get(loop := asyncio.get_running_loop()) is engine:
-                            self._async_engines.pop(loop)
+                    await self._dispose(engine)  # the next engine has a driver that can work through it
 
     async def _on_connection(
         self, engine: AsyncEngine, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
@@ -179,36 +179,47 @@ class Database(Db):
 
     @contextmanager
     def begin(self) -> Generator[Connection]:
-        """Open a transaction on a new connection. Commit it at the end of the block, or roll it back.
+        """Open a transaction. Commit it at the end of the block, or roll it back.
 
-        A block can last. The pool of a worker has no connection to spare for that long.
+        A block can last, and the pool of a worker has no connection to spare for that long. So blocks have a pool of
+        their own, which keeps one connection and opens more as needed.
         """
-        engine = engines.sync_engine(self, self.target, 1, for_handlers=True)
-        try:
+        with self._lock:
+            self._after_fork()
+            if self._block_engine is None:
+                self._block_engine = engines.sync_engine(self, self.target, 1, for_handlers=True)
+            engine = self._block_engine
+        with translated(self):
+            conn = engine.connect()
+        with conn, conn.begin() as transaction:
+            yield conn
             with translated(self):
-                conn = engine.connect()
-            with conn, conn.begin() as transaction:
-                yield conn
-                with translated(self):
-                    transaction.commit()
-        finally:
-            engine.dispose()
+                transaction.commit()
 
     @asynccontextmanager
     async def abegin(self) -> AsyncGenerator[AsyncConnection]:
         """`begin` for coroutines. On SQLite this needs an async driver."""
-        engine = engines.async_engine(self, self.target, 1, for_handlers=True)
-        conn = engine.connect()
+        engine = self.async_engine(for_blocks=True)
+        with translated(self):
+            try:
+                conn = await engine.connect()
+            except PoolerFound:
+                await self._dispose(engine)
+                conn = await self.async_engine(for_blocks=True).connect()
         try:
-            with translated(self):
-                await conn.start()
             async with conn.begin() as transaction:
                 yield conn
                 with translated(self):
                     await transaction.commit()
         finally:
+            if not self._pools_async_blocks:
+                await conn.invalidate()
             await conn.close()
-            await engine.dispose()
+
+    @property
+    def _pools_async_blocks(self) -> bool:
+        # SQLite has no login to save, and the thread of an open aiosqlite connection can keep the process from ending.
+        return not self.dialect.one_writer
 
     # --- engines ------------------------------------------------------------------------------------------
 
@@ -220,36 +231,43 @@ class Database(Db):
                 self._engine = engines.sync_engine(self, self.target, self._most())
             return self._engine
 
-    def async_engine(self) -> AsyncEngine:
+    def async_engine(self, *, for_blocks: bool = False) -> AsyncEngine:
         """Return the async engine of the running loop: a connection never crosses loops."""
         loop = asyncio.get_running_loop()
         with self._lock:
             self._after_fork()
-            engine = self._async_engines.get(loop)
-            if engine is None:
-                for old in [old for old in self._async_engines if old.is_closed()]:
-                    self._async_engines.pop(old).sync_engine.dispose(close=False)
-                engine = self._async_engines[loop] = engines.async_engine(self, self.target, self._most())
-            return engine
+            if (loop, for_blocks) not in self._async_engines:
+                for old in [old for old in self._async_engines if old[0].is_closed()]:
+                    self._async_engines.pop(old).engine.sync_engine.dispose(close=False)
+                most = 1 if for_blocks else self._most()
+                engine = engines.async_engine(self, self.target, most, for_handlers=for_blocks)
+                self._async_engines[loop, for_blocks] = LoopEngine(engine)
+            return self._async_engines[loop, for_blocks].engine
 
     def close(self) -> None:
         """Close every connection of this process that needs no event loop. The next use opens new ones."""
         with self._lock:
             self._after_fork()
-            engine, self._engine = self._engine, None
+            closing, self._engine, self._block_engine = (self._engine, self._block_engine), None, None
             writer, self._writer = self._writer, None
         if writer is not None:
             writer.stop()
-        if engine is not None:
+        for engine in filter(None, closing):
             engine.dispose()
 
     async def aclose(self) -> None:
         """Close the connections of the running loop, too."""
-        with self._lock:
-            engine = self._async_engines.pop(asyncio.get_running_loop(), None)
-        if engine is not None:
-            await engine.dispose()
+        await self._dispose()
         self.close()
+
+    async def _dispose(self, only: AsyncEngine | None = None) -> None:
+        """Close and forget the engines of the running loop, or `only` one of them."""
+        loop = asyncio.get_running_loop()
+        with self._lock:
+            keys = [key for key, each in self._async_engines.items() if key[0] is loop and only in (None, each.engine)]
+            closing = [self._async_engines.pop(key) for key in keys]
+        for each in closing:
+            await each.dispose()
 
     def _most(self) -> int | None:
         """Return the most connections of each engine, without those that handlers have for themselves."""
@@ -264,16 +282,15 @@ class Database(Db):
 
     def _after_fork(self) -> None:
         if self._pid != os.getpid():
-            _INHERITED.extend([self._engine, *self._async_engines.values()])
+            _INHERITED.extend([self._engine, self._block_engine, *self._async_engines.values()])
             self._forget()
 
     def _forget(self) -> None:
-        self._pid = os.getpid()
         self._engine: Engine | None = None
-        self._async_engines: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, AsyncEngine] = (
-            weakref.WeakKeyDictionary()
-        )
+        self._block_engine: Engine | None = None
+        self._async_engines: dict[tuple[asyncio.AbstractEventLoop, bool], LoopEngine] = {}
         self._writer: WriterThread | None = None
         self.wakeups = Wakeups()
         self._result_poller = ResultPoller(lambda ids: self.run(results.find_many, ids))
         self.trusted_from = 0.0
+        self._pid = os.getpid()

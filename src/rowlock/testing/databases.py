@@ -78,6 +78,10 @@ class CaseDatabase(Database):
         async with super().abegin() as conn:
             yield conn
 
+    @property
+    def _pools_async_blocks(self) -> bool:
+        return False  # the test's loop can outlive the case
+
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         with translated(self):
             return await self._writer_thread().submit(kind, function, args, kwargs)

@@ -6,12 +6,13 @@ Their size grows with the queues, jobs and outcomes that were seen, not with the
 from __future__ import annotations
 
 import os
-import threading
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
+
+from rowlock.store.process_lock import ProcessLock
 
 BOUNDS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 """The upper bounds of the histograms' buckets, in seconds."""
@@ -138,7 +139,7 @@ class Meter:
     """All counts of an application. A forked child begins with none."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
         self._forget()
 
     def begin(self) -> Tally:

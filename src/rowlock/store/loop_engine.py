@@ -1,0 +1,41 @@
+"""An async engine whose connections are closed when its event loop ends."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator
+from contextlib import suppress
+
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+CLOSE_S = 2.0
+
+
+class LoopEngine:
+    """An engine of the running loop.
+
+    Async views of Flask and Django can have a new loop for each request. Nothing could close their connections later.
+    asyncio has one hook for the end of a loop: `asyncio.run` closes all async generators that were started on it.
+    """
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self.engine = engine
+        self._hook = _dispose_at_the_end(engine, os.getpid())
+        with suppress(StopIteration):
+            self._hook.asend(None).send(None)  # runs it up to its `yield`
+
+    async def dispose(self) -> None:
+        """Close the connections now."""
+        await self._hook.aclose()
+
+
+async def _dispose_at_the_end(engine: AsyncEngine, pid: int) -> AsyncGenerator[None]:
+    try:
+        yield
+    finally:
+        # The connections are neither a fork's to close, nor can they be closed without a running loop.
+        with suppress(TimeoutError, RuntimeError):
+            if os.getpid() == pid:
+                async with asyncio.timeout(CLOSE_S):
+                    await engine.dispose()

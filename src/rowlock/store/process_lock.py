@@ -1,0 +1,23 @@
+"""A lock that a fork doesn't inherit."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+
+class ProcessLock:
+    """A `threading.Lock` for each process.
+
+    If another thread holds a plain lock during a fork, it stays locked in the child for ever. `os.register_at_fork`
+    isn't enough, because uWSGI forks without calling those hooks.
+    """
+
+    def __init__(self) -> None:
+        self._locks: dict[int, threading.Lock] = {}
+
+    def __enter__(self) -> None:
+        self._locks.setdefault(os.getpid(), threading.Lock()).acquire()
+
+    def __exit__(self, *_: object) -> None:
+        self._locks[os.getpid()].release()
