@@ -344,6 +344,18 @@ def test_another_driver_is_refused_by_name() -> None:  # contract: C8
         App(sa.create_engine("postgresql+pg8000://db/shop"))
 
 
+@pytest.mark.parametrize("dialect", ["mariadb"])
+async def test_a_callers_aiomysql_that_cannot_send_bytes_is_refused_by_name(
+    app: App, ping: Any, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aiomysql.connection.escape_bytes_prefixed", "as in PyMySQL 1.2", raising=False)
+    engine = create_async_engine(database.parsed.set(drivername="mysql+aiomysql"), poolclass=sa.NullPool)
+    async with engine.begin() as conn:
+        with pytest.raises(UnsupportedDatabase, match="aiomysql"):
+            await ping.aenqueue(key="a", connection=conn)
+    await app.aclose()
+
+
 # --- last, because it restarts the servers --------------------------------------------------------------------
 
 

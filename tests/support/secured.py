@@ -25,12 +25,13 @@ PASSWORD = "S3CR3T@/:% x"
 
 class Secured(own.OwnServer):
     tls = True
+    names: tuple[str, ...] = ("localhost", "127.0.0.1")
 
     def install(self) -> None:
         super().install()
         authority = trustme.CA()
         server, client = (
-            authority.issue_cert("localhost", "127.0.0.1"),
+            authority.issue_cert(*self.names),
             authority.issue_cert("strict", common_name="strict"),
         )
         self.ca = self._write("ca", authority.cert_pem)
@@ -88,6 +89,8 @@ class SecuredMySQL(Secured, own.OwnMySQL): ...
 
 
 class SecuredPostgres(Secured, own.OwnPostgres):
+    names = ("localhost",)
+
     def install(self) -> None:
         super().install()
         (self.data / "pg_hba.conf").write_text(

@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
+import queue
 import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import closing, suppress
 from functools import cache, partial
-from queue import SimpleQueue
 from typing import Any
 
 from sqlalchemy import Dialect, Engine
@@ -38,7 +38,8 @@ class _DriverThread(threading.Thread):
         self.connection: Any = None
         self.stopped = False
         self._pid = os.getpid()
-        self._calls: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
+        # Looked up now, not at import: gevent replaces the class, and may do so after the application was loaded.
+        self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
 
     def run(self) -> None:
         if self.engine.dialect.is_async:

@@ -37,6 +37,7 @@ def leads_to(conn: Connection, db: Database) -> bool:
     """
     if not _same_kind(conn, db):  # its tables could not even be looked for
         raise _wrong(db)
+    db.dialect.check_callers_driver(conn)
     return db.installation is not None and _sees(conn, db)
 
 

@@ -87,6 +87,9 @@ class Dialect(ABC):
         Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
         """
 
+    def check_callers_driver(self, conn: Connection) -> None:  # noqa: B027 - most have no such driver
+        """Raise `UnsupportedDatabase` if the driver of a caller's connection can't send Rowlock's statements."""
+
     def meet(self, connection: Any) -> str:
         """Return the name of the dialect that the server behind a new connection speaks.
 

@@ -51,6 +51,11 @@ def recipe(url: URL, backend: str, *, is_async: bool) -> EngineRecipe | None:
     return EngineRecipe(rest.set(drivername=f"{backend}+{driver}", query=query), password, partial(connect, tls))
 
 
+def aiomysql_sends_bytes() -> bool:
+    """Return False if aiomysql relies on a function that PyMySQL 1.2 replaced with a string."""
+    return not isinstance(getattr(importlib.import_module("aiomysql.connection"), "escape_bytes_prefixed", None), str)
+
+
 def _has_asyncmy() -> bool:
     """Return whether asyncmy 0.3 or newer is installed. Older ones fail MySQL's default login over TLS."""
     if importlib.util.find_spec("asyncmy") is None:
