@@ -30,7 +30,7 @@ def _folded(word: str) -> str:
 
 
 def _switch(on: Mode | None, off: Mode | None) -> dict[str, Mode | None]:
-    return dict.fromkeys(("true", "1", "yes", "on"), on) | dict.fromkeys(("false", "0", "no", "off"), off)
+    return {"true": on, "1": on, "yes": on, "on": on, "false": off, "0": off, "no": off, "off": off}
 
 
 _MODES: dict[str, Mode | None] = {

@@ -22,6 +22,7 @@ class LibpqNotifications:
     def heard(self) -> set[str]:
         raw = self._raw
         if hasattr(raw, "pgconn"):  # psycopg; this level is the same for its sync and async connections
+            raw.fileno()  # raises a readable error if the connection is closed
             raw.pgconn.consume_input()
             return {each.extra.decode(raw.info.encoding) for each in iter(raw.pgconn.notifies, None)}
         raw.poll()
