@@ -41,8 +41,8 @@ def direct_calls(jobs: Collection[Job[Any, Any]]) -> Iterator[tuple[str, int, st
 
 def _of_module(module: ModuleType, jobs: set[int]) -> Iterator[tuple[str, int, str]]:
     file = str(module.__file__)
-    names = {name: value for name, value in vars(module).items() if isinstance(value, ModuleType) or id(value) in jobs}
-    if not names:
+    names = {name: value for name, value in vars(module).items() if _leads_to_job(value, jobs)}
+    if not names:  # most modules; parsing them all takes seconds in a large program
         return
     try:
         tree = ast.parse(Path(file).read_bytes())
@@ -50,6 +50,11 @@ def _of_module(module: ModuleType, jobs: set[int]) -> Iterator[tuple[str, int, s
         return
     for line, message in _calls(tree, names):
         yield file, line, message
+
+
+def _leads_to_job(value: object, jobs: set[int]) -> bool:
+    """Return whether the value is one of the jobs, or a module that has one."""
+    return id(value) in jobs or (isinstance(value, ModuleType) and not jobs.isdisjoint(map(id, vars(value).values())))
 
 
 def _calls(node: ast.AST, names: Mapping[str, object]) -> Iterator[tuple[int, str]]:
