@@ -7,6 +7,7 @@ a server `own_server` and `own_database`; for tests with real worker processes `
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import os
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
@@ -59,6 +60,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         on_server = dialect in SERVERS and not item.get_closest_marker("core")
         if on_server or {"kill", "races", "plans"} & set(item.path.parts):
             item.add_marker("rest")
+
+
+def pytest_collection_finish() -> None:
+    """Keep thousands of collected tests out of every later garbage collection."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -134,9 +134,10 @@ def test_now_is_the_enqueue_not_the_begin_of_the_callers_transaction(app: App, s
 @MARIADB
 @pytest.mark.parametrize("charset", ["utf8", "latin1", "utf8mb4"])
 async def test_no_character_is_lost_in_a_session_of_an_older_character_set(
-    app: App, send: Any, database: Database, charset: str
+    app: App, send: Any, database: Database, charset: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: W3, E4
+    caplog.set_level("ERROR", "asyncmy")  # MySQL warns about the caller's own choice of utf8
     texts = [EMOJI, "é", "plain", "ключ\U0001f601"]
     sync = sa.create_engine(database.sync_url.update_query_dict({"charset": charset}))
     with sync.begin() as conn:

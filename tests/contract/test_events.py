@@ -310,6 +310,8 @@ async def test_metrics_are_typed_whole_and_outlive_a_worker(make: Callable[..., 
     for _ in range(2):
         async with live.worker():
             await wait_until_async(lambda: live.app.metrics()["rowlock_running"].value(queue="mail") == 2)
+            # Handlers can start before the claim loop has finished its first round.
+            await wait_until_async(lambda: live.app.metrics()["rowlock_loop_silent_seconds"].value(loop="claim:mail"))
             found = live.app.metrics()
             assert found["rowlock_slots"].value(queue="mail") == 2
             assert found["rowlock_settling"].value(database="default") == 0

@@ -44,6 +44,7 @@ def test_only_the_last_attempt_counts(table: JobTable) -> None:
     assert of_record(table, hold.id + 1) is None
 
 
+@pytest.mark.rest
 async def test_it_is_written_within_two_seconds_and_once_a_second(
     app_factory: Callable[..., App], database: Database
 ) -> None:

@@ -96,6 +96,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     within_ten_times_the_bounds(found)
 
 
+@pytest.mark.rest
 def test_a_server_that_is_missing_is_left_out(tmp_path: Path) -> None:
     two = ("--database", "postgresql", "--database", "sqlite")
     done = bench(tmp_path, "--quick", *SMALL, *two, "enqueue", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)

@@ -430,6 +430,7 @@ ZONES = [
 
 
 @pytest.mark.parametrize("zone", ZONES)
+@pytest.mark.rest
 def test_zones_agree_with_another_library_and_with_every_minute_looked_at(zone: str) -> None:
     # contract: T1, T2, on the days around each change of the clock, and on others
     rng, compared = random.Random(zone), 0

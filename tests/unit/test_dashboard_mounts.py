@@ -114,6 +114,7 @@ app.close()
 
 
 @pytest.mark.parametrize("framework", [IN_FLASK, IN_DJANGO], ids=["flask", "django"])
+@pytest.mark.rest
 def test_the_recipes_of_the_documentation_work(tmp_path: Path, framework: str) -> None:  # contract: D1
     page = (Path(__file__).parents[2] / "docs" / "dashboard.md").read_text(encoding="utf-8")
     program = ["from pathlib import Path"]
