@@ -51,6 +51,7 @@ nav:
       - Change a payload: payloads.md
       - Test your jobs: testing.md
       - Deploy: deployment.md
+      - Schemas, tenants and copies: schemas.md
       - Log and get alerted: monitoring.md
       - Use a table that you already have: queue-tables.md
       - Send to a broker or a web hook: outbox.md

@@ -82,6 +82,12 @@ def _database(name: str, target: Target | None, settings: Settings) -> Database:
     db = Database(
         name, target, pool=entry.pool, wait_ms=settings.job.enqueue_wait_ms, pooler=pooler, notify=entry.notify
     )
+    db.schema = entry.schema
+    if entry.schema is not None and not db.dialect.has_schemas:
+        raise SettingsError(
+            f"{settings.origin}: database.{name}.schema is given, but {db.dialect.label} has no schemas; "
+            f"leave the setting out"
+        )
     if pooler:
         _refuse_pooler(db, f"{settings.origin}: database.{name}.pooler")
     return db

@@ -339,3 +339,24 @@ async def test_a_pooler_that_nobody_declared_is_found_at_start(url: str, engine:
         async with app.worker():
             pass
     await app.aclose()
+
+
+@POSTGRESQL
+async def test_a_handlers_settings_do_not_stay_in_the_poolers_sessions(
+    pooled_app: Callable[..., App], engine: sa.Engine
+) -> None:
+    # contract: E3
+    jobs, seen = Jobs(), set[Any]()
+
+    @jobs.job(max_attempts=1, timeout=30, name="tenant", transactional=True)
+    def tenant(ctx: Context) -> None:
+        state = "SELECT current_schema(), coalesce(current_setting('shop.tenant', true), '')"
+        seen.add(tuple(ctx.connection.exec_driver_sql(state).one()))
+        ctx.connection.exec_driver_sql("SET search_path = pg_catalog; SET shop.tenant = 7")
+
+    app = pooled_app(jobs, workers=1)
+    tenant.enqueue_many([None] * (SESSIONS + 1))
+    async with app.worker():
+        assert await all_ended(engine) == {"succeeded": SESSIONS + 1}
+    await app.aclose()
+    assert seen == {("public", "")}

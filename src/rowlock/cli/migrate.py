@@ -24,11 +24,21 @@ Check = Annotated[
 Accept = Annotated[
     bool, typer.Option("--accept-schedules", help="Accept each changed cron text. It applies from this minute on.")
 ]
+NewId = Annotated[
+    bool, typer.Option("--new-id", help="Give a copy of a database its own id, so that it can't pass for the original.")
+]
+Only = Annotated[str | None, typer.Option("--database", metavar="NAME", help="Only this database of the application.")]
 
 
 @sentences
 def migrate(
-    app: Application = None, check: Check = False, accept_schedules: Accept = False, json: Json = False
+    app: Application = None,
+    *,
+    check: Check = False,
+    accept_schedules: Accept = False,
+    new_id: NewId = False,
+    database: Only = None,
+    json: Json = False,
 ) -> None:
     """Create, upgrade and repair Rowlock's tables in every database of the application.
 
@@ -41,22 +51,31 @@ def migrate(
       rowlock migrate newsroom.main:app
       rowlock migrate newsroom.main:app --check
       rowlock migrate newsroom.main:app --accept-schedules
+      rowlock migrate newsroom.main:app --new-id
     """
     from rowlock.admin.deploy import standing_still
+    from rowlock.databases import pick
     from rowlock.store import migrations
     from rowlock.store.driver_errors import where
 
-    if check and accept_schedules:
-        raise CommandError("--check changes nothing, and --accept-schedules does; give one of them")
+    if check and (accept_schedules or new_id):
+        other = "--new-id" if new_id else "--accept-schedules"
+        raise CommandError(f"--check changes nothing, and {other} does; give one of them")
+    if database is not None and accept_schedules:
+        raise CommandError("--accept-schedules applies to every database; leave --database out")
     done: dict[str, list[str]] = {}
     with closing(application(app)) as program:
-        databases = program.databases
+        databases = program.databases if database is None else {database: pick(program.databases, database)}
+        if new_id and len(databases) > 1:
+            raise CommandError(f"say which database is the copy, with --database: {', '.join(databases)}")
         for name, db in databases.items():
             if check:
                 done[name] = db.run(migrations.check) or standing_still(program, db)
                 lines = done[name] or ["nothing is missing"]
             else:
                 done[name] = db.run(migrations.migrate)
+                if new_id:
+                    done[name].append(f"installation id {db.run(migrations.new_id)}")
                 made = "Rowlock's tables" if "rowlock_job" in done[name] else ", ".join(done[name])
                 lines = [f"made {made}" if made else "nothing to do"]
             for line in [] if json else lines:

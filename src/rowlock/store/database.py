@@ -85,6 +85,13 @@ class Database(Db):
         return self._result_poller
 
     @property
+    def has_connect_listeners(self) -> bool:
+        """Whether the application's engine sets up its connections in event listeners."""
+        events: list[Any] = [engine.pool.dispatch for engine in given_engines(self.target)]
+        modules = [getattr(listener, "__module__", "") for on in events for listener in (*on.connect, *on.checkout)]
+        return any(not module.startswith(("sqlalchemy.", "opentelemetry.")) for module in modules)
+
+    @property
     def writes_alone(self) -> bool:
         """Whether nobody writes beside a handler's transaction, so that no lease is renewed meanwhile."""
         return self.dialect.one_writer
@@ -101,9 +108,11 @@ class Database(Db):
 
     def twin(self) -> Database:
         """Return the same database with a pool of its own, for a thread whose work must not wait for another's."""
-        return Database(
+        twin = Database(
             self.name, self.target, clock=self.clock, pool=self.pool, wait_ms=self.wait_ms, pooler=self.pooler
         )
+        twin.schema = self.schema
+        return twin
 
     # --- running functions of the store -------------------------------------------------------------------
 

@@ -33,6 +33,8 @@ class Db:
     ) -> None:
         self.name = name
         self.url = url
+        self.schema: str | None = None
+        """The schema of Rowlock's tables, set before the first connection. None: where the session finds them."""
         self.clock = clock
         self.wait_ms = wait_ms
         self.pooler = pooler
@@ -59,6 +61,11 @@ class Db:
     def has_signals(self) -> bool:
         """Whether processes tell each other of new jobs here. Through a transaction pooler, nobody could listen."""
         return self.notify and self.dialect.has_signals and not self.pooler
+
+    @property
+    def has_connect_listeners(self) -> bool:
+        """Whether the application's engine sets up its connections in event listeners."""
+        return False
 
     @contextmanager
     def transaction(self, conn: Connection) -> Generator[None]:

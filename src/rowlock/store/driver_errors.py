@@ -201,4 +201,5 @@ def where(db: Db) -> str:
     hosts = [others] if isinstance(others, str) else [*others]
     if url.host:
         hosts.insert(0, f"{url.host}:{url.port}" if url.port else url.host)
-    return f"{url.get_backend_name()}://{','.join(hosts)}/{url.database or ''}"
+    schema = "" if db.schema is None else f", schema {db.schema}"
+    return f"{url.get_backend_name()}://{','.join(hosts)}/{url.database or ''}{schema}"

@@ -23,6 +23,7 @@ from rowlock.store import sockets
 from rowlock.store.bridge import BridgedConnection, bridged_dialect
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.driver_errors import connect_failed
+from rowlock.store.qualify import qualify_engine
 from rowlock.store.targets import Target, given_engines
 
 if TYPE_CHECKING:
@@ -108,6 +109,7 @@ def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_han
     else:
         engine = _bridged(db, partial(direct, template, roomy=True), sizes)
     _listen_idle(engine, db)
+    qualify_engine(engine, db)
     return engine
 
 

@@ -57,15 +57,16 @@ def _sees(conn: Connection, db: Database) -> bool:
 
 def _installation(conn: Connection, db: Database) -> str:
     """Return the installation that the connection leads to. Each transaction looks, as a session can be moved."""
-    seen: _Seen | None = conn.info.get(SEEN)
+    by_schema: dict[str | None, _Seen] = conn.info.setdefault(SEEN, {})
+    seen = by_schema.get(db.schema)
     transaction = conn.get_transaction()
     if seen is not None and transaction is not None and seen.transaction() is transaction:
         return seen.installation
-    place = db.dialect.place(conn)
+    place = db.dialect.place(conn, db)
     installation = seen.installation if seen and seen.place == place else migrations.verify(conn, db)
     transaction = conn.get_transaction()
     if transaction is not None:
-        conn.info[SEEN] = _Seen(weakref.ref(transaction), place, installation)
+        by_schema[db.schema] = _Seen(weakref.ref(transaction), place, installation)
     return installation
 
 
@@ -77,5 +78,6 @@ def _same_kind(conn: Connection, db: Database) -> bool:
 def _wrong(db: Database) -> WrongDatabase:
     return WrongDatabase(
         f"the connection leads to another database or schema than {db.name!r} ({where(db)}), where these records "
-        f"are; nothing was written: pass a connection to that database, or none"
+        f"are; nothing was written: pass a connection to that database, or none. If your sessions switch between "
+        f"schemas, set database.{db.name}.schema"
     )

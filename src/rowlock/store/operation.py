@@ -20,6 +20,7 @@ from rowlock.errors import EnqueueBusy, TransactionConflict
 from rowlock.store import migrations
 from rowlock.store.driver_errors import not_in_order, not_migrated, where
 from rowlock.store.installation import leads_to, require
+from rowlock.store.qualify import qualifying
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -64,7 +65,8 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
         return step.work(caller) if caller is not None and step.on is On.CALLER else db.run(_do, step)
 
     try:
-        _driven(db, operation, do, what=what, joined=caller is not None).send(None)
+        with qualifying(caller, db):
+            _driven(db, operation, do, what=what, joined=caller is not None).send(None)
     except StopIteration as ended:  # always: `do` never waits, so this needs no event loop
         return ended.value
     raise AssertionError("a sync operation has waited")
@@ -80,7 +82,8 @@ async def arun(
             return await caller.run_sync(step.work)
         return await (db.aread if step.on is On.BESIDE else db.arun)(_do, step)
 
-    return await _driven(db, operation, do, what=what, joined=caller is not None)
+    with qualifying(None if caller is None else caller.sync_connection, db):
+        return await _driven(db, operation, do, what=what, joined=caller is not None)
 
 
 async def _driven(

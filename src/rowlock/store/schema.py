@@ -165,7 +165,7 @@ program = Table(
 cancel = Table(
     "rowlock_cancel",
     metadata,
-    Column("id", BigInteger, primary_key=True),
+    Column("id", BigInteger, primary_key=True, autoincrement=False),
     Column("asked_at", Instant, nullable=False),
     Column("asked_by", String(255)),
 )
@@ -255,3 +255,7 @@ line = Table(
     Column("opens_at", Instant, nullable=False),
 )
 """The lines of records that wait for a full lock or limit. Before `opens_at`, none of them can start."""
+
+# A caller's `schema_translate_map` is for the application's tables. SQLAlchemy has no public way to exempt a Table.
+for _table in metadata.tables.values():
+    _table._use_schema_map = False  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

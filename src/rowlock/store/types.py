@@ -37,6 +37,7 @@ class DbLike(Protocol):
     """The part of `Db` that a dialect needs."""
 
     url: URL
+    schema: str | None
     clock: Clock
     wait_ms: int
     pooler: bool

@@ -106,7 +106,8 @@ class TestApp:
         if self._open is not None:
             raise KitError("this case is open already; make a second TestApp for a second case")
         with ExitStack() as ending:
-            databases = make_databases(routing.names_of(self.app), self._given, Clock(self._clock.now), ending)
+            schemas = {name: entry.schema for name, entry in self.app.settings.database.items()}
+            databases = make_databases(routing.names_of(self.app), self._given, Clock(self._clock.now), ending, schemas)
             self._open = routing.OpenCase(self.app, databases, self, lambda: None if self._draining else self)
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)

@@ -26,6 +26,7 @@ from rowlock.store.database import Arguments, Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.driver_errors import translated
 from rowlock.store.migrations import migrate, verify
+from rowlock.store.qualify import qualifying
 from rowlock.store.retention.telemetry import attach_telemetry
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sqlite_writer import Kind
@@ -95,13 +96,14 @@ class ConnectionDatabase(Database):
     the caller's transaction.
     """
 
-    def __init__(self, name: str, connection: object, *, clock: Clock) -> None:
+    def __init__(self, name: str, connection: object, *, clock: Clock, schema: str | None = None) -> None:
         if not isinstance(connection, Connection):
             raise KitTypeError(
                 f"connection must be a sqlalchemy.Connection, not {type(connection).__name__}; of a Session, give "
                 f"session.connection(), and for async code give the case an engine="
             )
         super().__init__(name, connection.engine, clock=clock)
+        self.schema = self.dialect.test_schema(self.url, schema)
         self.connection = connection
         self._turn = threading.RLock()
         if not connection.in_transaction():
@@ -162,7 +164,7 @@ class ConnectionDatabase(Database):
 
     def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function(conn, db, …)` on the case's connection, in this thread, one at a time."""
-        with self._turn, translated(self), self.connection.begin_nested():
+        with self._turn, translated(self), qualifying(self.connection, self), self.connection.begin_nested():
             return function(self.connection, self, *args, **kwargs)
 
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
@@ -210,7 +212,11 @@ def handlers_of(db: Database, size: int) -> Handlers:
 
 
 def make_databases(
-    names: tuple[str, ...], given: Connection | Engines | None, clock: Clock, ending: ExitStack
+    names: tuple[str, ...],
+    given: Connection | Engines | None,
+    clock: Clock,
+    ending: ExitStack,
+    schemas: Mapping[str, str | None],
 ) -> Mapping[str, Database]:
     """Make the databases of a case: from what was given, and as SQLite files. `ending` closes them."""
     folder = Path(tempfile.gettempdir()) / f"rowlock-case-{secrets.token_hex(8)}"
@@ -226,9 +232,10 @@ def make_databases(
         elif isinstance(target, Engine | AsyncEngine):
             made[name] = db = CaseDatabase(name, target, clock=clock)
             ending.callback(db.close)
+            db.schema = db.dialect.test_schema(db.url, schemas.get(name))
             db.run(_empty)
         else:
-            made[name] = db = ConnectionDatabase(name, target, clock=clock)
+            made[name] = db = ConnectionDatabase(name, target, clock=clock, schema=schemas.get(name))
             ending.callback(db.finish)
     return MappingProxyType(attach_telemetry(made))
 

@@ -34,6 +34,7 @@ def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
             raise KitError("a worker needs connections of its own, and this case lives in one; give the case an engine")
         db.engine()  # makes the file and its tables
         databases[name] = Database(name, db.target)
+        databases[name].schema = db.schema
         ending.callback(databases[name].close)
     return replace(case, databases=attach_telemetry(databases))
 

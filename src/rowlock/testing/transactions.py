@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -11,12 +11,15 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from rowlock.errors import KitError, KitTypeError
+from rowlock.store.qualify import qualifying
 from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.handler_transaction import HandlerTransaction
+from rowlock.store.sessions.handler_transaction import INITIAL_STATE, HandlerTransaction
 
 if TYPE_CHECKING:
+    from rowlock.model.settlement import Settlement
     from rowlock.store.database import Database
     from rowlock.store.sessions.protocols import PooledSource
+    from rowlock.store.types import SettleResult
 
 Given: TypeAlias = Connection | Session | AsyncConnection | AsyncSession
 
@@ -33,6 +36,10 @@ class CaseTransaction(HandlerTransaction):
         """False: all of the case uses one connection."""
         return False
 
+    def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        with qualifying(self.sync, self.db):
+            return super()._settle(settlements)
+
     def commit(self) -> None:
         """End the savepoint. The case's transaction goes on."""
         self._ours = self._ended = True
@@ -48,6 +55,7 @@ class CaseTransaction(HandlerTransaction):
         """Leave the connection to the case."""
         self.forget()
         self.quiet()
+        self.sync.info.pop(INITIAL_STATE, None)
 
 
 class CaseHandlers(Handlers):

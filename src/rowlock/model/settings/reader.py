@@ -196,6 +196,14 @@ def read_database_name(node: Node) -> str:
     return Text(128)(node)
 
 
+def read_schema(node: Node) -> str:
+    """Read a schema's name. It is written into statements, and PostgreSQL cuts names at 63 bytes."""
+    name = Text(63)(node)
+    if not all(character.isalnum() or character in "_- " for character in name):
+        node.refuse("a name of letters, digits, underscores, hyphens and spaces, without quotes")
+    return name
+
+
 def read_url(node: Node) -> Url:
     """Read a URL: a text, `{"env": "NAME"}` or `{"file": "/run/…"}`."""
     return _read_secret(node, Url, "a database URL")

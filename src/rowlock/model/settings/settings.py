@@ -25,6 +25,7 @@ from rowlock.model.settings.reader import (
     read_file,
     read_flag,
     read_password,
+    read_schema,
     read_url,
     readers,
 )
@@ -43,6 +44,8 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     """None: the program gives it in code."""
     pool: Annotated[int | None, Whole(1, 1_000)] = None
     """The most connections. None: Rowlock decides."""
+    schema: Annotated[str | None, read_schema] = None
+    """The schema of Rowlock's tables; on MySQL and MariaDB, a database. None: where a new connection finds them."""
     auto_migrate: Annotated[bool, read_flag] = True
     """Whether a start creates and upgrades Rowlock's tables."""
     pooler: Annotated[Literal["transaction"] | None, Choice(("transaction",))] = None

@@ -18,6 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, Executable, literal, text
 from sqlalchemy.engine import URL, Connection
 
+from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.dialects.time_columns import AS_STORED, TimeColumns
 from rowlock.store.types import (
     IS_SUSPECT,
@@ -137,7 +138,7 @@ class Dialect(ABC):
     has_signals: ClassVar[bool] = False
     """Whether a worker can hear that other processes have enqueued. Elsewhere it finds out by looking."""
 
-    def signals(self, connection: Any) -> Signals:
+    def signals(self, connection: Any, db: DbLike) -> Signals:
         """Begin to listen on a connection of the driver's that is for nothing else."""
         raise NotImplementedError
 
@@ -332,7 +333,7 @@ class Dialect(ABC):
         """
         yield
 
-    def place(self, conn: Connection) -> object:
+    def place(self, conn: Connection, db: DbLike) -> object:
         """Return a value that changes if a caller's session leads to other tables than before. One cheap read."""
         return None
 
@@ -411,6 +412,8 @@ class Dialect(ABC):
 
     # --- sessions -------------------------------------------------------------------------------------------
 
+    session_state: ClassVar[type[SessionState]] = SessionState
+
     def session_id(self, conn: Connection) -> Any:
         """Return an identifier of the connection's session that no other session ever has."""
         return 0
@@ -443,15 +446,33 @@ class Dialect(ABC):
         """Return a schema step's statements as this server takes them, by the object that each makes."""
         return statements
 
+    has_schemas: ClassVar[bool] = True
+
+    def in_schema(self, db: DbLike, name: str) -> str:
+        """Return the name of one of Rowlock's objects, qualified if the database has a schema."""
+        return name if db.schema is None else f"{self.quoted(db.schema)}.{name}"
+
+    def test_schema(self, url: URL, schema: str | None) -> str | None:
+        """Return the schema that stands in for the configured one in the test database at `url`."""
+        return schema if self.has_schemas else None
+
     @abstractmethod
-    def has_table(self, conn: Connection, table: str) -> bool:
+    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+        """Return the id that the table's next row gets, or None if this user can't see it."""
+
+    @abstractmethod
+    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+        """Make the table's next id greater than `highest`."""
+
+    @abstractmethod
+    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
         """Return whether the table exists. Never fails the caller's transaction."""
 
     @abstractmethod
-    def lock_migration(self, conn: Connection) -> None:
+    def lock_migration(self, conn: Connection, db: DbLike) -> None:
         """Wait until no other process migrates this database, and lock it until the transaction or session ends."""
 
-    def unlock_migration(self, conn: Connection) -> None:  # noqa: B027 - most need none
+    def unlock_migration(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - most need none
         """Release the migration lock if the session holds it."""
 
     # --- errors -------------------------------------------------------------------------------------------

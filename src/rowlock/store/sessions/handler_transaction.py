@@ -19,6 +19,7 @@ from sqlalchemy.orm import Session
 from rowlock.errors import TransactionMisuse
 from rowlock.model.settlement import Settlement
 from rowlock.store.db import Db
+from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.driver_errors import broke_off
 from rowlock.store.sessions.protocols import RecordSource
 from rowlock.store.sockets import shut
@@ -28,6 +29,8 @@ _OWNER = "rowlock_handler"
 """The entry in an ORM session's `info` for its `HandlerTransaction`."""
 JOINED = "rowlock_transaction"
 """The entry in a connection's `info` if somebody else ends its transaction (see `Database.transaction`)."""
+INITIAL_STATE = "rowlock_initial_state"
+"""The entry in a connection's `info` for its session's state before the first handler."""
 WHOLE = "whole"
 """The value of `JOINED` if everything in the transaction commits together, or not at all."""
 
@@ -56,7 +59,10 @@ class HandlerTransaction:
         """The number of running flushes. One that fails rolls back, and `finish` misses the savepoint."""
         self.dropped = False
         """Whether a reply may still be on its way to a stopped handler. The connection can't be used again."""
-        self._listeners: dict[str, Callable[[Connection], None]] = {}
+        self._listeners: dict[str, Callable[..., None]] = {}
+        self._initial: SessionState | None = None
+        """The state to restore. None if no handler has had the session since it was last reset."""
+        self._resettable = True
         self._session: Session | None = None
         self._asession: AsyncSession | None = None
 
@@ -113,12 +119,47 @@ class HandlerTransaction:
     def begin(self) -> None:
         """Begin the transaction, and set a savepoint that disappears if the handler ends it. Raises database errors."""
         self._raw = self.sync.connection.driver_connection
-        if self.db.pooler and (settings := self.db.dialect.handler_session):
-            self.sync.exec_driver_sql(settings)
+        self._prepare_session()
+        self._initial = self.sync.info[INITIAL_STATE]
         self.sync.exec_driver_sql(f"SAVEPOINT {self._mark}")
-        self._listeners = {"commit": self._refuse_commit, "rollback": self._refuse_rollback}
+        self._listeners = {
+            "commit": self._refuse_commit,
+            "rollback": self._refuse_rollback,
+            "before_cursor_execute": self._watch,
+        }
         for name, refuse in self._listeners.items():
             event.listen(self.sync, name, refuse)
+
+    def _prepare_session(self) -> None:
+        """Read the session's state, once. Behind a pooler, each transaction has another session to read and set up."""
+        pooled = self.db.pooler and not self.sync.in_transaction()
+        if pooled or INITIAL_STATE not in self.sync.info:
+            self.sync.info[INITIAL_STATE] = self.db.dialect.session_state(self.sync)
+        if pooled and (settings := self.db.dialect.handler_session):
+            self.sync.exec_driver_sql(settings)
+
+    def _watch(self, _conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if self.db.dialect.session_state.irreversible.search(statement):
+            self._resettable = False
+
+    def _restore_for_settlement(self) -> None:
+        if self._initial is not None:
+            self._initial.restore_for_settlement(self.sync)
+
+    def _reset(self) -> bool:
+        """Undo what a handler has set in the session. Return False if the connection can't be used again."""
+        initial, self._initial = self._initial, None
+        if initial is None:
+            return True
+        if self.sync.closed or self.sync.invalidated or not self._resettable:
+            return False
+        if initial.reset_undoes_listeners and self.db.has_connect_listeners:
+            return False
+        try:
+            self.sync.rollback()
+            return self.db.pooler or initial.reset(self.sync)
+        except Exception:  # noqa: BLE001 - the attempt is over, and a new connection is clean
+            return False
 
     def finish(self) -> None:
         """Flush the handler's session, and check that the transaction is still the one that `begin` began.
@@ -138,6 +179,7 @@ class HandlerTransaction:
                 "or by a statement that failed. Let Rowlock end the transaction, and put a savepoint around "
                 "statements that may fail"
             ) from error
+        self._restore_for_settlement()
 
     def broke_off(self, error: BaseException) -> bool:
         """Return whether the server is to blame for an error, because it is gone or can't work now."""
@@ -165,6 +207,8 @@ class HandlerTransaction:
     def commit(self) -> None:
         """Commit the handler's work together with the settlement."""
         self._ours = self._ended = True
+        if self.db.pooler and self._initial is not None:
+            self._initial.reset_before_commit(self.sync)
         self.sync.commit()
 
     def abandon(self) -> None:
@@ -200,11 +244,12 @@ class HandlerTransaction:
 
     def close(self) -> None:
         """Return the connection to its pool. Never raises."""
-        raw = self._raw
+        # In autocommit mode, each statement of the next handler would commit.
+        reusable = not self.db.dialect.driver_autocommits(self._raw) and self._reset()
         self.forget()
         try:
             self.sync.info.pop(JOINED, None)
-            if self.db.dialect.driver_autocommits(raw):  # each statement of the next handler would commit
+            if not reusable:
                 self.sync.invalidate()
             self.sync.close()
         except Exception:  # noqa: BLE001 - the transaction has ended already

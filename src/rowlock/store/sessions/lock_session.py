@@ -68,8 +68,8 @@ class LockSession(HandlerTransaction):
     def take(self, limit: int, past: Skip) -> list[Claimed]:
         """Claim at most `limit` due records, and hold them."""
         self._require_same()
-        if self.db.pooler and (settings := self.db.dialect.handler_session):
-            self.sync.exec_driver_sql(settings)
+        if self.db.pooler:
+            self._prepare_session()
         with self._joined():
             records = self.form.claim(self.sync, self.db, limit, past)
         if records and self.db.pooler:  # each transaction has another session on the server
@@ -153,6 +153,8 @@ class LockSession(HandlerTransaction):
         with self._joined():
             if not let_go(self.sync, self.db):
                 self.broken = True
+        if not self.broken and not self._reset():
+            self.sync.invalidate()
 
     def bury_exhausted(self, limit: int) -> list[Rescued]:
         """Move records without attempts left to the dead letter. The session holds nothing before or after."""
@@ -212,6 +214,8 @@ class LockSession(HandlerTransaction):
             # A late reply to an earlier statement would be taken for the reply to this one.
             if self.sync.execute(text(f"SELECT '{self._mark}'")).scalar_one() != self._mark:
                 self.broken = True
+            else:
+                self._restore_for_settlement()  # MySQL doesn't roll back USE or SET
         except Exception:  # noqa: BLE001 - whatever the error, the record may not be held any more
             self.broken = True
 

@@ -104,7 +104,7 @@ class Listener(Service):
             stack.callback(pooled.close)
             if not self.db.has_signals:  # it has led to a transaction pooler
                 return None
-            signals = self.db.dialect.signals(pooled.dbapi_connection)
+            signals = self.db.dialect.signals(pooled.dbapi_connection, self.db)
             stack.pop_all()
             pooled.detach()  # the pool makes another one
             return signals

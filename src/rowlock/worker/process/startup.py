@@ -59,7 +59,7 @@ async def prepare(
         if other := installations.get(installation):
             raise StartRefused(
                 f"databases {other!r} and {db.name!r} are the same database (installation {installation}); "
-                f"use one name for it"
+                f"use one name for it. If one is a copy, run `rowlock migrate --new-id --database NAME` for it"
             )
         await _refuse_two_places(db, installation)
         installations[installation] = db.name

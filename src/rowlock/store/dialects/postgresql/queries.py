@@ -272,7 +272,7 @@ SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["k
 
 
 AND_NOTIFY = """,
-  (SELECT count(pg_notify('rowlock', name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name)"""
+  (SELECT count(pg_notify(:channel, name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name)"""
 """One more column for an insert's RETURNING. It runs once if a row was inserted, and is delivered at the commit."""
 
 
@@ -319,7 +319,7 @@ SELECT found.key, found.id, found.state
  WHERE found.created_at > {now} - CAST(:window_ms AS bigint) * interval '1 millisecond'"""
 
 
-def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int) -> None:
+def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int, installation: str) -> None:
     """Take a transaction-scoped advisory lock on each key, and poll until `wait_ms` are over.
 
     To wait inside the INSERT and be cancelled there would abort the caller's transaction. The locks of a round
@@ -331,7 +331,7 @@ def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int) 
     hashes = sorted(_hash(job, key) for key in keys)
     autocommit = bool(getattr(conn.connection.dbapi_connection, "autocommit", False))
     deadline = time.monotonic() + wait_ms / 1000
-    while not _reserved(conn, hashes, savepoint=len(hashes) > 1 and not autocommit):
+    while not _reserved(conn, hashes, installation, savepoint=len(hashes) > 1 and not autocommit):
         if time.monotonic() >= deadline:
             raise EnqueueBusy(
                 f"job {job!r}: another transaction has enqueued the same key and did not end within {wait_ms} ms ("
@@ -341,12 +341,16 @@ def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int) 
         conn.execute(_PAUSE, {"seconds": 0.01 + random.random() * 0.03})  # noqa: S311 - a pause, no secret
 
 
-def _reserved(conn: Connection, hashes: Sequence[int], *, savepoint: bool) -> bool:
+def _reserved(conn: Connection, hashes: Sequence[int], installation: str, *, savepoint: bool) -> bool:
+    try_locks = text(
+        "SELECT 1 FROM unnest(CAST(:hashes AS bigint[])) AS k(hash)"
+        f" WHERE NOT pg_try_advisory_xact_lock(k.hash # (SELECT {installation})) LIMIT 1"
+    )
     if not savepoint:
-        return conn.execute(_TRY_LOCKS, {"hashes": hashes}).first() is None
+        return conn.execute(try_locks, {"hashes": hashes}).first() is None
     conn.exec_driver_sql("SAVEPOINT rowlock_keys")
     try:
-        busy = conn.execute(_TRY_LOCKS, {"hashes": hashes}).first() is not None
+        busy = conn.execute(try_locks, {"hashes": hashes}).first() is not None
         full = False
     except DBAPIError as error:
         busy = full = error_number(error) == OUT_OF_MEMORY
@@ -358,9 +362,6 @@ def _reserved(conn: Connection, hashes: Sequence[int], *, savepoint: bool) -> bo
     return full or not busy  # no room for so many locks: as with more keys than are reserved
 
 
-_TRY_LOCKS = text(
-    "SELECT 1 FROM unnest(CAST(:hashes AS bigint[])) AS k(hash) WHERE NOT pg_try_advisory_xact_lock(k.hash) LIMIT 1"
-)
 _PAUSE = text("SELECT pg_sleep(CAST(:seconds AS double precision))")
 
 

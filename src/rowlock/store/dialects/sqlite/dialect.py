@@ -125,7 +125,7 @@ class SQLite(Dialect):
 
     has_signals: ClassVar[bool] = True
 
-    def signals(self, connection: Any) -> Signals:
+    def signals(self, connection: Any, db: DbLike) -> Signals:
         return DataVersion(connection)
 
     # --- time ---------------------------------------------------------------------------------------------
@@ -337,11 +337,21 @@ class SQLite(Dialect):
 
     # --- schema -------------------------------------------------------------------------------------------
 
-    def has_table(self, conn: Connection, table: str) -> bool:
+    has_schemas: ClassVar[bool] = False
+
+    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+        used = f"SELECT max(id) AS id FROM {table} UNION ALL SELECT seq FROM sqlite_sequence WHERE name = ?"
+        return conn.exec_driver_sql(f"SELECT coalesce(max(id), 0) + 1 FROM ({used})", (table,)).scalar_one()
+
+    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+        conn.exec_driver_sql("DELETE FROM sqlite_sequence WHERE name = ?", (table,))
+        conn.exec_driver_sql("INSERT INTO sqlite_sequence (name, seq) VALUES (?, ?)", (table, highest))
+
+    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
         row = conn.exec_driver_sql("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (table,)).first()
         return row is not None
 
-    def lock_migration(self, conn: Connection) -> None:
+    def lock_migration(self, conn: Connection, db: DbLike) -> None:
         """Do nothing: BEGIN IMMEDIATE has locked the file."""
 
     # --- errors -------------------------------------------------------------------------------------------

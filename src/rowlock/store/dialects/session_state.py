@@ -1,0 +1,97 @@
+"""Keep what a handler sets in its database session away from its settlement, and from the next job."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from typing import Any, ClassVar
+
+from sqlalchemy import Connection, text
+
+_NOT_DML = (
+    r"^(?>[\s(]|/\*.*?\*/|--[^\n]*)*+"
+    r"(?!SELECT|INSERT|UPDATE|DELETE|REPLACE|WITH|SAVEPOINT|RELEASE|ROLLBACK|SHOW|SET STATEMENT)"
+)
+
+
+class SessionState:
+    """A session's state before its first handler. SQLite can't reset a session, so a changed one is closed."""
+
+    irreversible: ClassVar[re.Pattern[str]] = re.compile(_NOT_DML, re.IGNORECASE | re.DOTALL)
+    """Statements that may change the session in a way that `reset` doesn't undo."""
+    reset_undoes_listeners: ClassVar[bool] = False
+    """Whether `reset` may also undo what the application's `connect` listeners have set."""
+
+    def __init__(self, conn: Connection) -> None:
+        """Read the state."""
+
+    def restore_for_settlement(self, conn: Connection) -> None:
+        """Restore the settings that decide which tables the settlement finds, and how it reads the clock."""
+
+    def reset(self, conn: Connection) -> bool:
+        """Reset the session between two transactions. Return False if it has to be closed instead."""
+        return True
+
+    def reset_before_commit(self, conn: Connection) -> None:
+        """Reset a session that a transaction pooler takes away at the commit."""
+
+
+class MySQLSessionState(SessionState):
+    """The drivers of MySQL and MariaDB can't reset a session either."""
+
+    irreversible = re.compile(rf"{_NOT_DML}|:=|INTO\s*@|GET_LOCK|;\s*\S", re.IGNORECASE | re.DOTALL)
+
+    def __init__(self, conn: Connection) -> None:
+        self._initial = self._read(conn)
+
+    @staticmethod
+    def _read(conn: Connection) -> tuple[Any, ...]:
+        return tuple(conn.exec_driver_sql("SELECT DATABASE(), @@time_zone, @@sql_mode, @@foreign_key_checks").one())
+
+    def restore_for_settlement(self, conn: Connection) -> None:
+        if self._read(conn) != self._initial:
+            database, *variables = self._initial
+            if database is not None:
+                conn.exec_driver_sql(f"USE {conn.dialect.identifier_preparer.quote_identifier(database)}")
+            conn.exec_driver_sql("SET time_zone = %s, sql_mode = %s, foreign_key_checks = %s", tuple(variables))
+
+    def reset(self, conn: Connection) -> bool:
+        return self._read(conn) == self._initial  # a handler may have used the driver's own cursor
+
+
+class PostgreSQLSessionState(SessionState):
+    """PostgreSQL resets the session in one round trip. DISCARD ALL would drop the driver's prepared statements."""
+
+    irreversible = re.compile(r"(^|;)\s*(PREPARE|LOAD)\b", re.IGNORECASE)
+    reset_undoes_listeners = True  # pg_settings doesn't list custom variables such as `app.tenant`
+
+    _LOOKUP = "current_setting('search_path'), current_setting('role')"
+    _RESET = """
+SELECT 'EXECUTE ''CLOSE ALL''; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNLISTEN *; DISCARD TEMP;'
+    || coalesce(string_agg(format('PERFORM set_config(%L, %L, false);', name, setting), ''), '')
+    || format('PERFORM set_config(''role'', %L, false);', current_setting('role'))
+  FROM pg_settings
+ WHERE source = 'session' AND name NOT IN ('transaction_isolation', 'transaction_read_only', 'transaction_deferrable')
+"""
+
+    def __init__(self, conn: Connection) -> None:
+        row: Any = conn.execute(text(f"SELECT ({self._RESET}), {self._LOOKUP}")).one()
+        self._reset, *self._initial = row
+
+    def restore_for_settlement(self, conn: Connection) -> None:
+        if list(conn.exec_driver_sql(f"SELECT {self._LOOKUP}").one()) != self._initial:
+            conn.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")  # deferred triggers need the handler's settings
+            statement = text("SELECT set_config('search_path', :path, true), set_config('role', :role, true)")
+            conn.execute(statement, dict(zip(("path", "role"), self._initial, strict=True)))
+
+    def reset(self, conn: Connection) -> bool:
+        raw: Any = conn.connection.dbapi_connection
+        conn.dialect.set_isolation_level(raw, "AUTOCOMMIT")  # saves the round trips of BEGIN and COMMIT
+        with closing(raw.cursor()) as cursor:
+            cursor.execute(f"DO $reset$ BEGIN {self._reset} PERFORM pg_advisory_unlock_all(); END $reset$")
+        conn.dialect.set_isolation_level(raw, "READ COMMITTED")
+        return True
+
+    def reset_before_commit(self, conn: Connection) -> None:
+        statement = f"DO $reset$ BEGIN SET CONSTRAINTS ALL IMMEDIATE; {self._reset} END $reset$"
+        conn.exec_driver_sql(statement, execution_options={"no_parameters": True})

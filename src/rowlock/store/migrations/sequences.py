@@ -1,0 +1,38 @@
+"""Find id sequences that are behind their rows. Logical replication, for example, copies rows but no sequences."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from sqlalchemy import Connection, func, select
+
+from rowlock.store import schema
+
+if TYPE_CHECKING:
+    from rowlock.store.db import Db
+
+_OUTLIVE_THEIR_JOB = (schema.result.c.record, schema.member.c.record, schema.cursor.c.last_id)
+"""A new job must not get one of these ids either. It would inherit an old job's result, batch or schedule."""
+
+
+def behind(conn: Connection, db: Db) -> dict[str, int]:
+    """Return the highest used id of each table whose sequence would hand out a used id."""
+    found: dict[str, int] = {}
+    for table in schema.metadata.tables.values():
+        if (serial := table.autoincrement_column) is None:
+            continue
+        columns = (serial, *_OUTLIVE_THEIR_JOB) if table is schema.job else (serial,)
+        row = conn.execute(select(*(select(func.max(column)).scalar_subquery() for column in columns))).one()
+        highest = max(value or 0 for value in row)
+        # The sequence is read last, so concurrent inserts can't make it look behind.
+        if highest and (next_id := db.dialect.next_id(conn, db, table.name)) is not None and next_id <= highest:
+            found[table.name] = highest
+    return found
+
+
+def repair(conn: Connection, db: Db) -> list[str]:
+    """Move the sequences that are behind past their rows. Return their names."""
+    found = behind(conn, db)
+    for table, highest in found.items():
+        db.dialect.skip_ids(conn, db, table, highest)
+    return [f"{table}_id_seq" for table in found]
