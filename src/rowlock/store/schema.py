@@ -149,6 +149,7 @@ batch_job = Table(
     Column("batch", BigInteger, primary_key=True, autoincrement=False),
     Column("job_id", BigInteger, primary_key=True, autoincrement=False),
     Column("outcome", String(16)),
+    Column("added_by", BigInteger),  # the job whose handler added this one
 )
 """The records of batches. `outcome` says how one ended that was deleted before its batch had ended."""
 
@@ -318,3 +319,7 @@ INDEXES = (
     Index(rate.name, "until", "until"),
     Index(wait_list.name, "opens", "queue, opens_at"),
 )  # fmt: skip
+
+# A caller's `schema_translate_map` is for the application's tables. SQLAlchemy has no public way to exempt a Table.
+for _table in metadata.tables.values():
+    _table._use_schema_map = False  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

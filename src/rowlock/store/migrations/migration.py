@@ -1,0 +1,170 @@
+"""A named change of tables that are in use, and its kinds of steps.
+
+Progress is recorded after each step. A process can die between the two, so every step is safe to repeat.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Protocol
+
+from sqlalchemy import Column, Connection, inspect, text
+from sqlalchemy.exc import DBAPIError
+from typing_extensions import override
+
+from rowlock.store.dialects.ddl import Index
+from rowlock.store.dialects.online_ddl import MAX_WAIT_S
+from rowlock.store.migrations import meta
+
+if TYPE_CHECKING:
+    from rowlock.store.db import Db
+
+
+class Step(Protocol):
+    """One change in a migration."""
+
+    def run(self, conn: Connection, db: Db, position: int, /) -> int | None:
+        """Do the work after `position`, 0 at first, or a part of it. Return the next position, or None at the end."""
+        ...
+
+
+@dataclass(frozen=True)
+class Migration:
+    """Steps that run once, in order. `name` has at most 50 characters.
+
+    Versions that don't know a `breaking` migration refuse the database. After any other, a deploy can be rolled back.
+    """
+
+    name: str
+    steps: Sequence[Step]
+    breaking: bool = False
+
+    @property
+    def key(self) -> str:
+        """The name of its row in `rowlock_meta`. The value is `DONE`, or the next step and the position in it."""
+        return (meta.BREAKING if self.breaking else meta.COMPATIBLE) + self.name
+
+    def apply(self, conn: Connection, db: Db) -> bool:
+        """Run what is left, in an `online_ddl.session`. Return False if another process finished it."""
+        online, deadline = db.dialect.online_ddl, time.monotonic() + MAX_WAIT_S
+        while True:
+            try:
+                # SQLite has no session lock. There, this transaction keeps two processes from doing the same step.
+                with db.transaction(conn) if db.dialect.one_writer else nullcontext():
+                    if (progress := meta.read(conn, db).get(self.key)) == meta.DONE:
+                        return False
+                    progress = "0 0" if progress is None else self._advance(conn, db, progress)
+                    meta.write(conn, db, self.key, progress)
+            except DBAPIError as error:
+                busy = db.dialect.is_lock_timeout(error) or db.dialect.is_conflict(error)
+                if not busy or time.monotonic() > deadline:
+                    raise
+                online.back_off(conn)
+                continue
+            if progress == meta.DONE:
+                return True
+            online.yield_to_writers(conn, db)
+            deadline = time.monotonic() + MAX_WAIT_S
+
+    def _advance(self, conn: Connection, db: Db, progress: str) -> str:
+        step, position = map(int, progress.split())
+        if step == len(self.steps):
+            return meta.DONE
+        reached = self.steps[step].run(conn, db, position)
+        return f"{step + 1} 0" if reached is None else f"{step} {reached}"
+
+
+@dataclass(frozen=True)
+class AddColumn(Step):
+    """Adds a column that is nullable or has a constant default."""
+
+    table: str
+    column: Column[Any]
+
+    @override
+    def run(self, conn: Connection, db: Db, _position: int) -> None:
+        if not _has_column(conn, db, self.table, self.column.name):
+            _alter(conn, db, self.table, f"ADD COLUMN {db.dialect.definitions.column(self.column)}")
+
+
+@dataclass(frozen=True)
+class DropColumn(Step):
+    """Drops a column that no index uses."""
+
+    table: str
+    name: str
+
+    @override
+    def run(self, conn: Connection, db: Db, _position: int) -> None:
+        if _has_column(conn, db, self.table, self.name):
+            _alter(conn, db, self.table, f"DROP COLUMN {db.dialect.quoted(self.name)}")
+
+
+@dataclass(frozen=True)
+class DropTable(Step):
+    """Drops a table. New tables need no step: they are created from `schema.py`, after the migrations."""
+
+    table: str
+
+    @override
+    def run(self, conn: Connection, db: Db, _position: int) -> None:
+        if db.dialect.has_table(conn, db, self.table):
+            conn.exec_driver_sql(f"DROP TABLE {db.dialect.in_schema(db, self.table)}")
+
+
+@dataclass(frozen=True)
+class Backfill(Step):
+    """Updates the rows that match `where`, a range of ids at a time. An updated row must no longer match."""
+
+    table: str
+    assignments: str
+    where: str
+    batch_size: int = 1_000
+
+    @override
+    def run(self, conn: Connection, db: Db, position: int) -> int | None:
+        table = db.dialect.in_schema(db, self.table)
+        page = f"SELECT id FROM {table} WHERE id > {position} ORDER BY id LIMIT {self.batch_size}"
+        ids: Sequence[int] = conn.exec_driver_sql(page).scalars().all()
+        if ids:
+            rows = f"id BETWEEN {ids[0]} AND {ids[-1]} AND ({self.where})"
+            conn.execute(text(f"UPDATE {table} SET {self.assignments} WHERE {rows}"))
+        return ids[-1] if len(ids) == self.batch_size else None
+
+
+@dataclass(frozen=True)
+class CreateIndex(Step):
+    """Builds an index."""
+
+    index: Index
+
+    @override
+    def run(self, conn: Connection, db: Db, _position: int) -> None:
+        # An interrupted build on PostgreSQL leaves an invalid index with this name.
+        DropIndex(self.index.table, self.index.name).run(conn, db, 0)
+        if db.dialect.definitions.shape(self.index)[0]:
+            db.dialect.online_ddl.create_index(conn, db.dialect.definitions.index(self.index))
+
+
+@dataclass(frozen=True)
+class DropIndex(Step):
+    """Drops an index."""
+
+    table: str
+    name: str
+
+    @override
+    def run(self, conn: Connection, db: Db, _position: int) -> None:
+        if any(index["name"] == self.name for index in inspect(conn).get_indexes(self.table, db.schema)):
+            db.dialect.online_ddl.drop_index(conn, db.dialect.in_schema(db, ""), self.table, self.name)
+
+
+def _has_column(conn: Connection, db: Db, table: str, name: str) -> bool:
+    return any(column["name"] == name for column in inspect(conn).get_columns(table, db.schema))
+
+
+def _alter(conn: Connection, db: Db, table: str, change: str) -> None:
+    conn.exec_driver_sql(f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.online_ddl.no_lock}")
