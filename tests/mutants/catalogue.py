@@ -244,7 +244,7 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "limits: two claims judge at the same time",
-        ("postgresql",), LIMITS, (Change(f"{STORE}/dialects/postgresql/dialect.py", ' pg_advisory_xact_lock(7822103461194)"', ' 1"'),),  # noqa: E501
+        ("postgresql",), LIMITS, (Change(f"{STORE}/dialects/postgresql/dialect.py", ' {_LOCK_TURN}"', ' 1"'),),
     ),
     Mutant(
         "limits: two claims judge at the same time",

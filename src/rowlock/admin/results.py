@@ -7,7 +7,6 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 from rowlock.admin.filters import checked_id, checked_timeout
@@ -55,7 +54,10 @@ class Results:
 
     def _waiting(self, job: Job[Any, Any], id: int, timeout_s: float) -> AbstractContextManager[Future[Any]]:
         db = self._database(job, id)
-        return db.result_poller.waiting(id, timeout_s, partial(copy_context().run, self._answer, db, job, id))
+        context = copy_context()  # in tests, it says which case the job belongs to
+        return db.result_poller.waiting(
+            id, timeout_s, lambda found, explain: context.run(self._answer, db, job, id, found, explain)
+        )
 
     def _answer(self, db: Database, job: Job[Any, Any], id: int, found: Found, explain: bool) -> Any:
         """Return the result that was found, or raise why there is none. A failure is always explained."""
