@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
+import signal
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
+
+from support.kill import is_gone
 
 pytestmark = pytest.mark.databases("sqlite", reason="K8: the database has no part in it")
 
@@ -39,3 +43,20 @@ import multiprocessing, signal, subprocess, sys
     worker.term()
     assert worker.wait() == 0
     assert "failed" not in worker.stderr
+
+
+# contract: K8
+def test_a_killed_workers_subprocess_doesnt_run_beside_the_retry(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit("""
+import subprocess
+
+@jobs.job(name="work", max_attempts=2, timeout=60)
+def work() -> None:
+    note(str(subprocess.Popen(["sleep", "60"]).pid))
+    hold("middle")
+""")
+    kit.module.work.enqueue()
+    kit.start("--max-jobs=9")
+    os.kill(kit.wait_for("middle")[0].pid, signal.SIGKILL)
+    kit.wait_for("middle", 2)
+    assert is_gone(int(kit.effects()[0].what))

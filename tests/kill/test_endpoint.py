@@ -80,6 +80,7 @@ def test_it_answers_while_a_handler_blocks_the_event_loop(kill_kit: Any, engine:
     wait_until(lambda: probe.status("ready")[0] == 503)
     _, said = probe.status("ready")
     assert f"in task of job 'block', record {blocks.id} at " in said["loops"]["watch"]["error"]
+    assert "/" not in said["loops"]["watch"]["error"]
     kit.release("end")
     wait_until(lambda: probe.status("ready")[0] == 200)
     assert probe.get("/")[0] == 404

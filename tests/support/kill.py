@@ -28,6 +28,7 @@ from typing import Any
 
 import pytest
 
+from rowlock.worker.handler_processes.guard import kill_with_all
 from support import effects, ready
 from support.databases import Database
 from support.effects import Effect, release
@@ -137,7 +138,8 @@ class Worker:
 
     def reap(self) -> None:
         if self.running:
-            os.killpg(self.pid, signal.SIGKILL)
+            self.pause()  # or a supervisor could replace its workers meanwhile
+            kill_with_all(self.pid)
             self.process.wait(BOUND)
 
     def _story(self) -> str:

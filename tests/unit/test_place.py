@@ -31,7 +31,7 @@ def test_it_is_free_again_when_its_process_has_died(tmp_path: Path) -> None:
     path = tmp_path / "place"
     source = (
         f"{HOLD}place = FileLock(Path({str(path)!r})); assert place.take(); "
-        "print('taken', flush=True); sys.stdin.read()"
+        "import os; os.fork() or print('taken', flush=True); sys.stdin.read()"  # the fork outlives the holder
     )
     with subprocess.Popen([sys.executable, "-c", source], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout

@@ -29,7 +29,7 @@ def health(app: Application = None, live: Live = False) -> None:
       rowlock health newsroom.main:app
       rowlock health --live
     """
-    from rowlock.worker.process.endpoint.report import LIVE, READY
+    from rowlock.worker.process.endpoint.server import LIVE, READY
 
     with closing(application(app)) as program:
         where = program.settings.health

@@ -12,6 +12,7 @@ import typer
 from rowlock.cli.failing import CommandError, sentences
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
+from rowlock.worker.forks import has_fork
 
 Mode = Annotated[
     Literal["api", "worker", "all"] | None,
@@ -47,11 +48,15 @@ Processes = Annotated[
 ]
 MaxJobs = Annotated[
     int | None,
-    typer.Option(min=1, show_default=False, help="Replace a process that has done so many jobs."),
+    typer.Option(
+        min=1, show_default=False, help="Replace a process that has started so many jobs. It finishes them first."
+    ),
 ]
 MaxMemory = Annotated[
     int | None,
-    typer.Option(metavar="MB", min=1, show_default=False, help="Replace a process that uses so much memory."),
+    typer.Option(
+        metavar="MB", min=1, show_default=False, help="Replace a worker or handler process that uses so much memory."
+    ),
 ]
 Reload = Annotated[bool, typer.Option("--reload", help="Start again when a Python file changes. For development.")]
 
@@ -90,6 +95,11 @@ def run(
     if uvloop and not there:
         raise CommandError("--uvloop is given, and uvloop is not installed; pip install 'rowlock[fast]'")
     if reload or processes > 1 or max_jobs is not None or max_memory is not None:
+        if not has_fork():
+            raise CommandError(
+                "--processes, --max-jobs, --max-memory and --reload need POSIX processes, which Windows doesn't have; "
+                "use a plain `rowlock run`, or WSL"
+            )
         from rowlock.worker.process.supervision.supervisor import Supervisor
 
         logs.set_up(log_format)

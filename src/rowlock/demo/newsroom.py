@@ -139,7 +139,7 @@ def _accident_happened() -> bool:
 def _end_with_the_director() -> None:
     """End this worker when the demo's own process is gone. Then the pipe between them closes."""
     os.read(0, 1)  # not through sys.stdin, whose lock a thread must not hold when the interpreter ends
-    os.kill(os.getpid(), signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)  # on Windows, os.kill would skip the signal handler
 
 
 app = App(

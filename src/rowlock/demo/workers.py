@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from rowlock.worker.forks import has_fork
 from rowlock.worker.process_name import pid_of
 
 APP = "rowlock.demo.newsroom:app"
@@ -66,7 +67,10 @@ class Worker:
     def drain(self) -> int:
         """Send SIGTERM, wait until the worker has finished its work, and return its exit code."""
         self._told = True
-        self._process.send_signal(signal.SIGTERM)
+        if has_fork():
+            self._process.send_signal(signal.SIGTERM)
+        else:  # on Windows that would kill it; it signals itself when its stdin closes
+            self._close()
         code = self._process.wait(ENDING_S)
         self._close()
         return code

@@ -24,7 +24,7 @@ def has_fork() -> bool:
 
 
 def forbid(number: int) -> None:
-    """Close this socket in forks. A fork that holds it open would hide this process's death from the other side."""
+    """Close this socket or locked file in forks. A fork that holds it open would hide this process's death."""
     _register()
     _sockets.add(number)
 

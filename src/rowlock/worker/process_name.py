@@ -32,24 +32,13 @@ def pid_of(name: str) -> str:
 def pid_namespace() -> str:
     """Return what tells processes apart that can't see each other: the machine since its start, and its container.
 
-    Empty if it isn't known.
+    Without /proc, this is the host name.
     """
     try:
         started = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
         return f"{started} {Path('/proc/self/ns/pid').stat().st_ino}"
     except OSError:
-        return ""
-
-
-def has_ended(name: str) -> bool:
-    """Return whether the process of this name, in this namespace, is gone. False if another one has its number now."""
-    if name.rpartition(":")[0] != name_of(0, "").rpartition(":")[0]:
-        return False  # a clone of this machine, perhaps
-    try:
-        state = Path(f"/proc/{pid_of(name)}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2]
-    except OSError as error:
-        return isinstance(error, FileNotFoundError | ProcessLookupError)
-    return state.split()[0] == "Z"  # it has ended, and only its parent hasn't asked yet
+        return socket.gethostname()[:50]
 
 
 @cache

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rowlock.store.jobs.claim import free
 from rowlock.store.workers import in_namespace, write_alive, write_end
-from rowlock.worker import process_name
+from rowlock.worker import liveness, process_name
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
@@ -45,10 +45,11 @@ class Presence(Service):
         return PAUSE_S
 
     async def _write(self) -> None:
+        liveness.hold()
         pid_namespace = process_name.pid_namespace()
         await self.ask(self.db.arun(write_alive, process_name.name(), VERSION, self._queues, pid_namespace))
         beside = await self.ask(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
-        if gone := [name for name in beside if process_name.has_ended(name)]:
+        if gone := [name for name in beside if liveness.is_dead(name)]:
             await self.ask(self.db.arun(free, gone))
 
     async def leave(self) -> None:

@@ -21,7 +21,7 @@ from rowlock.worker.process.endpoint.report import answers
 from rowlock.worker.process.endpoint.reporter import Reporter
 from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.gauges import gauges
-from rowlock.worker.process.signals import SIGNALS, leave_now
+from rowlock.worker.process.signals import SIGNALS, leave_now, limit_exit
 from rowlock.worker.process.supervision.child import Supervised, supervised
 from rowlock.worker.timeouts import end_all
 from rowlock.worker.worker import CUT_OFF_S, FLUSH_S, Worker
@@ -40,13 +40,16 @@ def main(
     """Call `run` in a new event loop, and return the exit code. `uvloop` uses that library if it is installed.
 
     If a handler can't be stopped, this doesn't return: the process ends here with 1, because nothing may wait for it.
+    Otherwise the caller must exit next: see `limit_exit`.
     """
     factory: Callable[[], asyncio.AbstractEventLoop] = new_event_loop
     if uvloop:
         with suppress(ImportError):
             from uvloop import new_event_loop as factory
     with asyncio.Runner(loop_factory=factory) as runner:
-        return runner.run(run(app, mode=mode, queues=queues, wait=wait))
+        code = runner.run(run(app, mode=mode, queues=queues, wait=wait))
+        limit_exit(code)
+        return code
 
 
 async def run(
@@ -65,7 +68,7 @@ async def run(
     try:
         with live.known(app):
             asked = startup.mode_of(app, mode)
-            live.supervisor = supervised(lambda: app.meter.totals()[0])
+            live.supervisor = supervised(lambda: app.meter.totals()[0], live.retire)
             dead = () if live.supervisor is None else live.supervisor.dead
             if (asgi := startup.asgi_of(app, asked)) is not None:
                 live.http = http.Http(asgi, app.settings.http, live.stop, shared=live.supervisor is not None)
@@ -101,7 +104,9 @@ async def _serve(app: Program, live: _Live, worker: Worker | None) -> bool:
             if live.endpoint is not None:
                 ready.append(f"health={live.endpoint.address}")
             live.tell_ready(" ".join(ready))
-        await live.stopped.wait()
+        await live.unless_stopped(live.retired.wait())
+        if worker is not None and not live.stopped.is_set():
+            await live.unless_stopped(worker.finish())
     finally:
         stopping = [part.stop(_grace_s(app)) for part in (live.http, worker) if part is not None]
         ended = await asyncio.gather(*stopping)
@@ -220,6 +225,7 @@ class _Live:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self.stopped = asyncio.Event()
+        self.retired = asyncio.Event()
         self.worker: Worker | None = None
         self.http: http.Http | None = None
         self.supervisor: Supervised | None = None
@@ -240,6 +246,8 @@ class _Live:
     async def start(self, worker: Worker) -> None:
         self.worker = worker
         worker.on_stuck = self.stop
+        if self.supervisor is not None:
+            worker.max_memory_mb = self.supervisor.max_memory_mb
         await worker.start()
 
     @contextmanager
@@ -272,6 +280,11 @@ class _Live:
             return
         sys.stderr.write(f"ready: {what}\n")
         sys.stderr.flush()
+
+    def retire(self) -> None:
+        """Finish the running jobs, however long they take, and then stop. From any thread."""
+        with suppress(RuntimeError):  # the loop is closed
+            self.loop.call_soon_threadsafe(self.retired.set)
 
     def close_gate(self) -> None:
         """Claim nothing from here on. This is safe in a signal handler."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import logging
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
@@ -17,8 +20,11 @@ if TYPE_CHECKING:
     import asyncio  # importing it takes long, and the command must handle signals before that
 
 HANDLED = (signal.SIGTERM, signal.SIGINT)
+SECOND_SIGNAL = "a second signal: the process ends at once; its records run again when their leases end"
 ECHO_S = 0.2
 """GNU timeout and some shells send a signal twice. Within so short a time, nobody means it as a second one."""
+EXIT_S = 5.0
+"""How long the exit waits for the program's threads, and then for its `atexit` functions."""
 
 
 class Signals:
@@ -29,6 +35,8 @@ class Signals:
 
     def __init__(self) -> None:
         self.installed = False
+        self.is_supervised = False
+        """If so, a second signal does nothing. It can come from both systemd and the supervisor."""
         self._count = 0
         self._first: tuple[int, float] = (0, 0.0)
         self._finished = False
@@ -64,11 +72,11 @@ class Signals:
         now = time.monotonic()
         if self._count == 0:
             self._first = (number, now)
-        elif self._first[0] == number and now - self._first[1] < ECHO_S:
+        elif self.is_supervised or (self._first[0] == number and now - self._first[1] < ECHO_S):
             return
         self._count += 1
         if self._count > 1:
-            leave_now("a second signal: the process ends at once; its records run again when their leases end")
+            leave_now(SECOND_SIGNAL)
         if self._finished:
             return
         if self._loop is None:
@@ -81,15 +89,34 @@ class Signals:
             return
 
 
-def leave_now(why: str) -> NoReturn:
-    """End the process with the exit code 1, whatever its threads and tasks are doing. Logs are flushed first."""
+def limit_exit(code: int) -> None:
+    """Make sure that the process exits soon. Python would wait for ever for a thread that isn't a daemon."""
+
+    def skip_threads() -> None:
+        if left := [
+            each.name for each in threading.enumerate() if not each.daemon and each is not threading.main_thread()
+        ]:
+            atexit._run_exitfuncs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            leave_now(f"the process exits without waiting longer for these threads: {', '.join(left)}", code)
+
+    for timer in (
+        threading.Timer(EXIT_S, skip_threads),
+        threading.Timer(2 * EXIT_S, leave_now, ["the process exits without waiting longer for atexit functions", code]),
+    ):
+        timer.daemon = True
+        with suppress(RuntimeError):  # the system has no thread
+            timer.start()
+
+
+def leave_now(why: str, code: int = 1) -> NoReturn:
+    """End the process with this exit code, whatever its threads and tasks are doing. Logs are flushed first."""
     try:
         os.write(2, f"rowlock: {why}\n".encode())
         for handler in logging.getLogger().handlers:
             handler.flush()
         sys.stdout.flush()
     finally:
-        os._exit(1)
+        os._exit(code)
 
 
 SIGNALS = Signals()

@@ -24,6 +24,7 @@ from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
 from rowlock.worker.attempts.handler import Rows
+from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import Pauses
@@ -128,7 +129,20 @@ def planned(app: Program, *, queues: Collection[str] | None = None) -> Worker:
             'under `if __name__ == "__main__":`'
         )
     app.validate(queues=queues)
-    return Worker(app, queues=queues)
+    worker = Worker(app, queues=queues)
+    if not has_fork():
+        _refuse_handler_processes(worker)
+    return worker
+
+
+def _refuse_handler_processes(worker: Worker) -> None:
+    for database, queues in worker.served.items():
+        for job in worker.jobs[database].jobs:
+            if job.in_process and job.queue in queues:
+                raise StartRefused(
+                    f'job {job.name!r} has executor="process", which needs POSIX processes, and Windows doesn\'t have '
+                    f'them; use executor="thread" here, serve only other queues with --queue, or use WSL'
+                )
 
 
 async def _refuse_two_places(db: Database, installation: str) -> None:

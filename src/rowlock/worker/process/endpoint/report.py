@@ -8,12 +8,11 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from rowlock.worker.process.endpoint.exposition import Families, Family, added, text
-from rowlock.worker.process.endpoint.server import Answer, as_json
+from rowlock.worker.process.endpoint.server import LIVE, METRICS, READY, Answer, as_json
 
 HUNG = timedelta(minutes=5)
 """An event loop that is blocked for this long won't come back, nor a process that is silent. Only a restart helps."""
 SILENT_S = 30.0
-LIVE, READY, METRICS = "/healthz/live", "/healthz/ready", "/metrics"
 
 
 class Report(NamedTuple):
@@ -26,9 +25,10 @@ class Report(NamedTuple):
 
     def after(self, seconds: float) -> Report:
         """Return what the report is worth after this time. A process sends one every few seconds, if it still can."""
-        return self._replace(
-            is_ready=self.is_ready and seconds < SILENT_S, is_hung=self.is_hung or seconds > HUNG.total_seconds()
-        )
+        if seconds < SILENT_S:
+            return self
+        is_hung = self.is_hung or seconds > HUNG.total_seconds()
+        return Report(False, is_hung, {**self.health, "status": "failing"}, self.metrics)
 
     def as_line(self) -> str:
         """Return the report as one line of text."""
@@ -55,7 +55,7 @@ def answers(
             is_fine = enough(map(is_well, found.values()))
             if len(found) == 1:
                 return as_json(is_fine, next(iter(found.values())).health)
-            statuses = [str(report.health["status"]) for report in found.values()] or ["starting"]
+            statuses = [str(report.health["status"]) for report in found.values()]
             status = "ok" if "ok" in statuses else statuses[0]
             return as_json(is_fine, {"status": status, "processes": {n: report.health for n, report in found.items()}})
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
@@ -14,6 +15,9 @@ if TYPE_CHECKING:
     from rowlock.worker.application import Program
     from rowlock.worker.monitoring.health import HealthReport
     from rowlock.worker.monitoring.metrics import Metric
+
+_FOLDERS = re.compile(r"(?<= at )(?:[A-Za-z]:)?[/\\][^:]*[/\\](?=[^/\\]+:\d+:)")
+"""The folders in "at /srv/shop/jobs.py:7:pay". The endpoint has no password, so only the log shows them."""
 
 
 class Reporter:
@@ -37,5 +41,7 @@ class Reporter:
         watch = health["loops"].get("watch")
         beat = watch and watch["beat"]
         is_hung = beat is not None and datetime.now(UTC) - datetime.fromisoformat(beat) > HUNG
+        for loop in health["loops"].values():
+            loop["error"] = loop["error"] and _FOLDERS.sub("", loop["error"])
         metrics = [*self._metrics().values(), *(self._backlog.read() if with_backlog else ())]
         return Report(status == "ok", is_hung, {"status": status, "loops": health["loops"]}, families(metrics))

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import re
 import socket
-import sys
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from http.server import BaseHTTPRequestHandler
-from socketserver import ThreadingTCPServer
-from typing import Any, NamedTuple
+from http import HTTPStatus
+from ipaddress import ip_address
+from typing import NamedTuple
+from urllib.parse import urlsplit
 
 from rowlock.errors import StartRefused
 from rowlock.worker.monitoring.error_log import log_failure
+from rowlock.worker.threads import RETRY_S, ThreadCall, Threads
+from rowlock.worker.timeouts import end_all
 
+LIVE, READY, METRICS = "/healthz/live", "/healthz/ready", "/metrics"
 SLOW_S = 10.0
-"""How long a client may take for its request."""
-
-MOST = 50
-"""The most clients at once. More could use up the files that a process can open."""
+"""The deadline of a connection, for its one request and the response."""
+MAX_CLIENTS = 50
+"""Beyond this, the oldest connection is dropped. So slow clients can't lock a probe out, or use up file descriptors."""
+MAX_REQUEST = 16_384
+_REQUEST = re.compile(r"(\S+) ([^\s?]+)\S* HTTP/1\.[01]\r?\n")
+_HOST = re.compile(r"^host:[ \t]*(\S*)", re.IGNORECASE | re.MULTILINE)
 
 
 class Answer(NamedTuple):
@@ -39,66 +46,99 @@ class Endpoint:
     """Listens on `host` and `port`. `answers` has a function for each path. Raises `StartRefused`."""
 
     def __init__(self, host: str, port: int, answers: Mapping[str, Callable[[], Answer]]) -> None:
-        class Handler(BaseHTTPRequestHandler):
-            timeout = SLOW_S
-            protocol_version = "HTTP/1.1"
-
-            def do_GET(self) -> None:
-                answer = answers.get(self.path.partition("?")[0])
-                if answer is None:
-                    self._send(404, "text/plain", f"There are {', '.join(answers)}.\n")
-                else:
-                    found = answer()
-                    self._send(200 if found.is_well else 503, found.type, found.text)
-
-            def _send(self, status: int, type: str, text: str) -> None:
-                body = text.encode()
-                self.send_response(status)
-                self.send_header("Content-Type", f"{type}; charset=utf-8")
-                self.send_header("Content-Length", str(len(body)))
-                self.send_header("Cache-Control", "no-store")
-                self.end_headers()
-                self.wfile.write(body)
-
-            def log_message(self, format: str, *args: object) -> None:
-                """Log nothing: probes come every few seconds."""
-
-        places = threading.Semaphore(MOST)
-
-        class Server(ThreadingTCPServer):
-            address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-            allow_reuse_address = True
-            daemon_threads = True
-            request_queue_size = 128
-
-            def process_request_thread(self, request: Any, client_address: Any) -> None:
-                """Answer a client, if there aren't too many already."""
-                if places.acquire(blocking=False):
-                    try:
-                        super().process_request_thread(request, client_address)
-                    finally:
-                        places.release()
-                else:
-                    self.shutdown_request(request)
-
-            def handle_error(self, request: object, client_address: object) -> None:
-                """Log defects, and no client that hangs up."""
-                if (error := sys.exception()) is not None and not isinstance(error, OSError):
-                    log_failure(error, "the health endpoint failed")
-
         try:
-            self._server = Server((host, port), Handler)
+            self._socket = socket.create_server(
+                (host, port),
+                family=socket.AF_INET6 if ":" in host else socket.AF_INET,
+                dualstack_ipv6=host == "::" and socket.has_dualstack_ipv6(),
+            )
         except OSError as error:
             raise StartRefused(
                 f"health.host {host!r}, health.port {port}: can't listen there ({error.strerror or error}); "
                 f"free the port, or set another one"
             ) from error
-        found, number = self._server.socket.getsockname()[:2]
+        found, number = self._socket.getsockname()[:2]
         self.address = f"[{found}]:{number}" if ":" in found else f"{found}:{number}"
-        threading.Thread(target=self._server.serve_forever, name="rowlock-health", daemon=True).start()
+        self._socket.setblocking(False)
+        self._is_local = ip_address(found).is_loopback
+        self._answers = answers
+        self._closed = asyncio.Event()
+        self._loop = asyncio.new_event_loop()
+        # Both threads start now, so that the endpoint still answers when the system has run out of threads.
+        self._metrics_thread = Threads(self._loop, 1)
+        self._metrics_thread.grow()
+        self._thread = threading.Thread(target=self._run, name="rowlock-health", daemon=True)
+        self._thread.start()
 
     def close(self) -> None:
         """Stop listening."""
-        with suppress(OSError):
-            self._server.shutdown()
-            self._server.server_close()
+        self._loop.call_soon_threadsafe(self._closed.set)
+        self._thread.join(SLOW_S)
+        self._metrics_thread.close(0.0)
+
+    def _run(self) -> None:
+        with self._socket, asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            accepting = self._loop.create_task(self._accept())
+            runner.run(self._closed.wait())
+            accepting.cancel()
+
+    async def _accept(self) -> None:
+        clients: list[asyncio.Task[None]] = []
+        while True:
+            try:
+                client, _ = await self._loop.sock_accept(self._socket)
+            except ConnectionError:
+                continue
+            except OSError:  # no file descriptor is free
+                await asyncio.sleep(RETRY_S)
+                continue
+            clients = [each for each in clients if not each.done()]
+            clients.append(asyncio.create_task(self._serve(client)))
+            await asyncio.sleep(0)  # answer before the next accept, also during a flood
+            await end_all(clients[:-MAX_CLIENTS])
+
+    async def _serve(self, client: socket.socket) -> None:
+        with client, suppress(OSError):  # the client has hung up, or is too slow
+            async with asyncio.timeout(SLOW_S):
+                request = b""
+                while b"\n\n" not in request.replace(b"\r", b""):
+                    if len(request) > MAX_REQUEST or not (more := await self._loop.sock_recv(client, MAX_REQUEST)):
+                        return
+                    request += more
+                status, type, text = await self._respond(request.decode("latin-1"))
+                body = text.encode()
+                head = (
+                    f"HTTP/1.1 {status} {HTTPStatus(status).phrase}\r\n"
+                    f"Content-Type: {type}; charset=utf-8\r\nContent-Length: {len(body)}\r\n"
+                    "Allow: GET, HEAD\r\nCache-Control: no-store\r\nConnection: close\r\n\r\n"
+                ).encode()
+                await self._loop.sock_sendall(client, head if request.startswith(b"HEAD ") else head + body)
+
+    async def _respond(self, request: str) -> tuple[int, str, str]:
+        """Return the status, the content type and the body."""
+        if (line := _REQUEST.match(request)) is None:
+            return 400, "text/plain", "This isn't an HTTP/1 request.\n"
+        method, path = line.groups()
+        if method not in {"GET", "HEAD"}:
+            return 405, "text/plain", "Use GET or HEAD.\n"
+        if self._is_local and (host := _HOST.search(request)) and _is_foreign(host[1]):
+            return 403, "text/plain", "Use localhost or an IP address, or set health.host to 0.0.0.0.\n"
+        if (answer := self._answers.get(path)) is None:
+            return 404, "text/plain", f"There are {', '.join(self._answers)}.\n"
+        try:
+            # Metrics can wait for the database, and probes must not wait behind them.
+            found = await ThreadCall(self._metrics_thread, answer) if path == METRICS else answer()
+        except Exception as error:  # noqa: BLE001 - the endpoint goes on
+            log_failure(error, "the health endpoint failed")
+            return 500, "text/plain", "The log says what failed.\n"
+        return 200 if found.is_well else 503, found.type, found.text
+
+
+def _is_foreign(host: str) -> bool:
+    """Return whether a Host header has a name that a web page could point at this machine (DNS rebinding)."""
+    try:
+        if (name := urlsplit(f"//{host}").hostname) not in {"localhost", socket.gethostname().lower()}:
+            ip_address(name or "")
+    except ValueError:
+        return True
+    return False

@@ -13,8 +13,10 @@ from select import select
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple
 
-from rowlock.worker.forks import forbid, ignore_signal
+from rowlock.model.validation import counted
+from rowlock.worker.forks import forbid
 from rowlock.worker.memory import memory_mb
+from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, leave_now
 
 if TYPE_CHECKING:
     from rowlock.worker.process.endpoint.reporter import Reporter
@@ -22,13 +24,19 @@ if TYPE_CHECKING:
 VARIABLE = "ROWLOCK_SUPERVISED"
 LOOK_S = 1.0
 REPORT_S = 5.0
-REPLACE = "replace"
+REPLACE = "replace "
+IMPORTED = "imported"
 ALONE = "alone"
 READY = "ready "
 LISTEN = "listen "
 REPORT = "report "
+# A supervisor's commands are single bytes.
 COUNT = b"c"
-"""The only thing that a supervisor says: this process counts the records of the queues for the endpoint."""
+"""Count the records of the queues for the endpoint."""
+RETIRE = b"r"
+"""Stop claiming, finish the running jobs, and exit."""
+ABORT = b"a"
+"""Exit at once."""
 
 
 class Orders(NamedTuple):
@@ -45,10 +53,12 @@ class Orders(NamedTuple):
 class Supervised:
     """This process's way to its supervisor. If that dies, this process shuts down as after a SIGTERM."""
 
-    def __init__(self, orders: Orders, jobs: Callable[[], int]) -> None:
-        """`jobs` returns how many jobs this process has started."""
+    def __init__(self, orders: Orders, jobs: Callable[[], int], retire: Callable[[], None]) -> None:
+        """`jobs` returns how many jobs this process has started. `retire` is called on another thread."""
         self._orders = orders
         self._jobs = jobs
+        self._retire = retire
+        self.max_memory_mb = orders.max_memory_mb
         self._socket = socket.socket(fileno=orders.socket)
         self._socket.set_inheritable(False)
         forbid(orders.socket)
@@ -57,8 +67,8 @@ class Supervised:
         self._reporter: Reporter | None = None
         self._counts = False
         self._speaking = threading.RLock()
-        # Ctrl+C reaches all processes of a terminal, and the supervisor passes it on to those that don't end already.
-        ignore_signal(signal.SIGINT)
+        SIGNALS.is_supervised = True
+        self._say(IMPORTED)
         threading.Thread(target=self._watch, name="rowlock-supervised", daemon=True).start()
 
     def tell_ready(self, what: str, *, is_alone: bool) -> None:
@@ -93,26 +103,39 @@ class Supervised:
             if monotonic() - said_at > REPORT_S:
                 self.say_report()
                 said_at = monotonic()
-            if self._may_ask and self._is_used_up():
+            if self._may_ask and (reason := self._reason_to_replace()):
                 self._may_ask = False
-                self._say(REPLACE)
-        os.kill(os.getpid(), signal.SIGTERM)
+                self._say(f"{REPLACE}{reason}")
+        if not SIGNALS.received:
+            os.kill(os.getpid(), signal.SIGTERM)
+        SIGNALS.is_supervised = False
 
     def _is_supervised(self) -> bool:
-        """Wait a moment, and return whether the supervisor is still there."""
+        """Wait a moment for a command, and return whether the supervisor is still there."""
         if not select([self._socket], [], [], LOOK_S)[0]:
             return True
-        with suppress(OSError):
-            self._counts = self._socket.recv(1) == COUNT
-            return self._counts
-        return False
+        try:
+            command = self._socket.recv(1)
+        except OSError:
+            return False
+        if command == COUNT:
+            self._counts = True
+        elif command == RETIRE:
+            self._retire()
+        elif command == ABORT:
+            leave_now(SECOND_SIGNAL)
+        return bool(command)
 
-    def _is_used_up(self) -> bool:
-        jobs, memory = self._orders.max_jobs, self._orders.max_memory_mb
-        return (jobs is not None and self._jobs() >= jobs) or (memory is not None and memory_mb() >= memory)
+    def _reason_to_replace(self) -> str | None:
+        max_jobs, max_mb = self._orders.max_jobs, self.max_memory_mb
+        if max_jobs is not None and (jobs := self._jobs()) >= max_jobs:
+            return f"it has started {counted(jobs, 'job')} (--max-jobs {max_jobs})"
+        if max_mb is not None and (used := memory_mb()) >= max_mb:
+            return f"it uses {used:.0f} MB (--max-memory {max_mb})"
+        return None
 
 
-def supervised(jobs: Callable[[], int]) -> Supervised | None:
+def supervised(jobs: Callable[[], int], retire: Callable[[], None]) -> Supervised | None:
     """Return the way to this process's supervisor, or None if it has none."""
     given = os.environ.pop(VARIABLE, None)  # programs that a handler starts have none
-    return None if given is None else Supervised(Orders(*json.loads(given)), jobs)
+    return None if given is None else Supervised(Orders(*json.loads(given)), jobs, retire)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import secrets
 import signal
 import socket
@@ -26,7 +27,19 @@ from rowlock.worker.process.endpoint.exposition import Families, added, counted
 from rowlock.worker.process.endpoint.report import Report, answers
 from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.signals import ECHO_S, HANDLED
-from rowlock.worker.process.supervision.child import ALONE, COUNT, LISTEN, READY, REPLACE, REPORT, VARIABLE, Orders
+from rowlock.worker.process.supervision.child import (
+    ABORT,
+    ALONE,
+    COUNT,
+    IMPORTED,
+    LISTEN,
+    READY,
+    REPLACE,
+    REPORT,
+    RETIRE,
+    VARIABLE,
+    Orders,
+)
 from rowlock.worker.process.supervision.source_changes import SourceChanges
 
 log = logging.getLogger("rowlock")
@@ -39,7 +52,10 @@ MOST_DEAD = 100
 FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
 LAST_WORDS_S = 2.0
-"""How long processes may take to end after a second signal."""
+"""How long processes may take to end after a second signal, or after the first one during their import."""
+START_S = 60.0
+"""The minimum time that a process gets to become ready, once another one has shown that the program can start."""
+NO_PROCESS = Report(False, False, {"status": "starting", "loops": {}}, {})
 
 
 class Process:
@@ -52,18 +68,28 @@ class Process:
         """Whether another one takes its place."""
         self.is_alone = False
         """Whether no other one can run beside it."""
+        self.has_imported = False
+        self.is_leaving = False
+        """Whether it was told to retire or to shut down."""
+        self.kill_at = float("inf")
         self._is_ending = False
         self.dead = dead
         self._socket, theirs = socket.socketpair()
         self._socket.setblocking(False)
         self._heard = b""
         id = secrets.token_hex(4)
-        with theirs:
-            orders = Orders(theirs.fileno(), list(dead), max_jobs, max_mb)
+        orders = Orders(theirs.fileno(), list(dead), max_jobs, max_mb)
+        try:
+            # It leads a process group, so that its subprocesses can be found after its death.
             self._process = subprocess.Popen(  # noqa: S603 - the same command, by the same user
                 command, env=environ | {VARIABLE: json.dumps(orders), process_name.VARIABLE: id},
-                pass_fds=[theirs.fileno()],
+                pass_fds=[theirs.fileno()], start_new_session=True,
             )  # fmt: skip
+        except OSError:
+            self._socket.close()
+            raise
+        finally:
+            theirs.close()
         self.report: Report | None = None
         self.reported_at = 0.0
         self.reads_backlog = False
@@ -87,19 +113,36 @@ class Process:
     def let_read_backlog(self) -> None:
         """Let this process count the records of the queues."""
         self.reads_backlog = True
-        with suppress(OSError):
-            self._socket.send(COUNT)
+        self._command(COUNT)
 
-    def send(self, number: int) -> None:
-        """Send a signal, if the process still runs."""
-        self._process.send_signal(number)
+    def retire(self) -> None:
+        """Let it finish its jobs, however long they take, and exit."""
+        if not self.is_leaving:
+            self.is_leaving = True
+            self._command(RETIRE)
 
     def end(self) -> None:
-        """Let it finish its work. A second call does nothing, because a second signal would cut it off."""
-        self.is_retired = True
+        """Shut it down: its jobs get `shutdown_ms` to finish."""
+        self.is_retired = self.is_leaving = True
         if not self._is_ending:
             self._is_ending = True
-            self.send(signal.SIGTERM)
+            self._process.terminate()
+            if not self.has_imported:  # it has no jobs, and an import can hang where no signal handler runs
+                self.kill_at = monotonic() + LAST_WORDS_S
+
+    def abort(self) -> None:
+        """Let it flush its log and exit at once."""
+        self._command(ABORT)
+        self.kill_at = min(self.kill_at, monotonic() + LAST_WORDS_S)
+
+    def kill(self) -> None:
+        """Kill its process group, which has the subprocesses of its handlers, too."""
+        with suppress(OSError):  # the group is empty
+            os.killpg(self.pid, signal.SIGKILL)
+
+    def _command(self, command: bytes) -> None:
+        with suppress(OSError):
+            self._socket.send(command)
 
     def close(self) -> None:
         """Listen no more."""
@@ -130,7 +173,9 @@ class Supervisor:
         self._next_at = 0.0
         self._stopping: tuple[int, float] | None = None
         """The first signal, and when it came."""
-        self._kill_at = float("inf")
+        self._start_s = float("inf")
+        """How long a process may take to become ready. The first one has no limit."""
+        self._reported_at = monotonic()
         self._code = 0
         self._endpoint: Endpoint | None = None
         self._past = Families()
@@ -157,12 +202,33 @@ class Supervisor:
                 log.info("the source has changed, and the program starts again")
                 self._pause_s = self._next_at = 0.0
                 self._end_all()
-            if monotonic() > self._kill_at:
-                for process in self._processes:
-                    process.send(signal.SIGKILL)
+            self._kill_overdue()
+            self._reap_orphans()
         if self._endpoint is not None:
             self._endpoint.close()
         return self._code
+
+    def _kill_overdue(self) -> None:
+        now, start_s = monotonic(), self._start_s
+        for process in self._processes:
+            if now > process.kill_at:
+                process.kill()
+            elif not (process.is_ready or process.is_leaving) and now - process.began_at > start_s:
+                log.warning("worker process %d is replaced: it isn't ready after %.0f s", process.pid, start_s)
+                process.end()
+                process.abort()
+                self._start_s = 2 * start_s  # the start may only have become slower
+
+    def _reap_orphans(self) -> None:
+        """Reap the orphans that a container's first process inherits. They would stay as zombies."""
+        if os.getpid() != 1:
+            return
+        workers = {process.pid for process in self._processes}
+        with suppress(ChildProcessError):
+            while (
+                child := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            ) and child.si_pid not in workers:
+                os.waitpid(child.si_pid, 0)
 
     def _forget(self, process: Process) -> None:
         """Let a process go that has ended, but keep what it has counted."""
@@ -186,9 +252,28 @@ class Supervisor:
             # One at first: if the program can't start, it says so once.
             and sum(not each.is_retired for each in self._processes) < (self._number if self._is_up else 1)
         ):
-            self._processes.append(process := Process(self._command, self._dead, *self._limits))
+            if len(self._processes) > 2 * self._number:
+                # Retired processes with long jobs must not pile up. The next one starts when one has exited.
+                self._retire_replaced()
+                return
+            try:
+                process = Process(self._command, self._dead, *self._limits)
+            except OSError as error:
+                self._back_off()
+                log.warning("a worker process can't start (%s); the next try is in %g s", error, self._pause_s)
+                return
+            self._processes.append(process)
             if self._stopping is not None:  # the signal came before this process was known
                 process.end()
+
+    def _back_off(self) -> None:
+        self._pause_s = min(max(FIRST_PAUSE_S, 2 * self._pause_s), LONGEST_PAUSE_S)
+        self._next_at = monotonic() + self._pause_s
+
+    def _retire_replaced(self) -> None:
+        for process in self._processes:
+            if process.is_retired:
+                process.retire()
 
     # --- what happens ---------------------------------------------------------------------------------------
 
@@ -201,21 +286,24 @@ class Supervisor:
             return
         else:
             self._code = 1
-            self._kill_at = now + LAST_WORDS_S
             for process in self._processes:
-                process.send(signal.SIGTERM)
+                process.abort()
 
     def _on_line(self, process: Process, line: str) -> None:
-        if line == REPLACE:
+        if line.startswith(REPLACE):
+            log.info("worker process %d is replaced: %s", process.pid, line.removeprefix(REPLACE))
             process.is_retired = True  # it goes on until the next one is ready
             if process.is_alone:
-                process.end()
+                process.retire()
+        elif line == IMPORTED:
+            process.has_imported = True
         elif line == ALONE:
             process.is_alone = True
         elif line.startswith(READY):
             self._on_ready(process, line.removeprefix(READY))
         elif line.startswith(REPORT):
             process.report, process.reported_at = Report.of_line(line.removeprefix(REPORT)), monotonic()
+            self._reported_at = process.reported_at
         elif line.startswith(LISTEN) and self._endpoint is None:
             self._serve_health(*json.loads(line.removeprefix(LISTEN)))
 
@@ -236,16 +324,15 @@ class Supervisor:
                 for each in self._processes
                 if each.report is not None
             }
-            return found, self._past
+            return found or {"": NO_PROCESS.after(now - self._reported_at)}, self._past
 
     def _on_ready(self, process: Process, what: str) -> None:
         process.is_ready = True
         if self._endpoint is not None and not any(each.reads_backlog for each in self._processes):
             process.let_read_backlog()
         self._dead = [name for name in self._dead if name not in process.dead]
-        for each in self._processes:
-            if each.is_retired:
-                each.end()
+        self._start_s = max(START_S, 3 * (monotonic() - process.began_at))
+        self._retire_replaced()
         if not self._is_up:
             self._is_up = True
             health = "" if self._endpoint is None else f" health={self._endpoint.address}"
@@ -254,6 +341,8 @@ class Supervisor:
         self._was_full |= sum(each.is_ready for each in self._processes) >= self._number
 
     def _on_end(self, process: Process, code: int) -> None:
+        if code or not process.is_leaving:
+            process.kill()  # or its subprocesses would run beside the retries of its jobs
         self._dead = [*self._dead, process.name][-MOST_DEAD:]
         if process.reads_backlog and (heir := next((each for each in self._processes if each.is_ready), None)):
             heir.let_read_backlog()
@@ -261,7 +350,8 @@ class Supervisor:
             if code and process.is_ready:  # the others had no work yet
                 self._code = self._code or 1
         elif process.is_retired:
-            return
+            if code and process.is_ready:
+                log.warning("worker process %d %s while it finished its jobs", process.pid, _how(code))
         elif self._changes is not None and code > 0 and not process.is_ready:
             log.warning("the program can't start; it is tried again when its source changes")
             self._next_at = float("inf")
@@ -269,13 +359,20 @@ class Supervisor:
             self._code, self._stopping = code, (0, 0.0)  # it has said why, and would only say it again
             self._end_all()
         else:
-            healthy = monotonic() - process.began_at > HEALTHY_S
-            self._pause_s = 0.0 if healthy else min(max(FIRST_PAUSE_S, 2 * self._pause_s), LONGEST_PAUSE_S)
-            self._next_at = monotonic() + self._pause_s
-            how = f"ended with exit code {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
+            if monotonic() - process.began_at > HEALTHY_S:
+                self._pause_s = self._next_at = 0.0
+            else:
+                self._back_off()
             when = f" in {self._pause_s:g} s" if self._pause_s else ""
-            log.warning("worker process %d %s; another one starts%s", process.pid, how, when)
+            log.warning("worker process %d %s; another one starts%s", process.pid, _how(code), when)
 
     def _end_all(self) -> None:
         for process in self._processes:
             process.end()
+
+
+def _how(code: int) -> str:
+    if code >= 0:
+        return f"ended with exit code {code}"
+    names = {each.value: each.name for each in signal.Signals}  # real-time signals have none
+    return f"was ended by {names.get(-code, f'signal {-code}')}"

@@ -1,0 +1,82 @@
+"""Proves that a worker process on this machine is dead, so that its jobs needn't wait for their leases.
+
+Each process locks a file until it dies. The only proof is that this file exists and its lock is free. A process that
+can't be seen may just be hidden (hidepid), or run on a clone of this machine.
+"""
+
+from __future__ import annotations
+
+import atexit
+import hashlib
+import os
+import socket
+import stat
+import tempfile
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from rowlock.worker import forks, process_name
+
+STALE_S = 86_400
+"""How long the file of a dead process is kept. Workers of each of its databases need it."""
+_LOCKED = b"locked"
+"""Written after the lock is taken. An empty file proves nothing."""
+
+
+def hold() -> None:
+    """Lock this process's file, or keep it fresh for cleaners of temporary files. If that fails, leases decide."""
+    with suppress(OSError):
+        path = _path(process_name.name())
+        if path.exists():
+            os.utime(path)
+            return
+        with ExitStack() as undo:
+            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+            undo.callback(path.unlink)
+            undo.callback(os.close, descriptor)
+            if not _lock(descriptor):
+                return
+            os.write(descriptor, _LOCKED)
+            undo.pop_all()
+        forks.forbid(descriptor)
+        atexit.register(_remove, path, os.getpid())
+        for other in path.parent.iterdir():
+            if time.time() - other.stat().st_mtime > STALE_S:
+                other.unlink()
+
+
+def is_dead(name: str) -> bool:
+    """Return whether the process with this name is certainly dead."""
+    if name == process_name.name():  # some file systems grant a process its own lock again
+        return False
+    try:
+        with _path(name).open("r+b", buffering=0) as file:
+            return file.read() == _LOCKED and _lock(file.fileno())
+    except OSError:
+        return False
+
+
+def _lock(descriptor: int) -> bool:
+    # Not filelock.FileLock: it creates a missing file, and can fall back to a lock that the system doesn't release.
+    from filelock import lock_descriptor
+
+    return lock_descriptor(descriptor, blocking=False)
+
+
+def _path(name: str) -> Path:
+    """Return the file of a process. Raises OSError if another user could forge it."""
+    user = os.geteuid() if hasattr(os, "geteuid") else None  # on Windows, each user has a temporary folder
+    folder = Path(tempfile.gettempdir(), f"rowlock-workers-{user or 0}")
+    folder.mkdir(mode=0o700, exist_ok=True)
+    found = folder.lstat()
+    if user is not None and (found.st_uid != user or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)):
+        raise PermissionError(folder)
+    # With this host's name: a copy of the folder on another host has the files, but not their locks.
+    return folder / hashlib.sha256(f"{socket.gethostname()} {name}".encode()).hexdigest()
+
+
+def _remove(path: Path, pid: int) -> None:
+    if os.getpid() == pid:
+        with suppress(OSError):
+            path.unlink()

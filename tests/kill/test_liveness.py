@@ -1,0 +1,63 @@
+"""Jobs are freed before their lease ends only if their worker is certainly dead (K9)."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from rowlock import App
+from rowlock.store.workers import write_alive
+from rowlock.worker import liveness, process_name
+from support.databases import Database
+from support.live import Live
+from support.waiting import wait_until_async
+
+HOLDER = """
+import os, sys
+from rowlock.worker import liveness, process_name
+liveness.hold()
+name = process_name.name()
+if os.fork() == 0:
+    print(name, flush=True)
+sys.stdin.read()
+"""
+
+
+# contract: K9
+def test_only_a_free_lock_is_proof(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with subprocess.Popen([sys.executable, "-c", HOLDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout
+        name = holder.stdout.readline().decode().strip()
+        assert not liveness.is_dead(name)
+        holder.kill()
+        holder.wait()
+        assert liveness.is_dead(name), "though its fork lives"
+    [file] = tmp_path.glob("*/*")
+    file.parent.chmod(0o777)
+    assert not liveness.is_dead(name), "anybody could have written the file"
+    file.parent.chmod(0o700)
+    file.write_text("")
+    assert not liveness.is_dead(name), "it was never locked"
+    file.unlink()
+    assert not liveness.is_dead(name)
+
+
+# contract: K9
+async def test_an_invisible_worker_isnt_dead(app_factory: Callable[..., App], database: Database) -> None:
+    live = Live(app_factory, database)
+
+    @live.jobs.job(max_attempts=1, timeout=30, name="pay")
+    async def pay() -> None: ...
+
+    hidden = process_name.name_of(2**22 + 1, "hidden")  # not in /proc, as with hidepid=2
+    live.store.run(write_alive, hidden, "1.0", {"default": 1}, process_name.pid_namespace())
+    async with live.worker():
+        await wait_until_async(lambda: live.app.health()["loops"]["presence"]["beat"])
+        assert hidden in {worker.name for worker in await live.app.workers.alist()}

@@ -1,0 +1,101 @@
+"""Windows and macOS, by imitation only: see support/imitation (K10)."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from support.kill import TESTS, is_gone
+from support.story import Table
+from support.waiting import wait_until
+
+pytestmark = pytest.mark.databases("sqlite", reason="K10: only SQLite uses file locks")
+windows = pytest.mark.parametrize("system", ["windows"])
+
+WORK = """
+@jobs.job(name="work", max_attempts=2, timeout=60, transactional=True)
+def work(ctx: Context) -> None:
+    hold("middle", ctx)
+
+@jobs.job(name="encode", max_attempts=1, timeout=2, executor="process", queue="videos")
+def encode(ctx: Context) -> None:
+    hold("encoding", ctx)
+
+Cron("0 3 * * *", zone="Europe/Berlin")
+"""
+
+
+@pytest.fixture
+def kit(kill_kit: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, system: str) -> Any:
+    monkeypatch.setenv("PYTHONPATH", str(TESTS / "support" / "imitation"))
+    monkeypatch.setenv("ROWLOCK_TEST_SYSTEM", system)
+    return kill_kit(WORK, beside=True, health={"port": 0})
+
+
+# contract: K10, K9
+@pytest.mark.parametrize("system", ["windows", "macos"])
+def test_a_worker_takes_over_from_a_killed_one(kit: Any, engine: sa.Engine) -> None:
+    app = kit.module.app
+    first = kit.run("run", f"{kit.name}:app", "--queue=default")
+    wait_until(app.workers.list, what=kit.story)
+    kit.module.work.enqueue()
+    kit.wait_for("middle")
+    first.kill()
+    kit.release("middle")
+    second = kit.run("run", f"{kit.name}:app", "--queue=default")
+    wait_until(lambda: Table(engine).states() == {"succeeded": 1}, what=kit.story)  # long before the lease ends
+    second.interrupt()
+    assert second.wait() == 0
+
+
+# contract: K10
+@windows
+def test_enqueue_and_the_test_kit_work(kit: Any) -> None:
+    kit.release("middle")
+    kit.release("encoding")
+    (kit.folder / "test_shop.py").write_text(f"""
+import asyncio, os
+from rowlock.testing import TestApp
+from {kit.name} import app, encode, work
+
+def test_jobs():
+    assert not hasattr(os, "fork")
+    with TestApp(app) as case:
+        work.enqueue()
+        asyncio.run(encode.aenqueue())
+        case.drain()
+""")
+    assert kit._add([sys.executable, "-m", "pytest", "test_shop.py"], None, fork=False).wait() == 0
+    assert {effect.what for effect in kit.effects()} == {"middle", "encoding"}
+
+
+# contract: K10
+@windows
+@pytest.mark.parametrize(("flags", "named"), [([], "job 'encode'"), (["--processes=2"], "--processes")])
+def test_what_needs_posix_is_refused_at_the_start(kit: Any, flags: list[str], named: str) -> None:
+    worker = kit.run("run", f"{kit.name}:app", *flags)
+    assert worker.wait() == 1
+    assert named in worker.stderr
+    assert "POSIX" in worker.stderr
+    assert "Traceback" not in worker.stderr
+
+
+# contract: K10
+@windows
+@pytest.mark.slow
+def test_the_demo_works(kit: Any) -> None:
+    assert kit.run("demo").wait(90) == 0
+
+
+# contract: K10, R3
+@pytest.mark.parametrize("system", ["macos"])
+def test_a_supervisor_and_handler_processes_need_no_proc(kit: Any) -> None:
+    kit.module.encode.enqueue()
+    supervisor = kit.run("run", f"{kit.name}:app", "--max-memory=9000")
+    [begun] = kit.wait_for("encoding")
+    wait_until(lambda: is_gone(begun.pid), what=kit.story)
+    supervisor.term()
+    assert supervisor.wait() == 0

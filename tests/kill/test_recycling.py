@@ -1,0 +1,160 @@
+"""Replacing and stopping processes costs no work (K1, M6)."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import time
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock.worker.handler_processes.guard import _below
+from rowlock.worker.process.signals import ECHO_S
+from support.kill import Worker, is_gone
+from support.story import Table
+from support.waiting import wait_until
+
+pytestmark = pytest.mark.databases("sqlite", reason="K1: the database has no part in it")
+
+LONG = """
+@jobs.job(name="work", max_attempts=1, timeout=100)
+async def work(ctx: Context) -> None:
+    await ahold(f"job {ctx.id}", ctx)
+    assert not ctx.stopping
+"""
+
+
+def patched_supervisor(kit: Any, patch: str) -> Worker:
+    source = f"from rowlock.worker.process.supervision import supervisor\n{patch}\nfrom rowlock.cli import main\nmain()"
+    return kit._add([sys.executable, "-c", source, "run", f"{kit.name}:app", "--max-jobs=9"], None, fork=False)
+
+
+# contract: K1
+def test_retired_processes_finish_long_jobs_and_dont_pile_up(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit(LONG, job={"workers": 1}, runtime={"mode": "worker", "shutdown_ms": 1_000})
+    kit.module.work.enqueue_many([None] * 4)
+    supervisor = kit.start("--max-jobs=1")
+    wait_until(lambda: supervisor.stderr.count("replaced: it has started 1 job (--max-jobs 1)") == 3, 60, kit.story)
+    time.sleep(1)  # longer than shutdown_ms
+    assert set(_below(supervisor.pid)) == {effect.pid for effect in kit.effects()}
+    assert Table(engine).states() == {"running": 3, "pending": 1}
+    kit.release("job 1")
+    kit.wait_for("job 4")
+    assert is_gone(kit.effects("job 1")[0].pid)
+    supervisor.term()  # a shutdown still has its limit, also for retired processes
+    assert supervisor.wait() == 0
+    assert [(row.state, row.attempt) for row in Table(engine).rows()] == [("succeeded", 1), *[("pending", 0)] * 3]
+
+
+# contract: K1
+def test_a_handler_process_that_has_grown_flushes_and_is_replaced(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit(
+        """
+import atexit
+leak = []
+
+@jobs.job(name="work", max_attempts=1, timeout=60, executor="process")
+def work(mb: int) -> None:
+    leak.append(b"x" * mb * 2**20)
+    atexit.register(note, "flushed")
+    note("work")
+""",
+        job={"workers": 1},
+    )
+    kit.module.work.enqueue_many([200, 0])
+    supervisor = kit.start("--max-memory=200")
+    first, second = kit.wait_for("work", 2)
+    assert first.pid != second.pid
+    assert f"handler process {first.pid} is replaced: it uses" in supervisor.stderr
+    wait_until(lambda: is_gone(first.pid))
+    supervisor.term()
+    assert supervisor.wait() == 0
+    assert [effect.pid for effect in kit.effects("flushed")] == [first.pid, second.pid]
+
+
+# contract: M6
+@pytest.mark.parametrize(
+    "leftover",
+    [
+        "threading.Thread(target=time.sleep, args=[600], daemon=False).start()",
+        "asyncio.get_running_loop().run_in_executor(None, time.sleep, 600)",
+        "atexit.register(time.sleep, 600)",
+    ],
+)
+def test_what_a_handler_leaves_behind_doesnt_prevent_the_exit(kill_kit: Any, engine: sa.Engine, leftover: str) -> None:
+    kit = kill_kit(f"""
+import atexit
+from rowlock.worker.process import signals
+
+@jobs.job(name="work", max_attempts=1, timeout=60)
+async def work() -> None:
+    signals.EXIT_S = 1
+    {leftover}
+    atexit.register(note, "flushed")
+    app.stop()
+""")
+    kit.module.work.enqueue()
+    assert kit.run("run", f"{kit.name}:app").wait() == 0
+    assert len(kit.effects("flushed")) == 1
+
+
+# contract: K1
+def test_a_replacement_that_hangs_is_replaced(kill_kit: Any, engine: sa.Engine) -> None:
+    hang = """
+import signal
+if os.path.exists("hang"):
+    os.remove("hang")
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    hold("hangs")
+"""
+    kit = kill_kit(LONG, after=hang)
+    supervisor = patched_supervisor(kit, "supervisor.START_S = 1").ready()
+    (kit.folder / "hang").touch()
+    os.kill(_below(supervisor.pid)[0], signal.SIGKILL)
+    [hung] = kit.wait_for("hangs")
+    wait_until(lambda: is_gone(hung.pid), 60, kit.story)
+    assert f"worker process {hung.pid} is replaced: it isn't ready" in supervisor.stderr
+    wait_until(lambda: _below(supervisor.pid) not in ([], [hung.pid]))
+
+
+# contract: K1, K2
+def test_a_supervisor_survives_a_failed_fork(kill_kit: Any, engine: sa.Engine) -> None:
+    once = """
+import subprocess
+real = subprocess.Popen
+def fail(*arguments, **options):
+    subprocess.Popen = real
+    raise BlockingIOError("no fork")
+subprocess.Popen = fail
+"""
+    assert "can't start (no fork)" in patched_supervisor(kill_kit(LONG), once).ready().stderr
+
+
+# contract: M6
+def test_sigterm_to_every_process_spends_no_attempt(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit("""
+import subprocess
+
+@jobs.job(name="encode", max_attempts=1, timeout=60, executor="process")
+def encode() -> None:
+    hold("middle")
+
+@jobs.job(name="convert", max_attempts=1, timeout=60)
+def convert() -> None:
+    subprocess.run("echo converting; exec sleep 60", shell=True, check=True)
+""")
+    kit.module.encode.enqueue()
+    kit.module.convert.enqueue()
+    supervisor = kit.start("--max-jobs=9")
+    kit.wait_for("middle")
+    wait_until(lambda: "converting" in supervisor.stderr)
+    supervisor.term()
+    time.sleep(3 * ECHO_S)  # so the worker gets two separate signals
+    for pid in _below(supervisor.pid):
+        os.kill(pid, signal.SIGTERM)
+    kit.release("middle")
+    assert supervisor.wait() == 0
+    assert [(row.state, row.attempt) for row in Table(engine).rows()] == [("succeeded", 1), ("pending", 0)]
