@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 
+from rowlock.worker.handler_processes.guard import _below
 from support.kill import is_gone
+from support.waiting import wait_until
 
 pytestmark = pytest.mark.databases("sqlite", reason="K8: the database has no part in it")
 
@@ -60,3 +64,21 @@ def work() -> None:
     os.kill(kit.wait_for("middle")[0].pid, signal.SIGKILL)
     kit.wait_for("middle", 2)
     assert is_gone(int(kit.effects()[0].what))
+
+
+# contract: K8
+def test_a_supervisor_that_is_pid_1_reaps_orphans(kill_kit: Any, engine: sa.Engine) -> None:
+    container = "unshare --map-root-user --pid --fork --kill-child"
+    if subprocess.run(f"{container} true", shell=True, capture_output=True).returncode:
+        pytest.skip("NOT TESTED: this user can't create a PID namespace")
+    kit = kill_kit("""
+@jobs.job(name="work", max_attempts=1, timeout=60)
+def work() -> None:
+    os.system("sleep 0.1 &")
+    note("orphaned")
+""")
+    kit.module.work.enqueue()
+    command = [*container.split(), sys.executable, "-m", "rowlock", "run", f"{kit.name}:app", "--max-jobs=9"]
+    outer = kit._add(command, None, fork=False)
+    kit.wait_for("orphaned")
+    wait_until(lambda: len(_below(outer.pid)) == 2, what=kit.story)  # the supervisor and its worker

@@ -195,7 +195,8 @@ def next_(ctx: Context) -> None:
 
 
 # contract: R3
-def test_one_that_died_without_work_harms_no_job(kill_kit: Any, engine: sa.Engine) -> None:
+@all_on_sqlite("how", ["killed", "frozen"])
+def test_one_that_died_without_work_harms_no_job(kill_kit: Any, engine: sa.Engine, how: str, dialect: str) -> None:
     kit = kill_kit(
         HEAD + """
 @jobs.job(name="work", max_attempts=1, timeout=30, executor="process")
@@ -208,8 +209,7 @@ def work(ctx: Context) -> None:
     kit.start()
     [first] = kit.wait_for("work")
     Table(engine).wait(lambda rows: rows[0].state == "succeeded")
-    os.kill(first.pid, signal.SIGKILL)  # as the system does if memory runs out
-    wait_until(lambda: is_gone(first.pid))
+    os.kill(first.pid, signal.SIGKILL if how == "killed" else signal.SIGSTOP)
     kit.module.work.enqueue()
     Table(engine).wait(lambda rows: [row.state for row in rows] == ["succeeded"] * 2, story=kit.story)
 

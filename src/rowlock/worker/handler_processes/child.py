@@ -31,7 +31,7 @@ from rowlock.worker import process_name
 from rowlock.worker.attempts import log_fields
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Progressed, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Progressed, Setup, Stop
 from rowlock.worker.memory import memory_mb
 
 GUARD_S = 2.0
@@ -112,6 +112,8 @@ class Handlers:
                     case Stop(reason):
                         if self._context is not None:
                             self._context._stop(reason)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+                    case Ping():
+                        self._send(Ended())
                     case Flush() as flush:
                         self._calls.put(flush)
                     case call:

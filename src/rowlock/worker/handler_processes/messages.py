@@ -36,6 +36,10 @@ class Stop(NamedTuple):
     reason: StopReason | None
 
 
+class Ping(NamedTuple):
+    """Ask whether an idle process is alive. The answer is an `Ended`."""
+
+
 class Flush(NamedTuple):
     """Run the `atexit` functions, because the process is about to be killed. The answer is an `Ended`."""
 

@@ -74,7 +74,7 @@ class ProcessPool:
 
     async def _take(self, attempt: Attempt) -> HandlerProcess:
         while self._idle:
-            if not (process := self._idle.pop()).has_ended():
+            if await (process := self._idle.pop()).ping():
                 return process
             self._end(process)
         if self._guard is None or self._guard.has_ended():

@@ -19,7 +19,7 @@ from rowlock.model.context import StopReason
 from rowlock.model.error_text import PLACE
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_with_all
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Progressed, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Progressed, Setup, Stop
 from rowlock.worker.threads import ThreadCall, Threads
 
 if TYPE_CHECKING:
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 START_S = 60.0
 """How long a process may take to import the program."""
-FLUSH_S = 3.0
-"""How long its `atexit` functions may take."""
+ANSWER_S = 3.0
+"""How long an idle process may take for a ping, or for its `atexit` functions."""
 _COMMAND = "from rowlock.worker.handler_processes.child import main; main({})"
 _FIELDS = ("id", "job", "key", "attempt", "max_attempts", "deadline", "queue", "run_at")
 
@@ -85,13 +85,17 @@ class HandlerProcess:
 
     async def flush(self) -> None:
         """Let an idle process run its `atexit` functions, which send buffered logs and error reports."""
-        with suppress(HandlerKilled, TimeoutError):
-            async with asyncio.timeout(FLUSH_S):
-                await self._ask(Flush(), None)
+        await self._ask_idle(Flush())
 
-    def has_ended(self) -> bool:
-        """Return whether the process is gone, whoever ended it."""
-        return not self.is_alive or self._process.poll() is not None
+    async def ping(self) -> bool:
+        """Return whether an idle process answers. A killed one has no exit code until its memory is freed."""
+        await self._ask_idle(Ping())
+        return self.is_alive
+
+    async def _ask_idle(self, message: Flush | Ping) -> None:
+        with suppress(HandlerKilled, TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                await self._ask(message, None)
 
     def kill(self, why: str = "the worker ended it") -> None:
         """End the process at once, with all that its handler has started."""
@@ -113,7 +117,7 @@ class HandlerProcess:
         self._from_process.close()
         self._socket.close()
 
-    async def _ask(self, message: Setup | Call | Flush, attempt: Attempt | None) -> None:
+    async def _ask(self, message: Setup | Call | Flush | Ping, attempt: Attempt | None) -> None:
         if not self.is_alive:
             raise HandlerKilled(f"the handler's process is gone: {self._why}")
         try:
@@ -125,7 +129,7 @@ class HandlerProcess:
         if (error := _error_of(ended)) is not None:
             raise error
 
-    def _answer(self, message: Setup | Call | Flush, attempt: Attempt | None) -> Ended:
+    def _answer(self, message: Setup | Call | Flush | Ping, attempt: Attempt | None) -> Ended:
         """Send a message, and return the answer. This can take as long as the handler, or for ever."""
         try:
             with self._sending:

@@ -67,6 +67,9 @@ class Signals:
     def finish(self) -> None:
         """Ignore a first signal from here on: the work is over, and the exit code is known."""
         self._finished = True
+        if self.is_supervised:  # Python removes its handlers while it exits, and a shutdown can begin just then
+            for number in HANDLED:
+                signal.signal(number, signal.SIG_IGN)
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
         now = time.monotonic()
