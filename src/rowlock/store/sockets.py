@@ -29,7 +29,7 @@ def _link(raw: Any) -> Generator[socket.socket]:
         return
     transport = getattr(raw, "_transport", None)  # asyncpg's and asyncmy's
     link: Any = transport.get_extra_info("socket") if transport else getattr(raw, "_sock", None) or raw
-    with socket.socket(fileno=os.dup(link.fileno())) as copy:
+    with socket.socket(fileno=socket.dup(link.fileno())) as copy:  # os.dup takes no socket on Windows
         yield copy
 
 
