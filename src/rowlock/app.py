@@ -23,7 +23,7 @@ from rowlock.admin.schedules import Schedules
 from rowlock.admin.workers import Workers
 from rowlock.batches import NewBatch
 from rowlock.connections import Async, Binding, Sync, async_connection, sync_connection
-from rowlock.databases import Databases, Target, configured
+from rowlock.databases import Databases, configured
 from rowlock.declare import checks
 from rowlock.declare.checks import Finding
 from rowlock.declare.declarations import Declarations, groups_of
@@ -46,6 +46,7 @@ from rowlock.store.database import Database
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
 from rowlock.store.retention.lifecycles import Lifecycles
+from rowlock.store.targets import Target
 from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here
 from rowlock.worker.lifespan import opener
@@ -82,8 +83,9 @@ class App:
     """What a program declares and runs.
 
     Arguments: `url_or_engine` is the database named "default": a URL (sqlite:///file, postgresql://, mysql://,
-    mariadb://), an Engine or an AsyncEngine. `databases` has others by name. `settings` is the path of the settings
-    file, or its content as a dict. `include` has groups of jobs, or names of modules that contain groups.
+    mariadb://), an Engine, an AsyncEngine, or the pair `(engine, async_engine)`. `databases` has others by name.
+    `settings` is the path of the settings file, or its content as a dict. `include` has groups of jobs, or names of
+    modules that contain groups.
 
     `max_attempts` (1..100) and `timeout` (seconds, a timedelta, or a string such as "30s") hold for every job that
     doesn't state its own, if its group doesn't either.
@@ -226,7 +228,8 @@ class App:
     def bind(self, connection: Sync | Async) -> AbstractContextManager[None]:
         """Let every enqueue in the `with` block join this connection or session. Blocks can be nested.
 
-        Takes every kind of connection that `connection=` takes, sync or async. Raises ConnectionTypeError.
+        Takes every kind of connection that `connection=` takes, sync or async. Raises ConnectionTypeError, and
+        TransactionMisuse in a sync FastAPI dependency, whose binding wouldn't reach the endpoint.
         """
         return self._binding.bind(connection)
 
@@ -250,6 +253,8 @@ class App:
             RowlockError: The other errors of `job.enqueue`.
         """
         if not (calls := list(calls)):
+            if connection is not None:  # a wrong one is a mistake also on a day without work
+                sync_connection(connection, who="enqueue_many")
             return []
         db, joined = self._target(calls, connection, detached)
         caller = None if joined is None else sync_connection(joined, who=f"job {calls[0].job.name!r}")
@@ -260,6 +265,8 @@ class App:
     ) -> list[Enqueued]:
         """`enqueue_many` from a coroutine."""
         if not (calls := list(calls)):
+            if connection is not None:
+                await async_connection(connection, who="aenqueue_many")
             return []
         db, joined = self._target(calls, connection, detached)
         caller = None if joined is None else await async_connection(joined, who=f"job {calls[0].job.name!r}")
@@ -299,7 +306,8 @@ class App:
         job, db = call.job, self._database_of(call.job)
 
         def joined() -> object:
-            return self._joined(job, connection, detached)
+            found, own = self._joined(job, connection, detached), open_here()
+            return own.for_savepoint() if own is not None and found is (own.aconnection or own.sync) else found
 
         call = Call(job, self._events.enqueuing(call), call.options)
         return NewBatch(

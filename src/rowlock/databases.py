@@ -2,23 +2,17 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import TypeAlias
-
-from sqlalchemy import Engine
-from sqlalchemy.engine import URL
-from sqlalchemy.ext.asyncio import AsyncEngine
 
 from rowlock.errors import DeclarationError, DeclarationTypeError, SettingsError
 from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings
 from rowlock.model.validation import shown
 from rowlock.store.database import Database
+from rowlock.store.process_lock import ProcessLock
 from rowlock.store.retention.telemetry import attach_telemetry
-
-Target: TypeAlias = str | URL | Engine | AsyncEngine
+from rowlock.store.targets import Target, is_target
 
 
 class Databases:
@@ -28,7 +22,7 @@ class Databases:
         self.names = names
         self._make = make
         self._made: Mapping[str, Database] | None = None
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def all(self) -> Mapping[str, Database]:
         """The databases by name. Raises SettingsError if a secret in a URL is missing, and UnsupportedDatabase."""
@@ -94,6 +88,12 @@ def _database(name: str, target: Target | None, settings: Settings) -> Database:
     db = Database(
         name, target, pool=entry.pool, wait_ms=settings.job.enqueue_wait_ms, pooler=pooler, notify=entry.notify
     )
+    db.schema = entry.schema
+    if entry.schema is not None and not db.dialect.has_schemas:
+        raise SettingsError(
+            f"{settings.origin}: database.{name}.schema is given, but {db.dialect.label} has no schemas; "
+            f"leave the setting out"
+        )
     if pooler:
         _refuse_pooler(db, f"{settings.origin}: database.{name}.pooler")
     return db
@@ -109,9 +109,10 @@ def _in_code(default: Target | None, others: Mapping[str, Target] | None) -> dic
         targets = {"default": default, **targets}
     for name, target in targets.items():
         database_name(name, who="App: databases")
-        if not isinstance(target, str | URL | Engine | AsyncEngine):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
+        if not is_target(target):
             raise DeclarationTypeError(
-                f"App: the database {name!r} is {shown(target)}; give a URL, an Engine or an AsyncEngine"
+                f"App: the database {name!r} is {shown(target)}; give a URL, an Engine or an AsyncEngine, "
+                f"or the pair (Engine, AsyncEngine)"
             )
     return targets
 

@@ -103,7 +103,7 @@ class DatabaseUnavailable(DatabaseError):
 
 
 class LoginRefused(DatabaseError):
-    """The database refused the login, because the user, the password or the database name is wrong.
+    """The connection was refused: the user, the password, the database name, an option or a certificate is wrong.
 
     Trying again doesn't help, so Rowlock doesn't wait. The message never has a password.
     """
@@ -125,7 +125,7 @@ class LeaseLost(RowlockError):
 
 
 class TransactionMisuse(RowlockError):
-    """A handler asked for a transaction that it doesn't have, or ended the attempt's own one."""
+    """A handler asked for a transaction that it doesn't have, or ended its own; or `app.bind` can't work here."""
 
 
 class CorruptPayload(RowlockError):

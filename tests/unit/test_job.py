@@ -70,12 +70,12 @@ class Host:
     def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         self.jobs += jobs
 
-    def enqueue_many(self, calls: Any) -> list[Enqueued]:
+    def enqueue_many(self, calls: Any, connection: Any = None) -> list[Enqueued]:
         self.calls += 1
         self.written += [call.request for call in calls]
         return [Enqueued(number, True, State.PENDING) for number, _ in enumerate(calls, 1)]
 
-    async def aenqueue_many(self, calls: Any) -> list[Enqueued]:
+    async def aenqueue_many(self, calls: Any, connection: Any = None) -> list[Enqueued]:
         return self.enqueue_many(calls)
 
 

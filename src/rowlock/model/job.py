@@ -89,11 +89,11 @@ class Enqueuer(Protocol):
         """The limits by name."""
         ...
 
-    def enqueue_many(self, calls: Iterable[Call]) -> list[Enqueued]:
+    def enqueue_many(self, calls: Iterable[Call], *, connection: Any = None) -> list[Enqueued]:
         """Write prepared calls, in the caller's transaction or in one of its own."""
         ...
 
-    def aenqueue_many(self, calls: Iterable[Call]) -> Awaitable[list[Enqueued]]:
+    def aenqueue_many(self, calls: Iterable[Call], *, connection: Any = None) -> Awaitable[list[Enqueued]]:
         """`enqueue_many` from a coroutine."""
         ...
 
@@ -249,7 +249,7 @@ class ConfiguredJob(Generic[P]):
         Raises:
             RowlockError: The errors of `enqueue`. The message names the index of an invalid item.
         """
-        return self._app().enqueue_many(self._prepare_many(items, connection, detached, batch))
+        return self._app().enqueue_many(self._prepare_many(items, connection, detached, batch), connection=connection)
 
     @overload
     async def aenqueue_many(
@@ -265,7 +265,9 @@ class ConfiguredJob(Generic[P]):
         self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
     ) -> list[Enqueued]:
         """`enqueue_many` from a coroutine."""
-        return await self._app().aenqueue_many(self._prepare_many(items, connection, detached, batch))
+        return await self._app().aenqueue_many(
+            self._prepare_many(items, connection, detached, batch), connection=connection
+        )
 
     def _app(self) -> Enqueuer:
         return self._job._app()  # noqa: SLF001 - a job overrides this  # pyright: ignore[reportPrivateUsage]

@@ -128,6 +128,8 @@ def _rule(info: Type) -> str:
             return " or ".join(map(json.dumps, words))
         case BoolType():
             return "true or false"
+        case StrType(max_length=int(high), pattern=str()):
+            return f"a name of letters, digits, underscores, hyphens and spaces, without quotes, of 1 to {high} bytes"
         case StrType(max_length=int(high)):
             return f"a string of 1 to {high:,} bytes"
         case _:

@@ -20,6 +20,8 @@ from rowlock.model.validation import QUEUE_BYTES
 
 Mode = Literal["api", "worker", "all"]
 _Slots: TypeAlias = Annotated[int, Meta(ge=1, le=256)]
+# It is written into statements, and PostgreSQL cuts names at 63 bytes.
+_SchemaName: TypeAlias = Annotated[str, Meta(max_length=63, pattern=r"\A[\w -]+\Z")]
 _Port: TypeAlias = Annotated[int, Meta(ge=0, le=65_535)]  # 0 takes a free one
 
 
@@ -30,6 +32,8 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     """None: the program gives it in code."""
     pool: Annotated[int, Meta(ge=1, le=1_000)] | None = None
     """The most connections. None: Rowlock decides."""
+    schema: _SchemaName | None = None
+    """The schema of Rowlock's tables; on MySQL and MariaDB, a database. None: where a new connection finds them."""
     auto_migrate: bool = True
     """Whether a start creates and upgrades Rowlock's tables."""
     pooler: Literal["transaction"] | None = None

@@ -40,7 +40,7 @@ def enqueue(
     def add_members(conn: Connection) -> None:
         """Duplicates belong to the batch, too, so that it waits for them."""
         pairs = (pair for job, each in insertions.items() for pair in zip(requests[job], each.results(), strict=True))
-        batches.add(conn, db, [(request.batch.id, each.id) for request, each in pairs if request.batch is not None])
+        batches.add(conn, db, [(request.batch, each.id) for request, each in pairs if request.batch is not None])
 
     def write_together(conn: Connection) -> None:
         insertions.update(_insertions(db, requests))  # this may be a second try, after a rollback

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
-from sqlalchemy.engine import URL, Connection
+from sqlalchemy.engine import Connection
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
 from rowlock.store.dialects import claim_order
-from rowlock.store.dialects.base import Dialect
+from rowlock.store.dialects.base import Dialect, EngineRecipe
 from rowlock.store.dialects.ddl import Ddl, SQLiteDdl
 from rowlock.store.dialects.sqlite import file
 from rowlock.store.dialects.sqlite import invalid_text as texts
@@ -64,25 +64,22 @@ class SQLite(Dialect):
 
     # --- connecting ---------------------------------------------------------------------------------------
 
-    def sync_url(self, url: URL) -> URL:
-        if not file.path_of(url):
+    drivers: ClassVar[tuple[str, ...]] = ("pysqlite", "aiosqlite")
+
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        if not file.path_of(db.url):
             raise UnsupportedDatabase(
                 "an in-memory SQLite database lives in one connection and dies with it; Rowlock needs a file: "
                 "write sqlite:///file.db"
             )
-        return url.set(drivername="sqlite+pysqlite")
-
-    def async_url(self, url: URL) -> URL:
         # Only for handlers: Rowlock's own async work runs on one thread (`WriterThread`).
-        if importlib.util.find_spec("aiosqlite") is None:
+        if is_async and importlib.util.find_spec("aiosqlite") is None:
             raise MissingDriver(
                 "on SQLite an async handler in a transaction needs a driver that is not installed: aiosqlite; "
                 "pip install 'rowlock[sqlite-async]', or write the handler as a plain def"
             )
-        return self.sync_url(url).set(drivername="sqlite+aiosqlite")
-
-    def connect_args(self, *, is_async: bool, wait_ms: int) -> dict[str, Any]:
-        return {"timeout": wait_ms / 1000, "check_same_thread": False}
+        url = db.url.set(drivername="sqlite+aiosqlite" if is_async else "sqlite+pysqlite")
+        return EngineRecipe(url, {"timeout": db.wait_ms / 1000, "check_same_thread": False})
 
     def meet(self, connection: Any) -> str:
         if sqlite3.sqlite_version_info < (3, 35):
@@ -130,7 +127,7 @@ class SQLite(Dialect):
 
     has_signals: ClassVar[bool] = True
 
-    def signals(self, connection: Any) -> Signals:
+    def signals(self, connection: Any, db: DbLike) -> Signals:
         return DataVersion(connection)
 
     # --- time ---------------------------------------------------------------------------------------------
@@ -342,11 +339,21 @@ class SQLite(Dialect):
 
     # --- schema -------------------------------------------------------------------------------------------
 
-    def has_table(self, conn: Connection, table: str) -> bool:
+    has_schemas: ClassVar[bool] = False
+
+    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+        used = f"SELECT max(id) AS id FROM {table} UNION ALL SELECT seq FROM sqlite_sequence WHERE name = ?"
+        return conn.exec_driver_sql(f"SELECT coalesce(max(id), 0) + 1 FROM ({used})", (table,)).scalar_one()
+
+    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+        conn.exec_driver_sql("DELETE FROM sqlite_sequence WHERE name = ?", (table,))
+        conn.exec_driver_sql("INSERT INTO sqlite_sequence (name, seq) VALUES (?, ?)", (table, highest))
+
+    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
         row = conn.exec_driver_sql("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (table,)).first()
         return row is not None
 
-    def lock_migration(self, conn: Connection) -> None:
+    def lock_migration(self, conn: Connection, db: DbLike) -> None:
         """Do nothing: BEGIN IMMEDIATE has locked the file."""
 
     # --- errors -------------------------------------------------------------------------------------------
