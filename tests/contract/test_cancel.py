@@ -42,7 +42,7 @@ def answer(way: str) -> Any:
         case "returns a retry":
             return Retry(after=1)
         case "returns nonsense":
-            return 7
+            return Retry
         case "returns" | "ignores it":
             return None
         case "acks":

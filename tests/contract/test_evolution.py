@@ -331,7 +331,7 @@ OTHER = {
     "a field went": (input_type(a=int, b=int), input_type(a=int)),
     "a field was renamed": (input_type(a=int), input_type(b=int)),
     "another type": (input_type(a=str), input_type(a=int)),
-    "now optional": (input_type(a=int), input_type(a=int | None)),
+    "no longer optional": (input_type(a=int | None), input_type(a=int)),
 }
 
 
@@ -526,7 +526,7 @@ def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(versio
     # contract: J8, S7
     # case: C63
     own, remote = version(V1, unknown_ms=0), version(V2, name="media.render", unknown_ms=0)
-    declared = own.jobs.declare("media.render", input=V2, max_attempts=3, timeout=5)
+    declared = own.jobs.declare("media.render", signature=remote.job.handler, max_attempts=3, timeout=5)
     assert declared.parameters.fingerprint == remote.job.parameters.fingerprint
     theirs = declared.using(priority=0).enqueue(V2("a"))
     with own.app.worker_thread():

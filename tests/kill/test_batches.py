@@ -77,7 +77,7 @@ class Operator:
 
     def ends(self) -> dict[int, dict[str, int]]:
         """What each last job got."""
-        found = [json.loads(row.payload) for row in self.rows("last")]
+        found = [json.loads(row.payload)["ended"] for row in self.rows("last")]
         assert len(found) == len({end["id"] for end in found})  # never two of one batch
         return {end["id"]: end for end in found}
 

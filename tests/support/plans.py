@@ -150,6 +150,7 @@ def _is_search(step: str) -> bool:
                 for small in (
                     "rowlock_known_job",
                     "rowlock_meta",
+                    "rowlock_payload_schema",
                     "rowlock_pause",
                     "rowlock_cancel",
                     "rowlock_schedule",
