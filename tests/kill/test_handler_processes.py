@@ -377,3 +377,26 @@ def test_is_gone() -> None:
     with pytest.raises(ProcessLookupError):
         os.kill(2**22 + 1, 0)
     assert is_gone(2**22 + 1)
+
+
+# contract: J3, J10
+@pytest.mark.databases("sqlite", reason="what the process is told doesn't depend on the database")
+def test_it_runs_a_job_of_an_earlier_signature(kill_kit: Any, engine: sa.Engine, app_factory: Any, jobs: Any) -> None:
+    kit = kill_kit(
+        """
+@jobs.job(name="encode", max_attempts=1, timeout=30, executor="process")
+def encode(ctx: Context, video: int, *, size="small"):
+    note(f"{video} {size}", ctx)
+    return True
+""",
+        job=JOB,
+    )
+
+    @jobs.job(name="encode", max_attempts=1, timeout=30)
+    def earlier(video): ...
+
+    app_factory(jobs)
+    earlier.enqueue(7)
+    kit.start()
+    assert ended(kit, engine).state == "succeeded"
+    assert len(kit.effects("7 small")) == 1
