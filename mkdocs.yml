@@ -38,6 +38,9 @@ nav:
   - Getting started: getting-started.md
   - Guides:
       - Enqueue in your transaction: transactions.md
+      - Flask: flask.md
+      - FastAPI: fastapi.md
+      - Middleware: middleware.md
       - See what your jobs do: dashboard.md
       - Find out why a job failed: failures.md
       - Retry, time out, give up: retries.md
@@ -51,8 +54,9 @@ nav:
       - Test your jobs: testing.md
       - Deploy: deployment.md
       - Log and get alerted: monitoring.md
+      - Sentry: sentry.md
       - Use a table that you already have: queue-tables.md
-      - Send to a broker or a web hook: outbox.md
+      - Send to a broker or a webhook: outbox.md
       - Delete old rows: retention.md
   - Coming from:
       - Celery: from-celery.md

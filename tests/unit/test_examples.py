@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from support.databases import Database
+from support.kill import TESTS, Worker
+from support.story import mostly_slow
 from support.zygote import run_python
 
 pytestmark = pytest.mark.rest
@@ -69,3 +72,39 @@ def test_a_program_says_what_it_shows_and_how_it_is_run(name: str) -> None:
     assert f"python examples/{name}.py" in source.partition('"""\n\n')[0]
     assert (EXAMPLES / f"test_{name}.py").exists()
     assert f"({name}.py)" in (EXAMPLES / "README.md").read_text()
+
+
+WEB = {
+    "flask_blog": ("flask --app blog db upgrade", "blog:create_app()", """
+from blog import create_app
+client = create_app().test_client()
+client.post("/authors/ann/posts", data={"body": "Hello"})
+client.post("/authors/ann/exports")
+wait_until(lambda: client.get("/exports/1").json.get("text") == "Your posts\\n- Hello")
+"""),
+    "fastapi_shop": ("alembic upgrade head", "webshop.tasks:jobs", """
+from fastapi.testclient import TestClient
+from webshop.api import api
+with TestClient(api) as client:
+    client.post("/purchases", json={"email": "ann@example.org", "cents": 1250})
+    wait_until(lambda: client.post("/purchases/1/reminder").status_code == 202)
+"""),
+}  # fmt: skip
+
+
+@mostly_slow("postgresql")
+@pytest.mark.parametrize("name", WEB)
+def test_a_web_application_runs_with_a_real_worker(
+    name: str, database: Database, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    migrate, app, visit = WEB[name]
+    folder = shutil.copytree(EXAMPLES / name, tmp_path / name)
+    monkeypatch.setenv("DATABASE_URL", database.sync_url.render_as_string(hide_password=False))
+    monkeypatch.setenv("PYTHONPATH", str(TESTS))
+    subprocess.run([sys.executable, "-m", *migrate.split()], cwd=folder, check=True)
+    worker = Worker([sys.executable, "-m", "rowlock", "run", app], folder, database.url, 0)
+    try:
+        worker.ready(60)
+        subprocess.run([sys.executable, "-c", f"from support.waiting import wait_until{visit}"], cwd=folder, check=True)
+    finally:
+        worker.reap()

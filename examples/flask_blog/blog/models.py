@@ -1,0 +1,14 @@
+from blog.extensions import db
+
+
+class Post(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+    author = db.Column(db.String(80), nullable=False)
+    body = db.Column(db.Text, nullable=False)
+
+
+class Export(db.Model):
+    id = db.Column(db.Integer, primary_key=True)
+    author = db.Column(db.String(80), nullable=False)
+    job_id = db.Column(db.BigInteger)
+    text = db.Column(db.Text)
