@@ -220,7 +220,7 @@ async def test_a_lost_hold_is_told_and_counted_once(make: Callable[..., Live]) -
 
 def test_every_event_is_one_that_can_be_listened_to() -> None:
     # contract: H2
-    assert EVENTS == ("enqueued", "claimed", "settled", "lost", "blocked", "rescued", "swept", "outage")
+    assert EVENTS == ("enqueued", "claimed", "settled", "lost", "dead", "blocked", "rescued", "swept", "outage")
 
 
 # --- how long records wait --------------------------------------------------------------------------------------------

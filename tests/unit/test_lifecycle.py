@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rowlock.model.durations import show
 from datetime import timedelta
 from typing import Any
 
@@ -53,7 +54,7 @@ def test_what_is_no_window_is_refused_with_the_value(text: Any) -> None:
     for declare in (Retention, lambda value: Ttl("at", value), lambda value: Archive("old", value)):
         with pytest.raises(DeclarationError, match=r"; (write a number|write days|give a duration)") as refused:
             declare(text)
-        assert repr(text)[:8] in str(refused.value) or "which is out of bounds" in str(refused.value)
+        assert (show(text) if isinstance(text, timedelta) else repr(text)[:8]) in str(refused.value)
 
 
 @pytest.mark.parametrize("value", [True, None, b"7d", object()])

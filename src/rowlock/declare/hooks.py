@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.model.context import Middleware
@@ -69,8 +69,9 @@ class HookDecorators:
             raise DeclarationTypeError(
                 f"app.middleware: {shown(middleware)} is not a function that takes one argument, the Context"
             ) from None
-        is_async = inspect.iscoroutinefunction(middleware) or inspect.isasyncgenfunction(middleware)
-        if is_async or inspect.isgeneratorfunction(middleware):
+        function: Any = middleware
+        is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        if is_async or inspect.isgeneratorfunction(function):
             raise DeclarationTypeError(
                 f"app.middleware: {name_of(middleware)} doesn't return a context manager; put "
                 f"@{'async' * is_async}contextmanager below @app.middleware, and yield where the handler runs"

@@ -98,7 +98,9 @@ def check_span(value: object, *, what: str, low: timedelta, high: timedelta, ref
     if isinstance(value, str):
         if (span := parsed(value)) is None:
             raise refuse.value(f"{what} is {shown(value)}; write {SPANS}")
-        value = span
+        if low <= span <= high:
+            return span
+        raise refuse.value(f"{what} is {shown(value)}, which is out of bounds; {bounds}")
     if isinstance(value, timedelta):
         # A subclass (pandas has one) may compare and print in its own way.
         span = timedelta(value.days, value.seconds, value.microseconds)

@@ -137,7 +137,7 @@ def _rule(info: Type) -> str:
 def _from_environment(node: Node) -> Node:
     """Replace `{"env": NAME}` by the variable's value."""
     match node.value:
-        case {"env": _}:
+        case {"env": str()}:
             [(_, reference)] = _known(node, ["env"])
             name = _read_variable(reference)
             if name not in os.environ:
