@@ -126,7 +126,8 @@ async def test_work_that_completed_all_the_same_is_what_it_says(
     assert (state, category, summary) == (
         ("dead", "rejected", "no good") if way == "is dead" else ("succeeded", None, None)
     )
-    assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
+    errors = [record.rowlock_state for record in caplog.records if record.levelno >= logging.ERROR]
+    assert errors == (["dead"] if way == "is dead" else [])
 
 
 @all_on_sqlite("way", ["raises", "retries", "ignores it"])

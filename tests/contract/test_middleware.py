@@ -163,6 +163,30 @@ def test_queue_tables_and_assert_idempotent_use_middleware(app: App, async_middl
     assert seen == ["letter", "job", "job", "job"]
 
 
+@any_handler
+def test_assert_idempotent_crashes_after_the_commit_of_middleware(app: App, async_handler: bool) -> None:
+    # contract: X1
+    table = sa.Table("bonus", sa.MetaData(), sa.Column("cents", sa.Integer))
+    opened: ContextVar[sa.Connection] = ContextVar("connection")
+
+    @app.middleware
+    @contextmanager
+    def unit_of_work(ctx: Context) -> Iterator[None]:
+        with t.engine().begin() as connection:
+            opened.set(connection)
+            yield
+
+    def rows() -> int:
+        with t.engine().connect() as connection:
+            return len(connection.execute(table.select()).all())
+
+    job = declare(app, lambda: opened.get().execute(table.insert()).close(), async_handler, max_attempts=2)
+    with TestApp(app) as t:
+        table.create(t.engine())
+        with pytest.raises(AssertionError, match="at the end of the handler: succeeded, 2"):
+            assert_idempotent(job, None, observe=rows)
+
+
 def uses_state(ctx: Context) -> None:
     _ = ctx.state
 

@@ -196,7 +196,7 @@ def test_a_drain_keeps_the_context_of_the_test_to_itself(app: App) -> None:
             t.drain()
             assert ran.get() == value
             ran.reset(token)
-    assert seen == ["one", "two"]
+    assert seen == ["", ""], "as in a worker"
 
 
 def test_a_case_takes_no_loop_of_the_thread_away(app: App) -> None:

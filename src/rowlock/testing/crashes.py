@@ -6,6 +6,7 @@ again, as after the death of a real process.
 
 from __future__ import annotations
 
+from rowlock.model.context import Context
 import inspect
 import types
 from collections.abc import Callable, Coroutine, Generator
@@ -41,6 +42,7 @@ class Crashes:
 
     def __init__(self, job: Job[Any, Any], at: int = 0) -> None:
         self._handler = job.handler
+        self._name = job.name
         self._file = PurePath(job.file).name
         self._at = at
         self.passed = 0
@@ -48,29 +50,27 @@ class Crashes:
         """Where the handler died."""
 
     def handler(self) -> Callable[..., Any]:
-        """Return a handler that does the same, and can die."""
-        return self._run_async if inspect.iscoroutinefunction(self._handler) else self._run
+        """Return the handler. An async one is wrapped, because middleware can't see its awaits."""
+        return self._run_async if inspect.iscoroutinefunction(self._handler) else self._handler
 
-    def _run(self, *arguments: Any) -> Any:
-        code = inspect.unwrap(self._handler).__code__
-        with self._running(lambda: next((line for frame, line in walk_stack(None) if frame.f_code is code), None)):
-            value = self._handler(*arguments)
-            self._pass("at the end of the handler")
-            return value
-
-    async def _run_async(self, *arguments: Any) -> Any:
-        handling = self._handler(*arguments)
-        with self._running(lambda: handling.cr_frame and handling.cr_frame.f_lineno):
-            value = await self._steps(handling)
-            self._pass("at the end of the handler")
-            return value
+    async def _run_async(self, /, *args: Any, **kwargs: Any) -> Any:
+        handling = self._handler(*args, **kwargs)
+        if (attempt := _attempt.get()) is not None:
+            attempt.line = lambda: handling.cr_frame and handling.cr_frame.f_lineno
+        return await self._steps(handling)
 
     @contextmanager
-    def _running(self, line: Callable[[], int | None]) -> Generator[None]:
-        attempt = Attempt(line)
+    def middleware(self, ctx: Context) -> Generator[None]:
+        """Let the job die. This is the outermost middleware, so what the others commit counts, too."""
+        if ctx.job != self._name:
+            yield
+            return
+        code = inspect.unwrap(self._handler).__code__
+        attempt = Attempt(lambda: next((line for frame, line in walk_stack(None) if frame.f_code is code), None))
         token = _attempt.set(attempt)
         try:
             yield
+            self._pass("at the end of the handler")
         except BaseException:
             if attempt.dead:
                 raise Retry from None  # it has spent an attempt, and nobody is told of a failure

@@ -81,6 +81,7 @@ def _run(
     """Run the record to its end. Return its state, and what can be observed."""
     own = job._handler  # noqa: SLF001 - replaced for a while  # pyright: ignore[reportPrivateUsage]
     job._handler = crashes.handler()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    t.app.hooks.middleware.insert(0, crashes.middleware)
     try:
         for _ in range(ROUNDS):
             with crashes.watched():
@@ -90,6 +91,7 @@ def _run(
                 return record.state, observe()
             t.advance(max(record.run_at - t.now, timedelta(0)))
     finally:
+        t.app.hooks.middleware.remove(crashes.middleware)
         job._handler = own  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
     raise KitError(f"job {job.name!r} was put off {ROUNDS} times, and has not ended")
 
