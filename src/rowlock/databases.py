@@ -38,10 +38,6 @@ class Databases:
                     self._made = self._make()
         return self._made
 
-    def has(self, db: Database) -> bool:
-        """Return whether `db` is one of them, without creating any."""
-        return db in (self._made or {}).values()
-
     def close(self) -> None:
         """Return the connections of this process to the server."""
         for db in (self._made or {}).values():

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Collection, Generator, Mapping
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 class Rowlock(App):
     """An `App` for Flask. Create it once at the top of a module, and call `init_app` in your factory.
 
-    Each attempt runs in a new application context, which is outside of all other middleware. In a sync job with
+    Each attempt runs in a new application context, also your middleware. In a sync job with
     `transactional=True`, Flask-SQLAlchemy's `db.session` commits together with the job's success.
 
     Args:
@@ -58,7 +58,7 @@ class Rowlock(App):
 
         Jobs are stored in the database of the config key `ROWLOCK_DATABASE_URL`, else in that of Rowlock's settings,
         else in Flask-SQLAlchemy's default engine. Inside an application context, that application's database is used.
-        Elsewhere, it is that of the last application that was registered. This doesn't connect.
+        Elsewhere, it is that of the running worker, else of the last application registered. This doesn't connect.
 
         Args:
             app: The Flask application.
@@ -77,6 +77,19 @@ class Rowlock(App):
             self._per_app.default = app
         app.extensions["rowlock"] = self
 
+    @asynccontextmanager
+    async def worker(self, *, queues: Collection[str] | None = None) -> AsyncGenerator[object]:
+        """As `App.worker`, for the current Flask application."""
+        with self._per_app.serving():
+            async with super().worker(queues=queues) as running:
+                yield running
+
+    @contextmanager
+    def worker_thread(self, *, queues: Collection[str] | None = None) -> Generator[None]:
+        """As `App.worker_thread`, for the current Flask application."""
+        with self._per_app.serving(), super().worker_thread(queues=queues):
+            yield
+
     def _databases_of(self, app: Flask) -> Databases:
         settings, others = self.settings, self._other_databases or {}
         target = cast("dict[str, Any]", app.config).get("ROWLOCK_DATABASE_URL")
@@ -94,7 +107,7 @@ class Rowlock(App):
 
     @contextmanager
     def _app_context(self, _ctx: Context) -> Generator[None]:
-        app, transaction = self._per_app.of_attempt(), open_here()
+        app, transaction = self._per_app.current(), open_here()
         db = app.extensions.get("sqlalchemy")
         with app.app_context():
             if db is None or transaction is None or transaction.aconnection or transaction.db.url != db.engine.url:
@@ -131,8 +144,7 @@ class _DatabasesPerApp(Databases):
         super().__init__(("default",), dict)
         self.by_app: WeakKeyDictionary[Flask, Databases] = WeakKeyDictionary()
         self.default: Flask | None = None
-        self._in_use: set[Flask] = set()
-        """Kept alive until `close`, because a worker may serve them, and they may have connections."""
+        self._served: list[Flask] = []
 
     def add(self, app: Flask, databases: Databases) -> None:
         self.by_app[app] = databases
@@ -147,26 +159,29 @@ class _DatabasesPerApp(Databases):
                 "Rowlock has no Flask application yet; call init_app(app) in your factory, and name the factory in "
                 "commands: rowlock run 'shop:create_app()'"
             )
-        return self.default
+        return next(iter(self._served), self.default)
 
-    def of_attempt(self) -> Flask:
-        """Return the application whose database the running job came from, even if a newer one exists by now."""
-        slots = getattr(current.get(), "owner", None)  # a handler process has none, and only one application
-        found = (app for app, databases in list(self.by_app.items()) if slots and databases.has(slots.db))
-        return next(found, None) or self.current()
+    @contextmanager
+    def serving(self) -> Generator[None]:
+        """Keep a worker with the current application, whatever is registered while it runs."""
+        app = self.current()
+        if self._served and self._served[0] is not app:
+            raise DeclarationError(
+                "a worker of this process serves another Flask application already; stop it first, or use two processes"
+            )
+        self._served.append(app)
+        try:
+            yield
+        finally:
+            self._served.pop()
 
     def all(self) -> Mapping[str, Database]:
-        app = self.current()
-        databases = self.by_app[app].all()
-        self._in_use.add(app)
-        return databases
+        return self.by_app[self.current()].all()
 
     def close(self) -> None:
         for databases in list(self.by_app.values()):
             databases.close()
-        self._in_use.clear()
 
     async def aclose(self) -> None:
         for databases in list(self.by_app.values()):
             await databases.aclose()
-        self._in_use.clear()

@@ -158,4 +158,4 @@ def test_whatever_kills_a_worker_every_record_ends(kill_kit, engine: sa.Engine, 
     for row in table.rows():  # whoever starts has been counted
         attempts = [one.attempt for one in kit.effects("start", row.id)]
         assert len(set(attempts)) == len(attempts) <= row.attempt
-    assert not complaints(kit.workers)
+    assert not complaints(kit.workers, dead=pill.id)

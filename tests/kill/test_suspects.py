@@ -65,4 +65,4 @@ def test_a_record_that_kills_its_process_dies_alone(kill_kit, engine: sa.Engine,
     assert {one.record for one in kit.effects("end")} == {1, 2, 3, 5, 6, 7, 8, 9}
     assert len(kit.effects("start", 4)) == 3
     assert max(len(kit.effects("start", n)) for n in range(1, 10) if n != 4) <= 2, kit.story()
-    assert not complaints(kit.workers)
+    assert not complaints(kit.workers, dead=4)

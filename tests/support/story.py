@@ -113,7 +113,10 @@ def wait_logged(worker: Worker, level: str, text: str, timeout: float = BOUND) -
     )[0]
 
 
-def complaints(workers: Iterable[Worker]) -> list[str]:
-    """What a worker should never print: errors of its own, tracebacks, warnings of Python and of drivers."""
+def complaints(workers: Iterable[Worker], *, dead: int | None = None) -> list[str]:
+    """What a worker should never print: errors of its own, tracebacks, warnings of Python and of drivers.
+
+    `dead` is the id of a job whose death is expected.
+    """
     lines = [line for worker in workers for line in worker.stderr.splitlines()]
-    return [line for line in lines if not _EXPECTED.match(line)]
+    return [line for line in lines if not _EXPECTED.match(line) and f" {dead} is dead (" not in line]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from rowlock.model.durations import show
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from rowlock import DeclarationError, DeclarationTypeError
+from rowlock.model.durations import show
 from rowlock.model.retention.lifecycle import (
     CLASSES,
     Archive,

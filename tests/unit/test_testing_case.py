@@ -11,9 +11,11 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, DirectCall, Job, MissingDriver, State
+from rowlock.errors import WrongDatabase
 from rowlock.testing import KitError, TestApp
 
 
@@ -362,3 +364,19 @@ def test_a_drain_says_which_driver_is_missing(monkeypatch: pytest.MonkeyPatch) -
         looped.enqueue()
         with pytest.raises(MissingDriver, match="sqlite-async"):
             t.drain()
+
+
+def test_another_engine_is_refused_with_both_paths_and_a_hint(
+    app: App, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: X1
+    @app.job(max_attempts=1, timeout=30)
+    def job() -> None: ...
+
+    monkeypatch.chdir(tmp_path)
+    engine = create_engine("sqlite:///own.db", poolclass=NullPool)
+    with TestApp(app) as t, engine.begin() as connection:
+        with pytest.raises(WrongDatabase) as refused:
+            job.using(connection).enqueue()
+        for part in (str(tmp_path / "own.db"), t.url().database, "t.engine()"):
+            assert part in str(refused.value)

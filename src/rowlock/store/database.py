@@ -48,6 +48,8 @@ class Database(Db):
     `UnsupportedDatabase`.
     """
 
+    wrong_database_advice = "pass a connection to that database"
+
     def __init__(
         self, name: str, target: Target, *, clock: Clock = SYSTEM, pool: int | None = None, wait_ms: int = 2_000,
         pooler: bool = False, notify: bool = False,

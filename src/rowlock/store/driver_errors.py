@@ -6,6 +6,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from sqlalchemy.engine import URL
 from sqlalchemy.exc import (
     DBAPIError,
     InterfaceError,
@@ -136,7 +137,11 @@ def broke_off(db: Db, error: BaseException | None, *, disconnected: bool) -> boo
 
 def where(db: Db) -> str:
     """Return a database's address for a message, with all its hosts, and without user and password."""
-    url = db.url
+    return address(db.url)
+
+
+def address(url: URL) -> str:
+    """Return the same for a URL."""
     others = url.query.get("host", ())
     hosts = [others] if isinstance(others, str) else [*others]
     if url.host:

@@ -7,14 +7,15 @@ one of them to another database tomorrow.
 from __future__ import annotations
 
 import weakref
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from sqlalchemy.engine import Connection
+from sqlalchemy.engine import URL, Connection
 
 from rowlock.errors import NotMigrated, WrongDatabase
 from rowlock.store import migrations
 from rowlock.store.dialects import dialect_for
-from rowlock.store.driver_errors import where
+from rowlock.store.driver_errors import address
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -36,7 +37,7 @@ def leads_to(conn: Connection, db: Database) -> bool:
     Raises WrongDatabase for another kind of database.
     """
     if not _same_kind(conn, db):  # its tables could not even be looked for
-        raise _wrong(db)
+        raise _wrong(conn, db)
     return db.installation is not None and _sees(conn, db)
 
 
@@ -44,7 +45,7 @@ def require(conn: Connection, db: Database) -> None:
     """Look again, now that `db.installation` has just been read. Raises WrongDatabase."""
     conn.info.pop(SEEN, None)
     if not _sees(conn, db):
-        raise _wrong(db)
+        raise _wrong(conn, db)
 
 
 def _sees(conn: Connection, db: Database) -> bool:
@@ -73,8 +74,15 @@ def _same_kind(conn: Connection, db: Database) -> bool:
     return issubclass(*kinds) or issubclass(*reversed(kinds))  # a MariaDB server answers to mysql:// as well
 
 
-def _wrong(db: Database) -> WrongDatabase:
+def _wrong(conn: Connection, db: Database) -> WrongDatabase:
     return WrongDatabase(
-        f"the connection leads to another database or schema than {db.name!r} ({where(db)}), where these records "
-        f"are; nothing was written: pass a connection to that database, or none"
+        f"the connection ({_address(conn.engine.url)}) leads to another database or schema than {db.name!r} "
+        f"({_address(db.url)}), where these records are; nothing was written: {db.wrong_database_advice}"
     )
+
+
+def _address(url: URL) -> str:
+    """Return the address with a file's full path: frameworks resolve a relative one against different folders."""
+    if dialect_for(url).one_writer and url.database and not url.database.startswith((":", "file:")):
+        url = url.set(database=str(Path(url.database).absolute()))
+    return address(url)

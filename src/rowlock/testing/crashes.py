@@ -6,7 +6,6 @@ again, as after the death of a real process.
 
 from __future__ import annotations
 
-from rowlock.model.context import Context
 import inspect
 import types
 from collections.abc import Callable, Coroutine, Generator
@@ -18,6 +17,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 
+from rowlock.model.context import Context
 from rowlock.model.job import Job
 from rowlock.model.outcomes import Retry
 

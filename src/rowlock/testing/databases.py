@@ -44,6 +44,8 @@ class CaseDatabase(Database):
     A `temporary` one is a SQLite file that goes with the case, so its commits need not survive a power failure.
     """
 
+    wrong_database_advice = "in a test, use t.engine(), or give the test kit your engine: TestApp(app, engine=engine)"
+
     def __init__(self, name: str, target: Target, *, clock: Clock, temporary: bool = False) -> None:
         super().__init__(name, target, clock=clock)
         self._temporary = temporary
