@@ -195,7 +195,7 @@ def _exception_classes(value: Any, *, what: str) -> tuple[type[BaseException], .
     for each in classes:
         if not (isinstance(each, type) and issubclass(each, BaseException)):
             raise DeclarationTypeError(
-                f"{what} has {shown(cast('object', each))}; give exception classes, for example (ConnectionError, TimeoutError)"
+                f"{what} has {shown(cast('object', each))}; give exception classes, such as (ConnectionError,)"
             )
     return classes
 
