@@ -37,6 +37,7 @@ nav:
   - Home: index.md
   - Getting started: getting-started.md
   - Guides:
+      - Connect to your database: connecting.md
       - Enqueue in your transaction: transactions.md
       - Flask: flask.md
       - FastAPI: fastapi.md
@@ -53,6 +54,7 @@ nav:
       - Change a payload: payloads.md
       - Test your jobs: testing.md
       - Deploy: deployment.md
+      - Schemas, tenants and copies: schemas.md
       - Log and get alerted: monitoring.md
       - Sentry: sentry.md
       - Use a table that you already have: queue-tables.md

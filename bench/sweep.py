@@ -34,18 +34,18 @@ def measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
 async def _measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
     app, noop = program.application(place.url)
     app.migrate()
-    source = Source("bench", (Branch("noop", noop.wire.fingerprint, 60_000),), "bench")
+    source = Source("bench", (Branch("noop", noop.parameters.fingerprint, 60_000),), "bench")
     rates: list[float] = []
     alone: list[float] = []
     beside: list[float] = []
     for _ in range(rounds):
         place.execute("DELETE FROM rowlock_job")
-        _fill(place, backlog, noop.wire.fingerprint)
+        _fill(place, backlog, noop.parameters.fingerprint)
         settle_down(place)
         begun = time.perf_counter()
         await _sweep(app)
         rates.append(backlog / (time.perf_counter() - begun))
-        _fill(place, backlog, noop.wire.fingerprint)
+        _fill(place, backlog, noop.parameters.fingerprint)
         await noop.aenqueue_many([program.Input(n) for n in range(20_000)])
         settle_down(place)
         alone.append(await _p99(app, source, asyncio.create_task(asyncio.sleep(2.0))))

@@ -77,7 +77,7 @@ def _is_final(app: App, ctx: Context, error: Exception) -> bool:
     """Return whether the job dies of this error. If that isn't certain yet, the `dead` event reports it later."""
     if ctx.stop_reason is not None or (isinstance(error, Outcome) and not isinstance(error, Dead | Retry)):
         return False
-    job = app.jobs.get(ctx.job)  # None for a queue table
+    job = app.declared_jobs.get(ctx.job)  # None for a queue table
     gives_up = job is not None and (isinstance(error, Dead) or not is_retried(error, job.retry_on))
     return gives_up or ctx.attempt >= ctx.max_attempts
 

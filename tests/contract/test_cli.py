@@ -155,8 +155,8 @@ def test_migrate_says_what_it_made_and_check_what_is_missing(cli: Cli, engine: s
 
 def test_records_are_listed_by_every_filter_newest_first_and_paged(cli: Cli, news: Any) -> None:
     # contract: O1
-    first = news.publish.enqueue(news.Publish(2), key="a b\x1b[2J", headers={"trace": "1"}).id
-    future = news.publish.enqueue(news.Publish(3), delay=timedelta(days=1)).id
+    first = news.publish.using(key="a b\x1b[2J", headers={"trace": "1"}).enqueue(news.Publish(2)).id
+    future = news.publish.using(delay=timedelta(days=1)).enqueue(news.Publish(3)).id
     other = news.mail.enqueue(news.Publish(4)).id
 
     def ids(*arguments: str) -> list[int]:
@@ -183,7 +183,7 @@ def test_records_are_listed_by_every_filter_newest_first_and_paged(cli: Cli, new
 
 def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: Any, engine: sa.Engine) -> None:
     # contract: O1, S6
-    id = str(news.publish.enqueue(news.Publish(2), key="k", headers={"trace": "1"}).id)
+    id = str(news.publish.using(key="k", headers={"trace": "1"}).enqueue(news.Publish(2)).id)
     shown = cli("records", "show", id, "--json").json
     assert shown["job"] == "news.publish"
     assert shown["headers"] == {"trace": "1"}
@@ -206,7 +206,7 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
 def test_counts_keep_due_and_future_apart(cli: Cli, news: Any) -> None:
     # contract: O1
     news.publish.enqueue_many([news.Publish(n) for n in range(3)])
-    news.publish.enqueue(news.Publish(3), delay=timedelta(days=1))
+    news.publish.using(delay=timedelta(days=1)).enqueue(news.Publish(3))
     news.mail.enqueue(news.Publish(4))
     found = cli("records", "counts", "--json").json
     assert all(count.pop("oldest").endswith("Z") for count in found)
@@ -366,7 +366,7 @@ def test_run_refuses_tables_that_it_may_not_make_or_use(
 ) -> None:
     # contract: S1
     with engine.begin() as connection:
-        connection.execute(sa.text("UPDATE rowlock_meta SET value = '9999' WHERE name IN ('level', 'oldest')"))
+        connection.execute(sa.text("INSERT INTO rowlock_meta VALUES ('breaking:9999', 'done')"))
     failed = run(database.url, "news:app")
     assert failed.process.wait(BOUND) == 1
     assert "upgrade the rowlock package" in failed.said
@@ -387,11 +387,13 @@ def test_what_a_deploy_leaves_behind_is_told_at_once(cli: Cli, folder: Path, dat
     publish = before.declare("news.publish", input=Old, max_attempts=3, timeout=5)
     before.migrate()
     waiting = publish.enqueue(Old(1, "web"))
-    later, dead = (publish.enqueue(Old(2, "web"), delay=3600) for _ in range(2))
+    later, dead = (publish.using(delay=3600).enqueue(Old(2, "web")) for _ in range(2))
     store = before.databases["default"]
     with store.engine().connect() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == dead.id).values(state="dead", attempt=3))
-    store.run(known_jobs.announce, {known_jobs.Pair("news.publish", publish.wire.fingerprint)})  # by a worker just now
+    store.run(
+        known_jobs.announce, {known_jobs.Pair("news.publish", publish.parameters.fingerprint)}
+    )  # by a worker just now
     before.close()
 
     found = cli("migrate", "--check")

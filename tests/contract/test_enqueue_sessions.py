@@ -67,12 +67,14 @@ def test_whatever_the_callers_sql_mode_is(app: App, send: Any, engine: sa.Engine
         text, key = "it's \\ \" ` \x00 é", f"k\\'\"{mode}"
         with engine.begin() as conn:
             conn.exec_driver_sql(f"SET sql_mode = '{mode}'")
-            one = send.enqueue(Text(text), key=key, delay=5, headers={"a": "\\'"}, connection=conn)
-            assert not send.enqueue(Text(), key=key, connection=conn).created
+            one = send.using(conn, key=key, delay=5, headers={"a": "\\'"}).enqueue(Text(text))
+            assert not send.using(conn, key=key).enqueue(Text()).created
             many = send.enqueue_many(
-                [(Text(text), {"key": f"{key}{n}", "queue": f"q'\\{n}"}) for n in range(3)], connection=conn
+                [send.using(key=f"{key}{n}", queue=f"q'\\{n}").prepare(Text(text)) for n in range(3)], connection=conn
             )
-        assert {payload(app, answer.id) for answer in (one, *many)} == {send.wire.encode(Text(text)).encode()}
+        assert {payload(app, answer.id) for answer in (one, *many)} == {
+            send.prepare(Text(text)).request.payload.encode()
+        }
         found = app.records.get(one.id)
         assert (found.key, found.headers, found.run_at - found.created_at) == (key, '{"a":"\\\\\'"}', timedelta(0, 5))
         assert [app.records.get(answer.id).queue for answer in many] == ["q'\\0", "q'\\1", "q'\\2"]
@@ -87,9 +89,11 @@ def test_whatever_the_callers_time_zone_is(app: App, send: Any, engine: sa.Engin
         with engine.begin() as conn:
             name = "time_zone" if engine.name != "postgresql" else "timezone"
             conn.exec_driver_sql(f"SET {name} = '{zone}'")
-            now = send.enqueue(Text(), connection=conn)
-            later = send.enqueue(Text(), delay=3_600, connection=conn)
-            then = send.enqueue_many([(Text(), {"run_at": at}), (Text(), {"run_at": at})], connection=conn)
+            now = send.using(conn).enqueue(Text())
+            later = send.using(conn, delay=3_600).enqueue(Text())
+            then = send.enqueue_many(
+                [send.using(run_at=at).prepare(Text()), send.using(run_at=at).prepare(Text())], connection=conn
+            )
         found = app.records.get(now.id)
         assert timedelta(0) <= found.created_at - before.created_at < timedelta(minutes=10)
         assert found.run_at == found.created_at
@@ -108,9 +112,12 @@ def test_the_clients_clock_is_never_asked(
 
     monkeypatch.setattr(Clock, "host_now", asked)
     for options in ({}, {"delay": 2}, {"run_at": datetime(2001, 1, 1, tzinfo=UTC)}):
-        answers = [send.enqueue(Text(), **options), *send.enqueue_many([(Text(), options)] * 2)]
+        answers = [
+            send.using(**options).enqueue(Text()),
+            *send.enqueue_many([send.using(**options).prepare(Text())] * 2),
+        ]
         with engine.begin() as conn:
-            answers += [send.enqueue(Text(), connection=conn, **options)]
+            answers += [send.using(conn, **options).enqueue(Text())]
         for answer in answers:
             found = app.records.get(answer.id)
             assert found.run_at - found.created_at == timedelta(seconds=options.get("delay", 0))
@@ -121,7 +128,7 @@ def test_now_is_the_enqueue_not_the_begin_of_the_callers_transaction(app: App, s
     # contract: E6
     with engine.begin() as conn:
         begun = conn.execute(sa.text("SELECT now()")).scalar_one()
-        ids = [send.enqueue(Text(), connection=conn).id]
+        ids = [send.using(conn).enqueue(Text()).id]
         ids += [answer.id for answer in send.enqueue_many([Text()] * 2, connection=conn)]
     found = [app.records.get(id_) for id_ in ids]
     assert all(record.created_at > begun for record in found)
@@ -134,25 +141,30 @@ def test_now_is_the_enqueue_not_the_begin_of_the_callers_transaction(app: App, s
 @MARIADB
 @pytest.mark.parametrize("charset", ["utf8", "latin1", "utf8mb4"])
 async def test_no_character_is_lost_in_a_session_of_an_older_character_set(
-    app: App, send: Any, database: Database, charset: str
+    app: App, send: Any, database: Database, charset: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: W3, E4
+    caplog.set_level("ERROR", "asyncmy")  # MySQL warns about the caller's own choice of utf8
     texts = [EMOJI, "é", "plain", "ключ\U0001f601"]
     sync = sa.create_engine(database.sync_url.update_query_dict({"charset": charset}))
     with sync.begin() as conn:
         conn.exec_driver_sql("SET sql_mode = ''")  # or the server would refuse what it can not keep
-        ids = [send.enqueue(Text(text), key=text, headers={"a": text}, connection=conn).id for text in texts]
-        assert [send.enqueue(Text(), key=text, connection=conn).id for text in texts] == ids
-        many = send.enqueue_many([(Text(text), {"key": f"m{text}"}) for text in texts], connection=conn)
+        ids = [send.using(conn, key=text, headers={"a": text}).enqueue(Text(text)).id for text in texts]
+        assert [send.using(conn, key=text).enqueue(Text()).id for text in texts] == ids
+        many = send.enqueue_many([send.using(key=f"m{text}").prepare(Text(text)) for text in texts], connection=conn)
     sync.dispose()
     asyncronous = create_async_engine(database.async_url.update_query_dict({"charset": charset}))
     async with asyncronous.begin() as conn:
-        assert [(await send.aenqueue(Text(), key=text, connection=conn)).id for text in texts] == ids
-        amany = await send.aenqueue_many([(Text(text), {"key": f"a{text}"}) for text in texts], connection=conn)
+        assert [(await send.using(conn, key=text).aenqueue(Text())).id for text in texts] == ids
+        amany = await send.aenqueue_many(
+            [send.using(key=f"a{text}").prepare(Text(text)) for text in texts], connection=conn
+        )
     await asyncronous.dispose()
     assert [app.records.get(id_).key for id_ in ids] == texts
     for answers in (ids, [answer.id for answer in many], [answer.id for answer in amany]):
-        assert [payload(app, id_) for id_ in answers] == [send.wire.encode(Text(text)).encode() for text in texts]
+        assert [payload(app, id_) for id_ in answers] == [
+            send.prepare(Text(text)).request.payload.encode() for text in texts
+        ]
     await app.aclose()
 
 
@@ -174,14 +186,16 @@ def test_an_engine_of_an_older_character_set_is_refused_for_rowlocks_own_work(
 def test_a_batch_may_be_larger_than_a_statement(app: App, send: Any, engine: sa.Engine, joined: bool) -> None:
     # contract: E1, W3
     texts = [f"{n}" + "\"'" * 250_000 for n in range(20)]  # MariaDB takes 16 MiB, and each quote is two bytes there
-    items = [(Text(text), {"key": text[:2]} if n % 2 else {}) for n, text in enumerate(texts)]
+    items = [send.using(key=text[:2] if n % 2 else None).prepare(Text(text)) for n, text in enumerate(texts)]
     if joined:
         with engine.begin() as conn:
             answers = send.enqueue_many(items, connection=conn)
     else:
         answers = send.enqueue_many(items)
     assert all(answer.created for answer in answers)
-    assert [payload(app, answer.id) for answer in answers] == [send.wire.encode(Text(text)).encode() for text in texts]
+    assert [payload(app, answer.id) for answer in answers] == [
+        send.prepare(Text(text)).request.payload.encode() for text in texts
+    ]
 
 
 @MARIADB
@@ -192,9 +206,11 @@ def test_what_no_statement_of_this_server_takes_is_refused_and_the_session_stays
     monkeypatch.setattr(server, "longest_statement", lambda conn: 300_000)
     with engine.begin() as conn:
         for call in (
-            lambda: send.enqueue(Text("x" * 300_000), connection=conn),
-            lambda: send.enqueue(Text("'" * 150_000), key="k", connection=conn),
-            lambda: send.enqueue_many([(Text(), {"key": "a"}), Text(), Text("x" * 300_000)], connection=conn),
+            lambda: send.using(conn).enqueue(Text("x" * 300_000)),
+            lambda: send.using(conn, key="k").enqueue(Text("'" * 150_000)),
+            lambda: send.enqueue_many(
+                [send.using(key="a").prepare(Text()), Text(), Text("x" * 300_000)], connection=conn
+            ),
             lambda: send.enqueue(Text("x" * 300_000)),
         ):
             with pytest.raises(EnqueueValueError, match="max_allowed_packet"):
@@ -215,19 +231,19 @@ async def test_a_transaction_that_has_failed_already_is_told_so(
     for number in range(2):
         with engine.connect() as conn:
             if number:
-                send.enqueue(Text(), connection=conn)
+                send.using(conn).enqueue(Text())
             with pytest.raises(sa.exc.DBAPIError):
                 conn.exec_driver_sql("SELECT 1 / 0")
             with pytest.raises(TransactionConflict, match="had failed before"):
-                send.enqueue(Text(), connection=conn)
+                send.using(conn).enqueue(Text())
             conn.rollback()
-            assert send.enqueue(Text(), connection=conn).created
+            assert send.using(conn).enqueue(Text()).created
             conn.rollback()
     async with async_engine() as aengine, aengine.connect() as conn:
         with pytest.raises(sa.exc.DBAPIError):
             await conn.exec_driver_sql("SELECT 1 / 0")
         with pytest.raises(TransactionConflict, match="had failed before"):
-            await send.aenqueue(Text(), key="k", connection=conn)
+            await send.using(conn, key="k").aenqueue(Text())
     await app.aclose()
 
 
@@ -242,7 +258,9 @@ def test_ids_are_right_where_each_row_commits_by_itself(
                 " (job, fingerprint, payload, max_attempts, timeout_ms) VALUES ('other', 'f', 'null', 1, 1); END"
             )
         answers = send.enqueue_many([Text(str(n)) for n in range(5)], connection=conn)
-        assert [payload(app, answer.id) for answer in answers] == [f'{{"text":"{n}"}}'.encode() for n in range(5)]
+        assert [payload(app, answer.id) for answer in answers] == [
+            f'{{"input":{{"text":"{n}"}}}}'.encode() for n in range(5)
+        ]
 
 
 def test_a_given_engine_stays_as_it_is(app_factory: AppFactory, database: Database) -> None:
@@ -255,11 +273,11 @@ def test_a_given_engine_stays_as_it_is(app_factory: AppFactory, database: Databa
 
     with statements(given) as sent:
         own.enqueue()
-        own.enqueue_many([(None, {"key": "k"}), None])
+        own.enqueue_many([own.using(key="k").prepare(), None])
     assert sent == []
     assert given.pool.checkedin() == 0  # nothing of Rowlock's ran on it
     with given.connect() as conn:
-        own.enqueue(connection=conn)
+        own.using(conn).enqueue()
         conn.rollback()  # it is no connection in autocommit mode
     assert app.records.counts()[0].count == 3
     given.dispose()

@@ -64,7 +64,7 @@ def test_each_job_has_a_new_context_of_its_own_application(site: Site, database:
         with first.app_context():
             for note, end in (1, db.session.commit), (2, db.session.rollback), (3, db.session.commit):
                 db.session.add(Note(id=note))
-                read.enqueue(note, connection=db.session)
+                read.using(db.session).enqueue(note)
                 end()
             assert len(site.jobs.records.list().items) == 2
         wait_until(lambda: len(seen) == 2)

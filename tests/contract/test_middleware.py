@@ -75,7 +75,7 @@ async def test_no_handler_runs_without_its_tenant(
         live.app, lambda: seen.append((tenant.get(), current_context().id)), async_handler, transactional=transactional
     )
     async with live.worker():
-        good = await live.ended(await job.aenqueue(headers={"tenant": "ann"}))
+        good = await live.ended(await job.using(headers={"tenant": "ann"}).aenqueue())
         bad = await live.ended(await job.aenqueue())
     assert seen == [("ann", good.id)]
     assert (good.state, bad.state, bad.error_class) == ("succeeded", "dead", "KeyError")

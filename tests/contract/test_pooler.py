@@ -104,12 +104,12 @@ async def test_jobs_run_through_a_transaction_pooler(pooled_app: Callable[..., A
         conn.exec_driver_sql("CREATE TABLE effect (n integer)")
     for n in range(12):  # more often than a driver runs a statement before it prepares it
         one.enqueue(Number(n))
-        await other.aenqueue(Number(n), key=f"k{n}")
-        assert not other.enqueue(Number(n), key=f"k{n}").created
+        await other.using(key=f"k{n}").aenqueue(Number(n))
+        assert not other.using(key=f"k{n}").enqueue(Number(n)).created
         both.enqueue(Number(n))
         abroad.enqueue(Number(n))
     one.enqueue_many([Number(n) for n in range(300)])
-    other.enqueue_many([(Number(n), {"key": f"m{n}"}) for n in range(300)])
+    other.enqueue_many([other.using(key=f"m{n}").prepare(Number(n)) for n in range(300)])
     async with app.worker():
         assert await all_ended(engine) == {"succeeded": 648}
         assert app.health()["status"] == "ok"
@@ -207,12 +207,12 @@ async def test_an_enqueue_waits_for_another_of_its_key_no_longer_than_its_bound(
 
     app = pooled_app(jobs, enqueue_wait_ms=200)
     with engine.begin() as conn:
-        works.enqueue(key="k", connection=conn)
+        works.using(conn, key="k").enqueue()
         with pytest.raises(EnqueueBusy):
-            works.enqueue(key="k")
+            works.using(key="k").enqueue()
         with pytest.raises(EnqueueBusy):
-            await works.aenqueue(key="k")
-    done = works.enqueue(key="k")
+            await works.using(key="k").aenqueue()
+    done = works.using(key="k").enqueue()
     assert not done.created
     assert app.records.get(done.id).state == "pending"
     await app.aclose()
@@ -343,3 +343,24 @@ async def test_a_pooler_that_nobody_declared_is_found_at_start(url: str, engine:
         async with app.worker():
             pass
     await app.aclose()
+
+
+@POSTGRESQL
+async def test_a_handlers_settings_do_not_stay_in_the_poolers_sessions(
+    pooled_app: Callable[..., App], engine: sa.Engine
+) -> None:
+    # contract: E3
+    jobs, seen = Jobs(), set[Any]()
+
+    @jobs.job(max_attempts=1, timeout=30, name="tenant", transactional=True)
+    def tenant(ctx: Context) -> None:
+        state = "SELECT current_schema(), coalesce(current_setting('shop.tenant', true), '')"
+        seen.add(tuple(ctx.connection.exec_driver_sql(state).one()))
+        ctx.connection.exec_driver_sql("SET search_path = pg_catalog; SET shop.tenant = 7")
+
+    app = pooled_app(jobs, workers=1)
+    tenant.enqueue_many([None] * (SESSIONS + 1))
+    async with app.worker():
+        assert await all_ended(engine) == {"succeeded": SESSIONS + 1}
+    await app.aclose()
+    assert seen == {("public", "")}

@@ -73,7 +73,7 @@ def work(way: str):
 def test_the_middleware_of_a_factory_runs_in_the_handler_process(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(WORK, after=FACTORY, job=JOB)
     for way in ("fine", "raise", "crash", "dead"):
-        kit.module.work.enqueue(way, headers={"tenant": "ann"})
+        kit.module.work.using(headers={"tenant": "ann"}).enqueue(way)
     kit.module.work.enqueue("fine")
     worker = kit.run("run", f"{kit.name}:create_app('t-')", "--concurrency", "1").ready(60)
     expected = [("succeeded", 1), ("dead", 2), ("succeeded", 2), ("dead", 1), ("dead", 1)]

@@ -96,6 +96,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     within_ten_times_the_bounds(found)
 
 
+@pytest.mark.rest
 def test_a_server_that_is_missing_is_left_out(tmp_path: Path) -> None:
     two = ("--database", "postgresql", "--database", "sqlite")
     done = bench(tmp_path, "--quick", *SMALL, *two, "enqueue", ROWLOCK_TEST_POSTGRES_URL=NOWHERE)
@@ -114,5 +115,5 @@ def test_servers_are_within_ten_times_the_bounds_too(tmp_path: Path, kind: str) 
         pytest.skip(done.stderr)
     found = rows(tmp_path)
     parts = {"drain", "limits", "enqueue", "latency", "claims", "schedules", "sweep", "tables", "processes", "pages"}
-    assert {row["part"] for row in found} == parts
+    assert {row["part"] for row in found} == parts | ({"notify"} if kind == "postgresql" else set())
     within_ten_times_the_bounds(found)

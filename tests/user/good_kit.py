@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import assert_type
+from typing import Any, assert_type
 
 import pytest
 from sqlalchemy import Column, Connection, Engine, MetaData, String, Table
@@ -22,7 +22,7 @@ class Publish:
 
 
 @app.job(max_attempts=5, timeout=30)
-def publish(input: Publish, ctx: Context) -> None: ...
+def publish(ctx: Context, input: Publish) -> None: ...
 
 
 @app.job(max_attempts=5, timeout=30)
@@ -34,15 +34,15 @@ def send(row: dict[str, object], ctx: Context) -> None: ...
 
 
 def test_publishes(rowlock_test: TestApp) -> None:
-    publish.enqueue(Publish(1), delay=timedelta(hours=2))
+    publish.using(delay=timedelta(hours=2)).enqueue(Publish(1))
     assert_type(rowlock_test.drain(), int)
     rowlock_test.advance(hours=2)
     rowlock_test.advance(timedelta(hours=2))
     assert_type(rowlock_test.advance(60), datetime)
     rowlock_test.drain(limit=10)
     found = rowlock_test.assert_enqueued(publish, where={"article": 1}, count=1, key="k", queue="q", state="dead")
-    assert_type(found, list[EnqueuedRecord[Publish]])
-    assert_type(rowlock_test.enqueued(publish)[0].input, Publish)
+    assert_type(found, list[EnqueuedRecord])
+    assert_type(rowlock_test.enqueued(publish)[0].arguments, dict[str, Any])
     rowlock_test.refute_enqueued(cleanup, state=State.DEAD)
     for record, exception in rowlock_test.failures:
         assert_type(record, Record)
@@ -71,8 +71,8 @@ async def test_cases(engine: Engine, aengine: AsyncEngine, connection: Connectio
 
 
 def test_the_handler_alone() -> None:
-    publish.handler(Publish(1), context(attempt=2))
-    publish.handler(Publish(1), context(publish, stop_reason=StopReason.DEADLINE))
+    publish.handler(context(attempt=2), Publish(1))
+    publish.handler(context(publish, stop_reason=StopReason.DEADLINE), Publish(1))
     send.handler({"id": 1}, context(send, id="a row's", key="accounts-7"))
     with fault("claimed", RuntimeError()):
         pass

@@ -88,7 +88,7 @@ def engine() -> sa.Engine:
 
 
 @jobs.job(name="news.publish", max_attempts=8, timeout=TIMEOUT_S, lease=LEASE_S, backoff=Backoff(base=0.1, cap=1))
-def publish(input: Publish, ctx: Context) -> None:
+def publish(ctx: Context, input: Publish) -> None:
     """Write an article's page, then note in its row which attempt did it."""
     with Session(engine()) as session:
         article = session.get_one(Article, input.article)
@@ -139,7 +139,7 @@ def _accident_happened() -> bool:
 def _end_with_the_director() -> None:
     """End this worker when the demo's own process is gone. Then the pipe between them closes."""
     os.read(0, 1)  # not through sys.stdin, whose lock a thread must not hold when the interpreter ends
-    os.kill(os.getpid(), signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)  # on Windows, os.kill would skip the signal handler
 
 
 app = App(

@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 import time
-import weakref
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -20,12 +18,17 @@ from sqlalchemy import Engine
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from rowlock.errors import MissingDriver
-from rowlock.store import engines
+from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.model.settings.url import masked
+from rowlock.store import engines, results
 from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage, translated
-from rowlock.store.engines import PoolerFound, Target
+from rowlock.store.engines import PoolerFound
+from rowlock.store.loop_engine import LoopEngine
+from rowlock.store.process_lock import ProcessLock
+from rowlock.store.result_poller import ResultPoller
 from rowlock.store.sqlite_writer import Kind, WriterStopped, WriterThread
+from rowlock.store.targets import Target, given_engines, url_of
 from rowlock.store.types import SYSTEM, Clock
 from rowlock.store.wakeups import Wakeups
 
@@ -41,7 +44,7 @@ on a connection that the parent still uses."""
 class Database(Db):
     """A database by name. Makes its engines on first use: one sync, one async for each loop, and new ones after a fork.
 
-    Arguments: `target` a URL as users write it, an `Engine` or an `AsyncEngine`; `pool` the most
+    Arguments: `target` a URL as users write it, an `Engine`, an `AsyncEngine` or both; `pool` the most
     connections of each engine (None: 5, and 10 more under load); `wait_ms` how long one of Rowlock's own
     statements waits for a lock; `pooler` whether a transaction pooler stands in between, so that the next
     transaction may be in another session; `notify` whether programs tell each other of new records. Raises
@@ -54,7 +57,7 @@ class Database(Db):
         self, name: str, target: Target, *, clock: Clock = SYSTEM, pool: int | None = None, wait_ms: int = 2_000,
         pooler: bool = False, notify: bool = False,
     ) -> None:  # fmt: skip
-        super().__init__(name, engines.url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
+        super().__init__(name, url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
         self.target = target
         self.pool = pool
         self.telemetry: Database | None = None
@@ -64,11 +67,11 @@ class Database(Db):
         self.for_handlers = 0
         """The connections of `pool` that are reserved for handlers' transactions in a worker of this process."""
         self.notify = notify
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
         self._forget()
 
     def __repr__(self) -> str:
-        return f"Database({self.name!r}, {self.url.render_as_string(hide_password=True)!r})"
+        return f"Database({self.name!r}, {masked(str(self.url))!r})"
 
     @property
     def holds_by_session(self) -> bool:
@@ -76,24 +79,42 @@ class Database(Db):
         return self.dialect.row_locks
 
     @property
+    def result_poller(self) -> ResultPoller:
+        """Serves the callers of this process that wait for a job."""
+        if self._pid != os.getpid():
+            with self._lock:
+                self._after_fork()
+        return self._result_poller
+
+    @property
+    def has_connect_listeners(self) -> bool:
+        """Whether the application's engine sets up its connections in event listeners."""
+        events: list[Any] = [engine.pool.dispatch for engine in given_engines(self.target)]
+        modules = [getattr(listener, "__module__", "") for on in events for listener in (*on.connect, *on.checkout)]
+        return any(not module.startswith(("sqlalchemy.", "opentelemetry.")) for module in modules)
+
+    @property
     def writes_alone(self) -> bool:
         """Whether nobody writes beside a handler's transaction, so that no lease is renewed meanwhile."""
         return self.dialect.one_writer
 
-    def undriven(self) -> str | None:
-        """Say which driver a worker lacks here, or return None."""
+    def undriven(self, *, is_async: bool = False) -> str | None:
+        """Say which driver is missing, or which option of the URL no driver takes. Return None if all is well."""
+        needs_url = is_async if self.dialect.one_writer else not given_engines(self.target)
         try:
-            if not (self.dialect.one_writer or isinstance(self.target, AsyncEngine)):
-                self.dialect.async_url(self.url)
-        except MissingDriver as error:
+            if needs_url:
+                self.dialect.recipe(self, is_async=is_async)
+        except (MissingDriver, UnsupportedDatabase) as error:
             return str(error)
         return None
 
     def twin(self) -> Database:
         """Return the same database with a pool of its own, for a thread whose work must not wait for another's."""
-        return Database(
+        twin = Database(
             self.name, self.target, clock=self.clock, pool=self.pool, wait_ms=self.wait_ms, pooler=self.pooler
         )
+        twin.schema, twin.build_checked = self.schema, self.build_checked
+        return twin
 
     # --- running functions of the store -------------------------------------------------------------------
 
@@ -127,9 +148,7 @@ class Database(Db):
                 try:
                     return await self._on_connection(engine, function, args, kwargs)
                 except PoolerFound:
-                    with self._lock:  # the next engine has a driver that can work through it
-                        if self._async_engines.get(loop := asyncio.get_running_loop()) is engine:
-                            self._async_engines.pop(loop)
+                    await self._dispose(engine)  # the next engine has a driver that can work through it
 
     async def _on_connection(
         self, engine: AsyncEngine, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
@@ -174,36 +193,47 @@ class Database(Db):
 
     @contextmanager
     def begin(self) -> Generator[Connection]:
-        """Open a transaction on a new connection. Commit it at the end of the block, or roll it back.
+        """Open a transaction. Commit it at the end of the block, or roll it back.
 
-        A block can last. The pool of a worker has no connection to spare for that long.
+        A block can last, and the pool of a worker has no connection to spare for that long. So blocks have a pool of
+        their own, which keeps one connection and opens more as needed.
         """
-        engine = engines.sync_engine(self, self.target, 1, for_handlers=True)
-        try:
+        with self._lock:
+            self._after_fork()
+            if self._block_engine is None:
+                self._block_engine = engines.sync_engine(self, self.target, 1, for_handlers=True)
+            engine = self._block_engine
+        with translated(self):
+            conn = engine.connect()
+        with conn, conn.begin() as transaction:
+            yield conn
             with translated(self):
-                conn = engine.connect()
-            with conn, conn.begin() as transaction:
-                yield conn
-                with translated(self):
-                    transaction.commit()
-        finally:
-            engine.dispose()
+                transaction.commit()
 
     @asynccontextmanager
     async def abegin(self) -> AsyncGenerator[AsyncConnection]:
         """`begin` for coroutines. On SQLite this needs an async driver."""
-        engine = engines.async_engine(self, self.target, 1, for_handlers=True)
-        conn = engine.connect()
+        engine = self.async_engine(for_blocks=True)
+        with translated(self):
+            try:
+                conn = await engine.connect()
+            except PoolerFound:
+                await self._dispose(engine)
+                conn = await self.async_engine(for_blocks=True).connect()
         try:
-            with translated(self):
-                await conn.start()
             async with conn.begin() as transaction:
                 yield conn
                 with translated(self):
                     await transaction.commit()
         finally:
+            if not self._pools_async_blocks:
+                await conn.invalidate()
             await conn.close()
-            await engine.dispose()
+
+    @property
+    def _pools_async_blocks(self) -> bool:
+        # SQLite has no login to save, and the thread of an open aiosqlite connection can keep the process from ending.
+        return not self.dialect.one_writer
 
     # --- engines ------------------------------------------------------------------------------------------
 
@@ -215,36 +245,43 @@ class Database(Db):
                 self._engine = engines.sync_engine(self, self.target, self._most())
             return self._engine
 
-    def async_engine(self) -> AsyncEngine:
+    def async_engine(self, *, for_blocks: bool = False) -> AsyncEngine:
         """Return the async engine of the running loop: a connection never crosses loops."""
         loop = asyncio.get_running_loop()
         with self._lock:
             self._after_fork()
-            engine = self._async_engines.get(loop)
-            if engine is None:
-                for old in [old for old in self._async_engines if old.is_closed()]:
-                    self._async_engines.pop(old).sync_engine.dispose(close=False)
-                engine = self._async_engines[loop] = engines.async_engine(self, self.target, self._most())
-            return engine
+            if (loop, for_blocks) not in self._async_engines:
+                for old in [old for old in self._async_engines if old[0].is_closed()]:
+                    self._async_engines.pop(old).engine.sync_engine.dispose(close=False)
+                most = 1 if for_blocks else self._most()
+                engine = engines.async_engine(self, self.target, most, for_handlers=for_blocks)
+                self._async_engines[loop, for_blocks] = LoopEngine(engine)
+            return self._async_engines[loop, for_blocks].engine
 
     def close(self) -> None:
         """Close every connection of this process that needs no event loop. The next use opens new ones."""
         with self._lock:
             self._after_fork()
-            engine, self._engine = self._engine, None
+            closing, self._engine, self._block_engine = (self._engine, self._block_engine), None, None
             writer, self._writer = self._writer, None
         if writer is not None:
             writer.stop()
-        if engine is not None:
+        for engine in filter(None, closing):
             engine.dispose()
 
     async def aclose(self) -> None:
         """Close the connections of the running loop, too."""
-        with self._lock:
-            engine = self._async_engines.pop(asyncio.get_running_loop(), None)
-        if engine is not None:
-            await engine.dispose()
+        await self._dispose()
         self.close()
+
+    async def _dispose(self, only: AsyncEngine | None = None) -> None:
+        """Close and forget the engines of the running loop, or `only` one of them."""
+        loop = asyncio.get_running_loop()
+        with self._lock:
+            keys = [key for key, each in self._async_engines.items() if key[0] is loop and only in (None, each.engine)]
+            closing = [self._async_engines.pop(key) for key in keys]
+        for each in closing:
+            await each.dispose()
 
     def _most(self) -> int | None:
         """Return the most connections of each engine, without those that handlers have for themselves."""
@@ -259,15 +296,15 @@ class Database(Db):
 
     def _after_fork(self) -> None:
         if self._pid != os.getpid():
-            _INHERITED.extend([self._engine, *self._async_engines.values()])
+            _INHERITED.extend([self._engine, self._block_engine, *self._async_engines.values()])
             self._forget()
 
     def _forget(self) -> None:
-        self._pid = os.getpid()
         self._engine: Engine | None = None
-        self._async_engines: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, AsyncEngine] = (
-            weakref.WeakKeyDictionary()
-        )
+        self._block_engine: Engine | None = None
+        self._async_engines: dict[tuple[asyncio.AbstractEventLoop, bool], LoopEngine] = {}
         self._writer: WriterThread | None = None
         self.wakeups = Wakeups()
+        self._result_poller = ResultPoller(lambda ids: self.run(results.find_many, ids))
         self.trusted_from = 0.0
+        self._pid = os.getpid()

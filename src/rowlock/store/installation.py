@@ -38,6 +38,7 @@ def leads_to(conn: Connection, db: Database) -> bool:
     """
     if not _same_kind(conn, db):  # its tables could not even be looked for
         raise _wrong(conn, db)
+    db.dialect.check_callers_driver(conn)
     return db.installation is not None and _sees(conn, db)
 
 
@@ -57,15 +58,16 @@ def _sees(conn: Connection, db: Database) -> bool:
 
 def _installation(conn: Connection, db: Database) -> str:
     """Return the installation that the connection leads to. Each transaction looks, as a session can be moved."""
-    seen: _Seen | None = conn.info.get(SEEN)
+    by_schema: dict[str | None, _Seen] = conn.info.setdefault(SEEN, {})
+    seen = by_schema.get(db.schema)
     transaction = conn.get_transaction()
     if seen is not None and transaction is not None and seen.transaction() is transaction:
         return seen.installation
-    place = db.dialect.place(conn)
+    place = db.dialect.place(conn, db)
     installation = seen.installation if seen and seen.place == place else migrations.verify(conn, db)
     transaction = conn.get_transaction()
     if transaction is not None:
-        conn.info[SEEN] = _Seen(weakref.ref(transaction), place, installation)
+        by_schema[db.schema] = _Seen(weakref.ref(transaction), place, installation)
     return installation
 
 
@@ -77,7 +79,8 @@ def _same_kind(conn: Connection, db: Database) -> bool:
 def _wrong(conn: Connection, db: Database) -> WrongDatabase:
     return WrongDatabase(
         f"the connection ({_address(conn.engine.url)}) leads to another database or schema than {db.name!r} "
-        f"({_address(db.url)}), where these records are; nothing was written: {db.wrong_database_advice}"
+        f"({_address(db.url)}), where these records are; nothing was written: {db.wrong_database_advice}. "
+        f"If your sessions switch between schemas, set database.{db.name}.schema"
     )
 
 

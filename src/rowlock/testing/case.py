@@ -8,12 +8,11 @@ from contextlib import ExitStack, contextmanager
 from datetime import datetime, timedelta
 from typing import Any, Literal, NamedTuple, Self, TypeVar, Unpack
 
-from sqlalchemy import Connection, Engine, create_engine
+from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import URL
 
 from rowlock.admin.limits import Limits
 from rowlock.admin.records import Records
-from rowlock.admin.results import until_settled
 from rowlock.admin.schedules import Schedules
 from rowlock.app import App
 from rowlock.errors import KitError, KitTypeError, KitValueError, MissingDriver
@@ -27,6 +26,7 @@ from rowlock.store import schedules
 from rowlock.store.admin import records
 from rowlock.store.admin.records import Record
 from rowlock.store.database import Database
+from rowlock.store.engines import plain_engine
 from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
 from rowlock.testing.clock import REFUSALS, Parts, StandingClock
@@ -37,7 +37,6 @@ from rowlock.testing.work import AtWork
 from rowlock.worker.registry import jobs_of
 from rowlock.worker.worker import Worker
 
-In = TypeVar("In")
 T = TypeVar("T")
 
 MOST = 10_000
@@ -106,8 +105,9 @@ class TestApp:
         if self._open is not None:
             raise KitError("this case is open already; make a second TestApp for a second case")
         with ExitStack() as ending:
-            databases = make_databases(routing.names_of(self.app), self._given, Clock(self._clock.now), ending)
-            self._open = routing.OpenCase(self.app, databases, self, self._pause)
+            schemas = {name: entry.schema for name, entry in self.app.settings.database.items()}
+            databases = make_databases(routing.names_of(self.app), self._given, Clock(self._clock.now), ending, schemas)
+            self._open = routing.OpenCase(self.app, databases, self, lambda: None if self._draining else self)
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)
             self._ending = ending.pop_all()
@@ -159,7 +159,7 @@ class TestApp:
         engine = self._engines.get(db.name)
         if engine is None:
             db.engine()  # makes the file and its tables
-            engine = self._engines[db.name] = create_engine(db.dialect.sync_url(db.url))
+            engine = self._engines[db.name] = plain_engine(db, db.target)
             self._ending.callback(engine.dispose)
         return engine
 
@@ -267,17 +267,17 @@ class TestApp:
                 raise AssertionError(said) from new[0].exception
             error.add_note(said)
 
-    def enqueued(self, job: Job[In, Any]) -> list[EnqueuedRecord[In]]:
-        """Return all records of a job in the order of their enqueueing. Each has its `input` and its `record`."""
+    def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedRecord]:
+        """Return all records of a job in the order of their enqueueing. Each has its `arguments` and its `record`."""
         return finding.of_job(self._of(job), job)
 
     def assert_enqueued(
-        self, job: Job[In, Any], *, where: Mapping[str, Any] | None = None, count: int | None = None,
+        self, job: Job[Any, Any], *, where: Mapping[str, Any] | None = None, count: int | None = None,
         key: str | None = None, queue: str | None = None, state: State | str | None = None,
-    ) -> list[EnqueuedRecord[In]]:  # fmt: skip
+    ) -> list[EnqueuedRecord]:  # fmt: skip
         """Assert that records of the job match, and return them: `count` of them, or at least one.
 
-        `where` names fields of the input and their values. Records in every state count, also those that have already
+        `where` names arguments, or fields of the first one. Records in every state count, also those that have already
         run, unless `state` is given. The message of the AssertionError shows the closest records.
         """
         db, wanted = self._of(job), finding.wanted(job, where, key, queue, state)
@@ -322,17 +322,11 @@ class TestApp:
             raise KitValueError(f"job {job.name!r} is not one of this application; include its group")
         return self._one(job.database)
 
-    def _may_drain(self, limit: int) -> None:
+    def _may_drain(self, limit: int, only: Job[Any, Any] | None, with_schedules: bool) -> None:
         check_int(limit, what="limit", low=1, high=MOST, refuse=REFUSALS)
         self._opened()
         if self._draining:
             raise KitError("this case is being drained already, or has a worker; that runs what handlers enqueue, too")
-
-    async def _pause(self, seconds: float, settled: asyncio.Event) -> bool:
-        """Run what is due, in place of the worker that a result is waited for. Return whether there was anything."""
-        if self._draining:  # a handler waits, or a test with a real worker
-            return await until_settled(seconds, settled)
-        return await self.adrain() > 0
 
     async def _drain(self, limit: int, only: Job[Any, Any] | None, with_schedules: bool) -> int:
         routing.make_current(self._opened())

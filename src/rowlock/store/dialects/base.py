@@ -8,17 +8,19 @@ from __future__ import annotations
 import hashlib
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, Executable, literal, text
 from sqlalchemy.engine import URL, Connection
 
 from rowlock.store.dialects.ddl import Ddl
+from rowlock.store.dialects.online_ddl import OnlineDdl
+from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.dialects.time_columns import AS_STORED, TimeColumns
 from rowlock.store.types import (
     IS_SUSPECT,
@@ -46,6 +48,17 @@ LONGEST_TURN_S = 10
 """How long a worker that stands still while it judges locks and limits can keep others from that."""
 
 
+CONNECT_TIMEOUT_S = 10
+
+
+class EngineRecipe(NamedTuple):
+    """The arguments of `create_engine` for one driver, and a listener for its `do_connect` event."""
+
+    url: URL
+    connect_args: dict[str, Any]
+    do_connect: Callable[..., Any] | None = None
+
+
 class Dialect(ABC):
     """The hooks for one kind of database. Each process has one instance, which keeps no state of a connection."""
 
@@ -54,9 +67,12 @@ class Dialect(ABC):
     max_batch: ClassVar[int]
     """The most records that one statement can name."""
     transactional_ddl: ClassVar[bool]
+    online_ddl: ClassVar[OnlineDdl] = OnlineDdl()
     definitions: ClassVar[Ddl]
     one_writer: ClassVar[bool] = False
     """One transaction at a time can write, so Rowlock's async work shares one thread and its transactions."""
+    begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
+    """Begins a transaction whose reads all see the same moment, and that holds no writer up."""
     begin: ClassVar[str] = "BEGIN"
     aging: ClassVar[TimeColumns] = TimeColumns()  # how retention meets tables of any shape
     name_hash: ClassVar[str | None] = None  # of a cursor: its column, where names are too long for an index
@@ -66,16 +82,18 @@ class Dialect(ABC):
 
     # --- connecting ---------------------------------------------------------------------------------------
 
-    @abstractmethod
-    def sync_url(self, url: URL) -> URL:
-        """Return the URL with the sync driver. Raises `MissingDriver`."""
+    drivers: ClassVar[tuple[str, ...]]
+    """The drivers that the application's engine may use, by SQLAlchemy's names."""
 
     @abstractmethod
-    def async_url(self, url: URL) -> URL:
-        """Return the URL with the async driver. Raises `MissingDriver`."""
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        """Return how to create an engine for `db.url`. Raises `MissingDriver` and `UnsupportedDatabase`.
 
-    @abstractmethod
-    def connect_args(self, *, is_async: bool, wait_ms: int) -> dict[str, Any]: ...
+        Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
+        """
+
+    def check_callers_driver(self, conn: Connection) -> None:  # noqa: B027 - most have no such driver
+        """Raise `UnsupportedDatabase` if the driver of a caller's connection can't send Rowlock's statements."""
 
     def meet(self, connection: Any) -> str:
         """Return the name of the dialect that the server behind a new connection speaks.
@@ -111,8 +129,8 @@ class Dialect(ABC):
     handler_session: ClassVar[str | None] = None
     """The first statement of a handler's transaction behind a pooler: settings that its session can't be given."""
 
-    def begin_pooled(self, wait_ms: int) -> str:
-        """Return BEGIN with the settings of `on_connect`, for one transaction behind a pooler, in one round trip."""
+    def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
+        """Begin a transaction behind a pooler, with the settings of `on_connect`."""
         raise NotImplementedError
 
     def cluster(self, conn: Connection) -> str | None:
@@ -124,7 +142,7 @@ class Dialect(ABC):
     has_signals: ClassVar[bool] = False
     """Whether a worker can hear that other processes have enqueued. Elsewhere it finds out by looking."""
 
-    def signals(self, connection: Any) -> Signals:
+    def signals(self, connection: Any, db: DbLike) -> Signals:
         """Begin to listen on a connection of the driver's that is for nothing else."""
         raise NotImplementedError
 
@@ -204,6 +222,9 @@ class Dialect(ABC):
     @abstractmethod
     def claim_ids(self, conn: Connection, db: DbLike, source: Source, ids: Sequence[int]) -> list[Claimed]:
         """Take ownership of those of these records that are still due. Skip what others have locked."""
+
+    def lock_turn(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - with one writer, any write does it
+        """Take the lock of `in_turn` in an open transaction, without changing a setting of the session."""
 
     @abstractmethod
     def in_turn(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
@@ -316,7 +337,7 @@ class Dialect(ABC):
         """
         yield
 
-    def place(self, conn: Connection) -> object:
+    def place(self, conn: Connection, db: DbLike) -> object:
         """Return a value that changes if a caller's session leads to other tables than before. One cheap read."""
         return None
 
@@ -395,6 +416,8 @@ class Dialect(ABC):
 
     # --- sessions -------------------------------------------------------------------------------------------
 
+    session_state: ClassVar[type[SessionState]] = SessionState
+
     def session_id(self, conn: Connection) -> Any:
         """Return an identifier of the connection's session that no other session ever has."""
         return 0
@@ -423,15 +446,33 @@ class Dialect(ABC):
 
     # --- schema -------------------------------------------------------------------------------------------
 
+    has_schemas: ClassVar[bool] = True
+
+    def in_schema(self, db: DbLike, name: str) -> str:
+        """Return the name of one of Rowlock's objects, qualified if the database has a schema."""
+        return name if db.schema is None else f"{self.quoted(db.schema)}.{name}"
+
+    def test_schema(self, url: URL, schema: str | None) -> str | None:
+        """Return the schema that stands in for the configured one in the test database at `url`."""
+        return schema if self.has_schemas else None
+
     @abstractmethod
-    def has_table(self, conn: Connection, table: str) -> bool:
+    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+        """Return the id that the table's next row gets, or None if this user can't see it."""
+
+    @abstractmethod
+    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+        """Make the table's next id greater than `highest`."""
+
+    @abstractmethod
+    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
         """Return whether the table exists. Never fails the caller's transaction."""
 
     @abstractmethod
-    def lock_migration(self, conn: Connection) -> None:
+    def lock_migration(self, conn: Connection, db: DbLike) -> None:
         """Wait until no other process migrates this database, and lock it until the transaction or session ends."""
 
-    def unlock_migration(self, conn: Connection) -> None:  # noqa: B027 - most need none
+    def unlock_migration(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - most need none
         """Release the migration lock if the session holds it."""
 
     # --- errors -------------------------------------------------------------------------------------------

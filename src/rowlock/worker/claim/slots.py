@@ -191,7 +191,7 @@ class Slots:
             attempt.task = asyncio.Task(self.processes.run(attempt), loop=self.resources.loop, name=plan.name)
             self.running[attempt.token] = attempt
             return
-        attempt.arguments = plan.arguments(value, attempt.context() if plan.wants else None)
+        attempt.arguments = (value, attempt.context() if plan.wants else None)
         run = TransactionalRun(attempt, self.transactions) if plan.transactional else attempt
         if plan.is_async:
             # Not by the loop's task factory, which is for tasks that handlers start.
@@ -260,8 +260,8 @@ class Slots:
         if (headers := attempt.record.headers) is not None and HEADER in str(headers):
             self.on_member()
         attempt.series.settled[outcome] += 1
-        if attempt.id in self.db.wakeups.awaited:
-            self.db.wakeups.settled(attempt.id)
+        if attempt.id in self.db.result_poller.awaited:
+            self.db.result_poller.settled(attempt.id)
         if self.resources.tell_settled:
             self._tell("settled", attempt, outcome, state=state)
         if state is State.BLOCKED:

@@ -35,7 +35,7 @@ from rowlock.worker.application import Program
 from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Progressed, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Progressed, Setup, Stop
 from rowlock.worker.memory import memory_mb
 
 GUARD_S = 2.0
@@ -104,11 +104,11 @@ class Handlers:
         record = SimpleNamespace(job=call.record_job, id=context.id)
         here: Any = SimpleNamespace(record=record, transaction=None, ended=None, context=lambda: context)
         current.set(here)
-        handler = job.handler if job.kept_result is None else job.kept_result.kept_from(job.handler, result_max)
+        job.knows(call.fingerprint, call.schemas)  # compares the schema, as the worker has
         value = job.decode(call.fingerprint, call.payload)
 
         def run() -> object:
-            context.answer = handler(*job.arguments(value, context))
+            context.answer = job.caller(result_max)(value, context)
             return context.answer
 
         answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
@@ -126,6 +126,8 @@ class Handlers:
                     case Stop(reason):
                         if self._context is not None:
                             self._context._stop(reason)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+                    case Ping():
+                        self._send(Ended())
                     case Flush() as flush:
                         self._calls.put(flush)
                     case call:

@@ -12,13 +12,12 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.cron.schedule import due_at, floor_minute
 from rowlock.model.job import Job
-from rowlock.model.settlement import State
 from rowlock.store import schedules
 from rowlock.store.schedules import Look, Made
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import log
-from rowlock.worker.monitoring.events import Event, Events
+from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.metrics import Meter
 
 if TYPE_CHECKING:
@@ -116,7 +115,9 @@ class Scheduler(Service):
             if self._is_draining():
                 break
             try:
-                made = await self.ask(self.db.arun(schedules.materialise, job, look, _hit_fault))
+                made = await self.ask(
+                    self.db.arun(schedules.materialise, job, look, _hit_fault, self._events.enqueuing)
+                )
             except DBAPIError as error:
                 if not self.db.dialect.is_statement_fault(error):
                     raise
@@ -137,13 +138,8 @@ class Scheduler(Service):
         if made.skipped:
             log.info("job %r: %d runs since %s are skipped, because the previous one hasn't ended",
                      job.name, made.skipped, since)  # fmt: skip
-        if made.ids:
-            self._meter.enqueued(job.queue, job.name, len(made.ids), 0)
-            if self._events.wanted("enqueued"):
-                for id_ in made.ids:
-                    self._events.tell(
-                        Event("enqueued", id_, job.name, job.queue, state=State.PENDING, database=self.db.name)
-                    )
+        if made.enqueued:
+            self._events.enqueued(self._meter, job.name, self.db.name, made.requests, made.enqueued)
             self._on_made({job.queue})
 
 

@@ -1,0 +1,219 @@
+"""Named migrations of tables that are in use, the DDL as a script, and the tables of earlier builds (S1)."""
+
+from __future__ import annotations
+
+import re
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App
+from rowlock.errors import NotMigrated, SchemaTooNew
+from rowlock.store import migrations
+from rowlock.store.database import Database as Store
+from rowlock.store.dialects.ddl import Index
+from rowlock.store.migrations.migration import (
+    AddColumn,
+    Backfill,
+    CreateIndex,
+    DropColumn,
+    DropIndex,
+    DropTable,
+    Migration,
+)
+from support.cli import commands
+from support.databases import Database
+from support.forks import KILLED, die_after, ended, forked
+from support.waiting import BOUND, in_threads, wait_until
+
+pytestmark = [pytest.mark.rest, pytest.mark.core]
+JOB = "rowlock_job"
+STEPS = (
+    AddColumn(JOB, sa.Column("weight", sa.Integer)),
+    Backfill(JOB, "weight = legacy + id", "weight IS NULL", batch_size=3),
+    CreateIndex(Index(JOB, "weight", "weight")),
+    DropIndex(JOB, "rowlock_job_legacy"),
+    DropColumn(JOB, "legacy"),
+    DropTable("rowlock_legacy"),
+)
+
+
+def run(engine: sa.Engine, *statements: str) -> list[Any]:
+    with engine.begin() as conn:
+        results = [conn.execute(sa.text(statement.replace(":", r"\:"))) for statement in statements]
+        return [tuple(row) for row in results[-1]] if results[-1].returns_rows else []
+
+
+def migrate(database: Database, prepare: Callable[[sa.Engine], object] = id) -> list[str]:
+    with closing(Store("default", database.url, wait_ms=20_000)) as store:
+        prepare(store.engine())
+        return store.run(migrations.migrate)
+
+
+@pytest.fixture
+def release(app: App, ping: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Five jobs in an older version's tables. `release(migration)` makes this a version with one more migration."""
+    run(
+        engine,
+        "ALTER TABLE rowlock_job ADD COLUMN legacy integer DEFAULT 100",
+        "CREATE INDEX rowlock_job_legacy ON rowlock_job (legacy)",
+        "CREATE TABLE rowlock_legacy (id integer)",
+    )
+    ping.enqueue_many([None] * 5)
+    return lambda migration: monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, migration))
+
+
+def assert_migrated(engine: sa.Engine) -> None:
+    inspector = sa.inspect(engine)
+    names = {each["name"] for each in (*inspector.get_columns(JOB), *inspector.get_indexes(JOB))}
+    assert "rowlock_job_weight" in names
+    assert not [name for name in (*names, *inspector.get_table_names()) if "legacy" in str(name)]
+    assert run(engine, "SELECT weight - id FROM rowlock_job ORDER BY id LIMIT 5") == [(100,)] * 5
+    if engine.name == "postgresql":
+        assert run(engine, "SELECT 1 FROM pg_index WHERE NOT indisvalid") == []
+
+
+def test_a_migration_runs_once(app: App, database: Database, engine: sa.Engine, release: Any) -> None:
+    # contract: S1
+    db = app.databases["default"]
+    release(Migration("weights", STEPS))
+    with pytest.raises(NotMigrated, match="'weights'"):
+        db.run(migrations.verify)
+    assert "migration weights is missing" in db.run(migrations.check)[0]
+    assert sorted(in_threads(*[lambda: migrate(database)] * 3)) == [[], [], ["migration weights"]]
+    assert_migrated(engine)
+    assert db.run(migrations.check) == []
+
+
+def test_a_migration_survives_a_kill_after_each_statement(
+    app: App, database: Database, engine: sa.Engine, release: Any
+) -> None:
+    # contract: S1
+    release(Migration("weights", STEPS))
+    app.close()
+    engine.dispose()
+    for statement in (
+        "ADD COLUMN",
+        "BETWEEN 1 ",
+        "BETWEEN 4 ",
+        "CREATE INDEX",
+        "DROP.*job_legacy",
+        "DROP COL",
+        "DROP TAB",
+    ):
+        assert ended(forked(lambda at=statement: migrate(database, lambda own: die_after(own, at)))) == KILLED
+    assert migrate(database) == ["migration weights"]
+    assert_migrated(engine)
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: on SQLite, an open transaction blocks enqueues")
+def test_enqueues_pass_a_step_that_waits_for_an_open_transaction(
+    ping: Any, database: Database, engine: sa.Engine, release: Any
+) -> None:
+    # contract: S1
+    waiting = "SELECT 1 FROM information_schema.processlist WHERE db = DATABASE() AND state LIKE '%metadata lock'"
+    is_waiting = database.waiting if engine.name == "postgresql" else lambda: run(engine, waiting)
+    for number, step in enumerate(STEPS):
+        with ThreadPoolExecutor() as threads, engine.begin() as slow:
+            ping.using(slow).enqueue()
+            release(Migration(f"step {number}", [step]))
+            migrating = threads.submit(migrate, database)
+            if not isinstance(step, Backfill | DropTable):
+                wait_until(is_waiting)
+                assert threads.submit(ping.enqueue).result(BOUND).created
+                assert not migrating.done()
+        assert migrating.result() == [f"migration step {number}"]
+    assert_migrated(engine)
+
+
+def test_enqueues_go_on_during_a_backfill(ping: Any, database: Database, engine: sa.Engine, release: Any) -> None:
+    # contract: S1
+    release(Migration("weights", STEPS))
+    updated, filled = threading.Event(), list[Any]()
+
+    def between_batches(conn: sa.Connection, _cursor: object, statement: str, *_: object) -> None:
+        if updated.is_set() and not filled and not conn.info.get("rowlock_transaction"):
+            assert ping.enqueue().created
+            filled.extend(run(engine, "SELECT count(weight) FROM rowlock_job"))
+        if statement.startswith("UPDATE rowlock_job"):
+            updated.set()
+
+    migrate(database, lambda own: sa.event.listen(own, "before_cursor_execute", between_batches))
+    assert filled == [(3,)]
+    assert run(engine, "SELECT count(weight) FROM rowlock_job") == [(6,)]
+
+
+async def test_an_older_version_goes_on_unless_a_migration_breaks_it(
+    app: App, release: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: S1
+    db, older = app.databases["default"], migrations.MIGRATIONS
+    release(Migration("weights", STEPS[:3]))
+    assert await app.amigrate() == {"default": ["migration weights"]}
+    await app.aclose()
+    monkeypatch.setattr(migrations, "MIGRATIONS", older)
+    db.run(migrations.verify)
+    assert db.run(migrations.migrate) == []
+    release(Migration("cleanup", STEPS[3:], breaking=True))
+    app.migrate()
+    monkeypatch.setattr(migrations, "MIGRATIONS", older)
+    for function in (migrations.verify, migrations.migrate):
+        with pytest.raises(SchemaTooNew, match=r"'cleanup'.*upgrade the rowlock package"):
+            db.run(function)
+
+
+async def test_an_earlier_build_is_refused_and_left_untouched(
+    app_factory: Callable[..., App], engine: sa.Engine
+) -> None:
+    # contract: S1
+    run(
+        engine,
+        "CREATE TABLE rowlock_meta (name varchar(64) PRIMARY KEY, value varchar(255))",
+        "INSERT INTO rowlock_meta VALUES ('installation', 'a'), ('level', '16'), ('oldest', '1')",
+    )
+    app = app_factory(migrate=False)
+
+    @app.job(max_attempts=1, timeout=1, name="j")
+    def job() -> None: ...
+
+    for call in (app.migrate, job.enqueue, lambda: app.queues.pause("default")):
+        with pytest.raises(NotMigrated, match=r"earlier build.*nothing was changed"):
+            call()
+    for acall in (job.aenqueue, app.worker().__aenter__):
+        with pytest.raises(NotMigrated, match="earlier build"):
+            await acall()
+    await app.aclose()
+    assert sa.inspect(engine).get_table_names() == ["rowlock_meta"]
+    assert len(run(engine, "SELECT * FROM rowlock_meta")) == 3
+
+
+def test_the_printed_ddl_yields_a_working_database(
+    app_factory: Callable[..., App], database: Database, engine: sa.Engine, tmp_path: Path,
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch,
+) -> None:  # fmt: skip
+    # contract: S1
+    schema = {"schema": "Jobs"} if engine.name == "postgresql" else {}
+    settings = {"database": {"default": {"url": database.url, "auto_migrate": False, **schema}}}
+    (tmp_path / "printed.py").write_text(f"from rowlock import App\napp = App(settings={settings!r})\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(migrations, "MIGRATIONS", (*migrations.MIGRATIONS, Migration("not for new ones", STEPS)))
+    with commands(capsys, tmp_path) as cli:
+        assert "--sql" in cli("migrate", "printed:app", "--sql", "--check").sentence
+        run(engine, *re.findall(r"([^;]+);", cli("migrate", "printed:app", "--sql").out))
+        assert cli("migrate", "printed:app", "--check").code == 0
+    app, ran = app_factory(migrate=False, settings=settings), threading.Event()
+
+    @app.job(max_attempts=1, timeout=30, name="j")
+    def job() -> None:
+        ran.set()
+
+    job.enqueue()
+    with app.worker_thread():
+        assert ran.wait(BOUND)
+    assert app.migrate() == {"default": []}
