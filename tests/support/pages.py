@@ -96,7 +96,8 @@ class Page:
     def __init__(self, path: Path) -> None:
         self.path = path
         # A module, so that annotations of classes that the page declares can be resolved.
-        self.module = ModuleType(re.sub(r"\W", "_", path.stem.lower()))
+        # The prefix keeps flask.md from hiding the package flask.
+        self.module = ModuleType(re.sub(r"\W", "_", f"page_{path.stem.lower()}"))
         sys.modules[self.module.__name__] = self.module
         self.env = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 

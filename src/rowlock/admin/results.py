@@ -6,13 +6,13 @@ import asyncio
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
-from datetime import timedelta
 from typing import Any
 
 from rowlock.admin.filters import checked_id, checked_timeout
 from rowlock.admin.records import Records
 from rowlock.databases import pick
 from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
+from rowlock.model.durations import Duration
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.store.admin.explain import Explanation
@@ -38,14 +38,14 @@ class Results:
         db = self._database(job, id)
         return self._answer(db, job, id, db.run(find, id), explain=True)
 
-    async def wait(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
+    async def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
         """Wait until the job has ended, and return its result. See `Job.wait`."""
         timeout_s = checked_timeout(timeout).total_seconds()
         with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
             return await asyncio.wait_for(asyncio.wrap_future(answer), timeout_s + GRACE_S)
         raise _no_answer(job, id)
 
-    def wait_sync(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
+    def wait_sync(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
         """`wait` for code without an event loop."""
         timeout_s = checked_timeout(timeout).total_seconds()
         with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):

@@ -22,7 +22,7 @@ from rowlock.errors import (
 from rowlock.model.backoff import Backoff
 from rowlock.model.batches import Batch, BatchEnded
 from rowlock.model.cron.schedule import Schedule
-from rowlock.model.durations import whole_ms
+from rowlock.model.durations import Duration, whole_ms
 from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
 from rowlock.model.job_options import AttemptLimits, Policy
 from rowlock.model.limits import Limit, Template, fill
@@ -61,7 +61,7 @@ class Results(Protocol):
         """Return the result of one record."""
         ...
 
-    def wait(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Awaitable[Any]:
+    def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Awaitable[Any]:
         """Wait until the record has ended, then `get`."""
         ...
 
@@ -548,11 +548,11 @@ class Job(ConfiguredJob[P], Generic[P, H]):
 
     @overload
     async def wait(
-        self: Job[Any, Callable[..., Coroutine[Any, Any, Out | AnyOutcome]]], id: int, *, timeout: timedelta | float
+        self: Job[Any, Callable[..., Coroutine[Any, Any, Out | AnyOutcome]]], id: int, *, timeout: Duration
     ) -> Out: ...
     @overload
-    async def wait(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: timedelta | float) -> Out: ...
-    async def wait(self, id: int, *, timeout: timedelta | float) -> Any:
+    async def wait(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: Duration) -> Out: ...
+    async def wait(self, id: int, *, timeout: Duration) -> Any:
         """Wait until a record of this job has ended, at most `timeout`, and return what `result` returns.
 
         The record must be committed. If a worker of this process runs it, this returns at once when it has ended. Else

@@ -197,14 +197,14 @@ def broke_off(db: Db, error: BaseException | None, *, disconnected: bool) -> boo
 
 def where(db: Db) -> str:
     """Return a database's address for a message, with all its hosts, and without user and password."""
-    return address(db.url)
+    return address(db.url, db.schema)
 
 
-def address(url: URL) -> str:
+def address(url: URL, schema: str | None) -> str:
     """Return the same for a URL."""
     others = url.query.get("host", ())
     hosts = [others] if isinstance(others, str) else [*others]
     if url.host:
         hosts.insert(0, f"{url.host}:{url.port}" if url.port else url.host)
-    schema = "" if db.schema is None else f", schema {db.schema}"
-    return f"{url.get_backend_name()}://{','.join(hosts)}/{url.database or ''}{schema}"
+    within = "" if schema is None else f", schema {schema}"
+    return f"{url.get_backend_name()}://{','.join(hosts)}/{url.database or ''}{within}"

@@ -79,13 +79,13 @@ def _same_kind(conn: Connection, db: Database) -> bool:
 def _wrong(conn: Connection, db: Database) -> WrongDatabase:
     return WrongDatabase(
         f"the connection ({_address(conn.engine.url)}) leads to another database or schema than {db.name!r} "
-        f"({_address(db.url)}), where these records are; nothing was written: {db.wrong_database_advice}. "
+        f"({_address(db.url, db.schema)}), where these records are; nothing was written: {db.wrong_database_advice}. "
         f"If your sessions switch between schemas, set database.{db.name}.schema"
     )
 
 
-def _address(url: URL) -> str:
+def _address(url: URL, schema: str | None = None) -> str:
     """Return the address with a file's full path: frameworks resolve a relative one against different folders."""
     if dialect_for(url).one_writer and url.database and not url.database.startswith((":", "file:")):
         url = url.set(database=str(Path(url.database).absolute()))
-    return address(url)
+    return address(url, schema)

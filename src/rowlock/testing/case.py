@@ -322,7 +322,7 @@ class TestApp:
             raise KitValueError(f"job {job.name!r} is not one of this application; include its group")
         return self._one(job.database)
 
-    def _may_drain(self, limit: int, only: Job[Any, Any] | None, with_schedules: bool) -> None:
+    def _may_drain(self, limit: int) -> None:
         check_int(limit, what="limit", low=1, high=MOST, refuse=REFUSALS)
         self._opened()
         if self._draining:

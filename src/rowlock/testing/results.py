@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import timedelta
 from time import monotonic
 from typing import Any, Protocol
 
 from rowlock.admin.filters import checked_timeout
 from rowlock.admin.results import Results
 from rowlock.errors import NotFinished
+from rowlock.model.durations import Duration
 from rowlock.model.job import Job
 from rowlock.worker.application import Program
 
@@ -33,7 +33,7 @@ class CaseResults(Results):
         super().__init__(program)
         self._idle_case = idle_case
 
-    async def wait(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
+    async def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
         """Drain until the job has ended, or nothing is due."""
         deadline = monotonic() + checked_timeout(timeout).total_seconds()
         while (case := self._idle_case()) is not None:
@@ -41,7 +41,7 @@ class CaseResults(Results):
                 return self.get(job, id)
         return await super().wait(job, id, timeout)
 
-    def wait_sync(self, job: Job[Any, Any], id: int, timeout: timedelta | float) -> Any:
+    def wait_sync(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
         """`wait` for code without an event loop."""
         deadline = monotonic() + checked_timeout(timeout).total_seconds()
         while (case := self._idle_case()) is not None:
