@@ -39,6 +39,9 @@ nav:
   - Guides:
       - Connect to your database: connecting.md
       - Enqueue in your transaction: transactions.md
+      - Flask: flask.md
+      - FastAPI: fastapi.md
+      - Middleware: middleware.md
       - See what your jobs do: dashboard.md
       - Find out why a job failed: failures.md
       - Retry, time out, give up: retries.md
@@ -53,8 +56,9 @@ nav:
       - Deploy: deployment.md
       - Schemas, tenants and copies: schemas.md
       - Log and get alerted: monitoring.md
+      - Sentry: sentry.md
       - Use a table that you already have: queue-tables.md
-      - Send to a broker or a web hook: outbox.md
+      - Send to a broker or a webhook: outbox.md
       - Delete old rows: retention.md
   - Coming from:
       - Celery: from-celery.md

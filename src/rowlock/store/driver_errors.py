@@ -9,6 +9,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from sqlalchemy.engine import URL
 from sqlalchemy.exc import (
     DBAPIError,
     InterfaceError,
@@ -196,10 +197,14 @@ def broke_off(db: Db, error: BaseException | None, *, disconnected: bool) -> boo
 
 def where(db: Db) -> str:
     """Return a database's address for a message, with all its hosts, and without user and password."""
-    url = db.url
+    return address(db.url, db.schema)
+
+
+def address(url: URL, schema: str | None) -> str:
+    """Return the same for a URL."""
     others = url.query.get("host", ())
     hosts = [others] if isinstance(others, str) else [*others]
     if url.host:
         hosts.insert(0, f"{url.host}:{url.port}" if url.port else url.host)
-    schema = "" if db.schema is None else f", schema {db.schema}"
-    return f"{url.get_backend_name()}://{','.join(hosts)}/{url.database or ''}{schema}"
+    within = "" if schema is None else f", schema {schema}"
+    return f"{url.get_backend_name()}://{','.join(hosts)}/{url.database or ''}{within}"
