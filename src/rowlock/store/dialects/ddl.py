@@ -138,7 +138,8 @@ class MySQLDdl(Ddl):
         return super()._primary_key(table)
 
     def _extra_lines(self, table: Table[Any]) -> list[str]:
-        return list(table.info.get("mysql_columns", ()))
+        # With an indexed virtual column, MariaDB locks the table to add or drop any column. MySQL's default is VIRTUAL.
+        return [line.replace(" VIRTUAL", " /*M! STORED */") for line in table.info.get("mysql_columns", ())]
 
     def _options(self, table: Table[Any]) -> str:
         # Binary and without padding, so that 'a' and 'a ' are two names. Each server runs only its own comment.
