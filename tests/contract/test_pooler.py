@@ -215,17 +215,19 @@ async def test_an_enqueue_waits_for_another_of_its_key_no_longer_than_its_bound(
 
 
 @POSTGRESQL
-async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine: sa.Engine) -> None:
+@pytest.mark.parametrize("arguments", [{}, {"statement_cache_size": 0}], ids=["default", "no cache"])
+async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine: sa.Engine, arguments: Any) -> None:
     # contract: C8
     # case: U32
-    asyncpg = create_async_engine(async_url(url), poolclass=sa.NullPool, connect_args={"statement_cache_size": 0})
+    asyncpg = create_async_engine(async_url(url), poolclass=sa.NullPool, connect_args=arguments)
     app = App(asyncpg)
 
     @app.job(max_attempts=1, timeout=30)
     async def works() -> None: ...
 
     await app.amigrate()
-    await asyncio.gather(*(works.aenqueue() for _ in range(20)))
+    await asyncio.gather(*(works.aenqueue() for _ in range(19)))
+    works.enqueue()
     async with app.worker():
         assert await all_ended(engine) == {"succeeded": 20}
     await app.aclose()

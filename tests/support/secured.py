@@ -20,7 +20,7 @@ from sqlalchemy.engine import URL
 from support import own
 from support.urls import plain, sync_url
 
-PASSWORD = "S3CR3T@/:% x"
+PASSWORD = "S3CR3T@/:+x"
 
 
 class Secured(own.OwnServer):

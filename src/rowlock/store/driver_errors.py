@@ -50,6 +50,7 @@ _BAD_OPTION = re.compile(
     r"invalid connection option|invalid \S+ value|unexpected keyword argument|bad value for"
     r"|unrecognized configuration parameter|unsupported startup parameter|parameter must be one of"
 )
+_BAD_DSN = re.compile(r'missing "=" after|percent-encoded|\bURI\b')  # libpq quotes the string, with its password
 _LOGIN = "the user, the password and the database's name in its URL"
 _SECRET_OPTION = re.compile(r"pass(word|wd)|secret|token", re.IGNORECASE)
 
@@ -79,10 +80,12 @@ def connect_failed(db: Db, error: Exception) -> LoginRefused | DatabaseUnavailab
     No payload has been sent at that point, so the reason can't contain one.
     """
     reason = " ".join(str(driver_error(error)).split())
+    if _BAD_DSN.search(reason):
+        return refused(db, error, "the connection string", "it can't be parsed")
     look_at = None
     if _BAD_OPTION.search(reason):
         look_at = "the options in its URL"
-    elif _BAD_TLS.search(reason):
+    elif _BAD_TLS.search(reason.replace(db.url.host or "", "")):  # a host may be called "certificates"
         look_at = "its TLS options and the server's certificate"
     elif _BAD_LOGIN.search(reason):
         look_at = _LOGIN

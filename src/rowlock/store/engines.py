@@ -204,12 +204,17 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
         if db.pooler and not given and engine.dialect.driver == NEEDS_SESSION:
             raise PoolerFound
 
+    def detect_pooler(dbapi_connection: Any, _record: Any) -> None:
+        db.dialect.detect_pooler(dbapi_connection, db)
+
     def begin(conn: Connection) -> None:
         conn.exec_driver_sql(db.dialect.begin)
 
     # First of all: SQLAlchemy sends statements of its own, which a pooler or another kind of server may not take. But
     # with a given engine, it first has to see that engine's own isolation level.
     event.listen(engine, "connect", connected, insert=not given)
+    if given and engine.driver == NEEDS_SESSION:
+        event.listen(engine, "connect", detect_pooler, insert=True)
     if for_handlers and db.dialect.one_writer:  # its driver begins only before a row is written
         event.listen(engine, "begin", begin)
 

@@ -124,6 +124,10 @@ class Dialect(ABC):
     handler_session: ClassVar[str | None] = None
     """The first statement of a handler's transaction behind a pooler: settings that its session can't be given."""
 
+    def detect_pooler(self, connection: Any, db: DbLike) -> None:
+        """If a new connection leads to a pooler, set `db.pooler`, and stop the driver from preparing statements."""
+        raise NotImplementedError
+
     def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
         """Begin a transaction behind a pooler, with the settings of `on_connect`."""
         raise NotImplementedError

@@ -46,7 +46,9 @@ def set_in_session(connection: Any, db: DbLike, settings: str) -> None:
     if db.pooler and hasattr(raw, "prepare_threshold"):
         raw.prepare_threshold = None  # a prepared statement lives in one session, and the next may be another
     elif db.pooler and hasattr(raw, "get_server_pid"):
-        # The same for asyncpg: unnamed statements, and no cache. SQLAlchemy's options for this are for new engines.
+        # The same for asyncpg: unnamed statements, and no cache. The public options are only for new engines.
+        raw._stmt_cache.set_max_size(0)  # noqa: SLF001
+        raw._stmt_cache_enabled = False  # noqa: SLF001
         connection._prepared_statement_cache = None  # noqa: SLF001
         connection._prepared_statement_name_func = lambda: ""  # noqa: SLF001
 
