@@ -191,13 +191,7 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
             # return to the pool SQLAlchemy would give the session the isolation level back that the engine has (C7).
             dbapi_connection.commit()
             engine.dialect.set_isolation_level(dbapi_connection, "AUTOCOMMIT")
-        dialect = DIALECTS[db.dialect.meet(dbapi_connection)]
-        if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
-            raise UnsupportedDatabase(
-                f"database {db.name!r}: its URL starts with {engine.name}://, but the server is {dialect.label}; "
-                f"write {dialect.name}://"
-            )
-        db.dialect = dialect
+        db.dialect = DIALECTS[_server_kind(engine, db, dbapi_connection)]
         if for_handlers:
             db.dialect.on_handler_connect(dbapi_connection, db)
             dbapi_connection.commit()
@@ -219,6 +213,17 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
         event.listen(engine, "connect", detect_pooler, insert=True)
     if for_handlers and db.dialect.one_writer:  # its driver begins only before a row is written
         event.listen(engine, "begin", begin)
+
+
+def _server_kind(engine: Engine, db: Db, dbapi_connection: Any) -> str:
+    """Return the name of the server's dialect. Raises `UnsupportedDatabase`."""
+    dialect = DIALECTS[db.dialect.meet(dbapi_connection)]
+    if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
+        raise UnsupportedDatabase(
+            f"database {db.name!r}: its URL starts with {engine.name}://, but the server is {dialect.label}; "
+            f"write {dialect.name}://"
+        )
+    return dialect.name
 
 
 def _listen_idle(engine: Engine, db: Db) -> None:
