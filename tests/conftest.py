@@ -55,7 +55,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         dialect = dialects.get(item)
         if dialect in DIALECTS:
             item.add_marker(dialect)
-        if dialect == "mysql" and item.function in on_mariadb and not item.get_closest_marker("core"):
+        repeats = dialect == "mysql" and item.function in on_mariadb and not item.get_closest_marker("core")
+        # Tests without these fixtures set up logins and TLS on a server of their own, and there the two differ.
+        if repeats and {"database", "own_database", "kill_kit"} & set(item.fixturenames):
             item.add_marker("mysql_twin")
         on_server = dialect in SERVERS and not item.get_closest_marker("core")
         if on_server or {"kill", "races", "plans"} & set(item.path.parts):
