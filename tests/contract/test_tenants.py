@@ -264,6 +264,22 @@ def test_the_engines_own_settings_reach_every_handler(
 
 
 @POSTGRESQL
+def test_the_engines_translate_map_reaches_handlers(engine: sa.Engine, tenant: str) -> None:
+    # contract: E3
+    run(engine, "CREATE TABLE invoice (n integer)", f"CREATE TABLE {tenant}.invoice (n integer)")
+    app = App(engine.execution_options(schema_translate_map={None: tenant}))
+
+    @app.job(max_attempts=1, timeout=30, name="j", transactional=True)
+    def job(ctx: Context) -> None:
+        ctx.connection.execute(sa.Table("invoice", sa.MetaData(), sa.Column("n", sa.Integer)).insert().values(n=7))
+
+    with closing(app), app.worker_thread():
+        job.enqueue()
+        wait_until(lambda: run(engine, "SELECT state FROM rowlock_job") == ["succeeded"])
+    assert run(engine, f"SELECT n FROM {tenant}.invoice") == [7]
+
+
+@POSTGRESQL
 def test_sequences_behind_their_rows_are_found_and_repaired(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: S1, S2
     db = app.databases["default"]

@@ -108,6 +108,8 @@ def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_han
         engine = direct(template, roomy=for_handlers)
     else:
         engine = _bridged(db, partial(direct, template, roomy=True), sizes)
+    if translated := template.get_execution_options().get("schema_translate_map"):  # for the application's tables
+        engine.update_execution_options(schema_translate_map=translated)
     _listen_idle(engine, db)
     qualify_engine(engine, db)
     return engine
