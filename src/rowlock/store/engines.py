@@ -123,6 +123,8 @@ def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_han
         engine = direct(template, roomy=for_handlers)
     else:
         engine = _bridged(db, partial(direct, template, roomy=True), sizes)
+    if translated := template.get_execution_options().get("schema_translate_map"):  # for the application's tables
+        engine.update_execution_options(schema_translate_map=translated)
     _listen_idle(engine, db)
     qualify_engine(engine, db)
     engine.checks_build = not for_handlers
@@ -207,13 +209,7 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
             # return to the pool SQLAlchemy would give the session the isolation level back that the engine has (C7).
             dbapi_connection.commit()
             engine.dialect.set_isolation_level(dbapi_connection, "AUTOCOMMIT")
-        dialect = DIALECTS[db.dialect.meet(dbapi_connection)]
-        if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
-            raise UnsupportedDatabase(
-                f"database {db.name!r}: its URL starts with {engine.name}://, but the server is {dialect.label}; "
-                f"write {dialect.name}://"
-            )
-        db.dialect = dialect
+        db.dialect = DIALECTS[_server_kind(engine, db, dbapi_connection)]
         if for_handlers:
             db.dialect.on_handler_connect(dbapi_connection, db)
             dbapi_connection.commit()
@@ -222,14 +218,30 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
         if db.pooler and not given and engine.dialect.driver == NEEDS_SESSION:
             raise PoolerFound
 
+    def detect_pooler(dbapi_connection: Any, _record: Any) -> None:
+        db.dialect.detect_pooler(dbapi_connection, db)
+
     def begin(conn: Connection) -> None:
         conn.exec_driver_sql(db.dialect.begin)
 
     # First of all: SQLAlchemy sends statements of its own, which a pooler or another kind of server may not take. But
     # with a given engine, it first has to see that engine's own isolation level.
     event.listen(engine, "connect", connected, insert=not given)
+    if given and engine.driver == NEEDS_SESSION:
+        event.listen(engine, "connect", detect_pooler, insert=True)
     if for_handlers and db.dialect.one_writer:  # its driver begins only before a row is written
         event.listen(engine, "begin", begin)
+
+
+def _server_kind(engine: Engine, db: Db, dbapi_connection: Any) -> str:
+    """Return the name of the server's dialect. Raises `UnsupportedDatabase`."""
+    dialect = DIALECTS[db.dialect.meet(dbapi_connection)]
+    if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
+        raise UnsupportedDatabase(
+            f"database {db.name!r}: its URL starts with {engine.name}://, but the server is {dialect.label}; "
+            f"write {dialect.name}://"
+        )
+    return dialect.name
 
 
 def _listen_idle(engine: Engine, db: Db) -> None:
