@@ -87,7 +87,7 @@ def test_a_job_with_an_input_has_no_schedule() -> None:
     class Input:
         n: int
 
-    with pytest.raises(DeclarationError, match=r"schedule='\* \* \* \* \*' can't be given to a job with an input"):
+    with pytest.raises(DeclarationError, match=r"schedule='\* \* \* \* \*' calls .* parameter 'input' is missing"):
 
         @Jobs().job(**POLICY, schedule="* * * * *")
         def job(input: Input) -> None: ...
