@@ -281,7 +281,7 @@ class App:
 
         send_task = enqueue
 
-    def batch(self, then: Call | ConfiguredJob[[]], *, connection: Sync | Async | None = None) -> NewBatch:
+    def batch(self, then: Call | ConfiguredJob[...], *, connection: Sync | Async | None = None) -> NewBatch:
         """Collect jobs, and enqueue the callback `then` once when all of them have ended, also if some failed.
 
         Write `with app.batch(then=finish.prepare(order=7)) as batch:`, or `async with`, and in the block

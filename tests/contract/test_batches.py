@@ -180,7 +180,7 @@ def test_a_replay_is_waited_for_while_the_batch_is_open_and_changes_nothing_late
         last = work.work.using(delay=60, batch=batch).enqueue("dead").id
     case.drain()
     with case.engine().begin() as connection:
-        connection.execute(schema.job.update().where(schema.job.c.id == dead).values(payload='"ok"'))
+        connection.execute(schema.job.update().where(schema.job.c.id == dead).values(payload='{"what":"ok"}'))
     case.records.replay(dead)
     case.advance(minutes=1)
     case.drain()
@@ -246,7 +246,7 @@ def test_a_batch_that_has_ended_takes_no_more_records(case: TestApp, work: Work)
         work.work.using(batch=Batch(1, "other")).enqueue("ok")
     with pytest.raises(EnqueueTypeError, match="batch is 1, not a batch"):
         work.work.using(batch=1).enqueue("ok")  # type: ignore[call-overload]
-    with pytest.raises(EnqueueTypeError, match="give a job whose input is a BatchEnded"):
+    with pytest.raises(EnqueueTypeError, match="parameter 'what' is missing"):
         case.app.batch(then=work.work)  # type: ignore[arg-type]
     assert len(rows(case, schema.job)) == 2
 

@@ -60,7 +60,8 @@ class Shop:
                 ended = {"state": state, "error_category": category, "finished_at": schema.job.c.created_at}
                 conn.execute(schema.job.update().where(schema.job.c.id == id).values(ended))
         self.calls: dict[str, Callable[[Any, Any], Any]] = {
-            "job.enqueue": lambda call, conn: call(key="k", connection=conn),
+            "job.enqueue": lambda call, conn: getattr(ping.using(conn, key="k"), call.__name__)(),
+            "app.enqueue_many": given([ping.prepare(), app.declared_jobs["daily"].prepare()]),
             "job.enqueue_many": given([None] * 2),
             "subscription.insert": given("7"),
             "app.limits.set": given("api", at_once=1),
@@ -88,7 +89,8 @@ def given(*args: Any, **options: Any) -> Callable[[Any, Any], Any]:
 
 
 def contents(conn: Any) -> dict[str, set[Any]]:
-    return {table.name: set(conn.execute(table.select())) for table in (OWN, *schema.metadata.sorted_tables)}
+    tables = {OWN, *schema.metadata.sorted_tables} - {schema.payload_schema}  # a schema outlives a rollback (W6)
+    return {table.name: set(conn.execute(table.select())) for table in tables}
 
 
 def async_twin(name: str) -> str:
@@ -110,8 +112,8 @@ def test_every_call_that_takes_a_connection_is_covered_here(shop: Shop) -> None:
         for name, method in inspect.getmembers(type(attrgetter(owner)(shop)), inspect.isfunction)
         if name[0] != "_" and "connection" in inspect.signature(method).parameters
     }
-    blocks, behind_job_enqueue = {"app.bind", "app.batch"}, {"app.enqueue", "app.aenqueue"}
-    assert found - blocks - behind_job_enqueue == {*shop.calls, *map(async_twin, shop.calls)}
+    others, through_using = {"app.bind", "app.batch", "job.using"}, {"job.enqueue", "job.aenqueue"}
+    assert (found - others) | through_using == {*shop.calls, *map(async_twin, shop.calls)}
 
 
 @pytest.mark.parametrize("writes_first", [False, True])

@@ -194,7 +194,7 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
     for arguments in ([], ["--json"]):
         assert "S3CR3T" not in cli("records", "show", id, *arguments).out
         assert "S3CR3T" in cli("records", "show", id, "--payload", *arguments).out
-    assert json.loads(cli("records", "show", id, "--payload", "--json").json["payload"])["article"] == 2
+    assert json.loads(cli("records", "show", id, "--payload", "--json").json["payload"])["input"]["article"] == 2
     assert "no record has the id 999" in cli("records", "show", "999").sentence
 
     with engine.begin() as connection:

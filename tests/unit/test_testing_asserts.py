@@ -214,9 +214,7 @@ def test_a_payload_that_can_not_be_read_is_a_miss(t: TestApp) -> None:
 
 def test_a_misspelt_field_does_not_pass(t: TestApp) -> None:
     # contract: X1, Z1
-    with pytest.raises(
-        KitValueError, match="'chanel', and job 'notify' has only input, article, channel"
-    ):
+    with pytest.raises(KitValueError, match="'chanel', and job 'notify' has only input, article, channel"):
         t.refute_enqueued(notify, where={"chanel": "web"})
     with pytest.raises(KitValueError, match="no parameters"):
         t.assert_enqueued(charge, where={"x": 1})

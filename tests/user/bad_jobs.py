@@ -42,12 +42,10 @@ remote = jobs.declare("media.render", input=Publish, max_attempts=3, timeout=600
 
 # --- declaring ---------------------------------------------------------------------------------------------
 
-jobs.job(max_attempts=5)  # error
-jobs.job(timeout=5)  # error
 jobs.job(max_attempts="5", timeout=30)  # error
-jobs.job(max_attempts=5, timeout="30")  # error
+jobs.job(max_attempts=5, timeout=None)  # error
 jobs.job(max_attempts=5, timeout=30, dedupe=60)  # error
-jobs.job(max_attempts=5, timeout=30, backoff=5)  # error
+jobs.job(max_attempts=5, timeout=30, backoff=[5])  # error
 jobs.job(max_attempts=5, timeout=30, executor="fiber")  # error
 jobs.job(max_attempts=5, timeout=30, schedule=5)  # error
 jobs.job(max_attempts=5, timeout=30, schedule="* * * * *", catch_up="last")  # error
@@ -55,7 +53,6 @@ jobs.job(max_attempts=5, timeout=30, schedule="* * * * *", overlap=True)  # erro
 jobs.declare("a", max_attempts=5, timeout=30, schedule="* * * * *")  # error
 jobs.declare("a", input=Publish(1), max_attempts=5, timeout=30)  # error
 jobs.declare(input=Publish, max_attempts=5, timeout=30)  # error
-app.job(max_attempts=5)  # error
 
 
 @app.task  # error
@@ -138,7 +135,7 @@ QueueTable(plain, id="id", leese="until")  # error
 QueueTable(plain, id="id", claim="lease")  # error
 QueueTable(plain, id="id", claim=Lease)  # error
 QueueTable(plain, id="id", attempt_from=2)  # error
-Lease("30")  # error
+Lease([30])  # error
 RowLock(60)  # error
 AdvisoryLock()  # error
 
@@ -189,6 +186,6 @@ takes_many([Publish(1)])  # error
 takes_many.handler([Other(1)])  # error
 takes_many.enqueue([Publish(1)])  # error
 
-with app.batch(then=publish) as batch:  # error
+with app.batch(then=publish.handler) as batch:  # error
     publish.using(batch=batch).enqueue(Publish(1))
     publish.using(batch=batch.id).enqueue(Publish(1))  # error

@@ -14,7 +14,7 @@ def cleanup() -> None: ...
 
 def test_it(t: TestApp) -> None:
     t.advance(hour=1)  # error
-    t.advance("1h")  # error
+    t.advance(["1h"])  # error
     t.drain("all")  # error
     t.assert_enqueued(cleanup.handler)  # error
     t.assert_enqueued(cleanup, input={})  # error

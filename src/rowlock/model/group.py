@@ -127,10 +127,6 @@ class Jobs:
     ) -> Job[..., Callable[..., R]]: ...
     @overload
     def job(
-        self, function: Callable[Concatenate[Context, BatchEnded, P], R], /, **options: Unpack[JobOptions]
-    ) -> Job[P, Callable[Concatenate[Context, BatchEnded, P], R]]: ...
-    @overload
-    def job(
         self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[JobOptions]
     ) -> Job[P, Callable[Concatenate[Context, P], R]]: ...
     @overload
@@ -351,10 +347,6 @@ class Declarator:
 
     @overload
     def __call__(self, handler: Callable[Concatenate[_Untyped, ...], R], /) -> Job[..., Callable[..., R]]: ...
-    @overload
-    def __call__(
-        self, handler: Callable[Concatenate[Context, BatchEnded, P], R], /
-    ) -> Job[P, Callable[Concatenate[Context, BatchEnded, P], R]]: ...
     @overload
     def __call__(
         self, handler: Callable[Concatenate[Context, P], R], /
