@@ -11,8 +11,8 @@ import sqlalchemy as sa
 
 from bench import program
 from bench.places import Place, place, settle_down
-from rowlock.store.jobs.claim import claim, look
-from rowlock.store.types import Branch, Source
+from rowlock.store.jobs.claim import claim
+from rowlock.store.types import Source, VersionSet
 
 HISTORY = {
     "postgresql": "generate_series(1, {n}) AS g(i)",
@@ -56,7 +56,7 @@ class _Side:
 
     def round(self, times: int) -> None:
         db = self.app.databases["default"]
-        source = Source("bench", (Branch("noop", self.job.wire.fingerprint, 60_000),), "bench")
+        source = Source("bench", VersionSet({("noop", self.job.wire.fingerprint): 60_000}), "bench")
         self._time("enqueue", times, lambda: self.job.enqueue(program.Input(1)))
         with db.engine().connect() as conn:
             self._time("claim", times, lambda: claim(conn, db, source, 1))

@@ -15,7 +15,7 @@ from bench.claims import HISTORY
 from bench.places import Place, settle_down
 from rowlock import App
 from rowlock.store.jobs.claim import claim
-from rowlock.store.types import Branch, Source
+from rowlock.store.types import Source, VersionSet
 from rowlock.worker.maintenance.sweeper import Sweeper
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
@@ -34,7 +34,7 @@ def measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
 async def _measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
     app, noop = program.application(place.url)
     app.migrate()
-    source = Source("bench", (Branch("noop", noop.wire.fingerprint, 60_000),), "bench")
+    source = Source("bench", VersionSet({("noop", noop.wire.fingerprint): 60_000}), "bench")
     rates: list[float] = []
     alone: list[float] = []
     beside: list[float] = []

@@ -11,8 +11,10 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, Jobs
 from rowlock.store import schema
-from rowlock.store.jobs.claim import bury, rescue
-from rowlock.store.jobs.known_jobs import Pair, block_unknown, strangers
+from rowlock.store.jobs.claim import claim
+from rowlock.store.jobs.known_jobs import block_unknown, strangers
+from rowlock.store.jobs.rescue import bury, rescue
+from rowlock.store.types import JobVersion, Source, VersionSet
 from rowlock.testing import TestApp
 from rowlock.worker.monitoring.events import Event
 from support.databases import Database
@@ -202,17 +204,10 @@ def test_a_worker_takes_only_pairs_that_it_knows_and_spends_no_attempt_of_others
         crossed = jobs.add(1, job="b", fingerprint=FINGERPRINT)
         ours = jobs.add(3)
         assert [record.id for record in jobs.claim(10)] == ours
-        assert not jobs.look().due
+        assert not jobs.peek().due
         assert {(row.state, row.attempt) for row in jobs.rows([*theirs, *crossed])} == {("pending", 0)}
         # The new worker knows ("a", new) and ("b", FINGERPRINT), as pairs: not every name with every input.
-        source = jobs.source()
-        branch = source.branches[0]
-        pairs = [("a", new), ("b", FINGERPRINT)]
-        known = type(source)(
-            "default", tuple(type(branch)(job, fingerprint, 60_000) for job, fingerprint in pairs), "new:1"
-        )
-        from rowlock.store.jobs.claim import claim
-
+        known = Source("default", VersionSet({("a", new): 60_000, ("b", FINGERPRINT): 60_000}), "new:1")
         jobs.add(5, job="c", fingerprint=new)
         taken: list[Any] = []
         while batch := jobs.db.run(claim, known, 100):
@@ -241,7 +236,7 @@ def test_bytes_that_are_no_text_fail_no_statement_of_others(database: Database, 
         assert [record.id for record in claimed] == expected
         assert [record.id for record in jobs.db.run(bury)] == [spent]
         assert [record.id for record in jobs.db.run(rescue)] == [held.id]
-        known = {Pair("a", FINGERPRINT)}
+        known = {JobVersion("a", FINGERPRINT)}
         jobs.db.run(strangers, known, 0)
         moved = {record.id for record in jobs.db.run(block_unknown, known, 0)}
         assert moved == {"job": {*bad, held.id}, "fingerprint": {*bad, held.id}}.get(column, set())

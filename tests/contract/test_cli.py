@@ -391,7 +391,7 @@ def test_what_a_deploy_leaves_behind_is_told_at_once(cli: Cli, folder: Path, dat
     store = before.databases["default"]
     with store.engine().connect() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == dead.id).values(state="dead", attempt=3))
-    store.run(known_jobs.announce, {known_jobs.Pair("news.publish", publish.wire.fingerprint)})  # by a worker just now
+    store.run(known_jobs.announce, {JobVersion("news.publish", publish.wire.fingerprint)})  # by a worker just now
     before.close()
 
     found = cli("migrate", "--check")

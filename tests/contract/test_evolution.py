@@ -17,7 +17,6 @@ import sqlalchemy as sa
 
 from rowlock import App, DeclarationError, Enqueued, Jobs, State
 from rowlock.store import schema
-from rowlock.store.fingerprints import marked
 from support.story import all_on_sqlite
 from support.waiting import wait_until
 

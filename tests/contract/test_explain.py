@@ -12,12 +12,13 @@ import pytest
 from rowlock import App, Explanation, NotFound, Reason
 from rowlock.store.admin.explain import explain
 from rowlock.store.admin.release import Known
-from rowlock.store.jobs.known_jobs import Pair, announce
+from rowlock.store.jobs.known_jobs import announce
+from rowlock.store.types import JobVersion
 from support.cli import Result, commands
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
 
-PAIR = Pair("a", FINGERPRINT)
+PAIR = JobVersion("a", FINGERPRINT)
 PROGRAM = {PAIR: Known(("a",), None)}
 
 
@@ -106,7 +107,7 @@ def test_no_program_knows_it(table: JobTable) -> None:  # contract: H4, S7
     [id_] = table.add(job="old.name")
     found = why(table, id_)
     assert (found.reason, found.facts["known_here"], found.facts["announced_at"]) == (Reason.NO_PROGRAM, False, None)
-    table.db.run(announce, {Pair("old.name", FINGERPRINT)})
+    table.db.run(announce, {JobVersion("old.name", FINGERPRINT)})
     assert why(table, id_).reason is Reason.WAITING  # of another program's worker
     table.clock.move(minutes=30)
     found = why(table, id_)

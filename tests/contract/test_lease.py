@@ -14,8 +14,8 @@ import sqlalchemy as sa
 
 from rowlock.model.settlement import Category, Settlement, State
 from rowlock.store import schema
-from rowlock.store.jobs.claim import free
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
+from rowlock.store.jobs.rescue import free
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database

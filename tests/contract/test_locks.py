@@ -18,11 +18,11 @@ from rowlock import App, DatabaseUnavailable, DeclarationError, EnqueueValueErro
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.database import Database as Store
-from rowlock.store.fingerprints import in_line, marked
 from rowlock.store.jobs import leases, limited
-from rowlock.store.jobs.claim import claim
-from rowlock.store.jobs.known_jobs import Pair, announce, block_unknown
+from rowlock.store.jobs.known_jobs import block_unknown
+from rowlock.store.jobs.wait_lists import wait_list_of
 from rowlock.store.sessions.protocols import Skip
+from rowlock.store.types import LIMITED, JobVersion
 from rowlock.testing import TestApp
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable, failing
@@ -57,7 +57,7 @@ def take(table: JobTable, limit: int = 1) -> list[int]:
 
 
 def with_locks(table: JobTable, *locks: str, **columns: Any) -> list[int]:
-    return [table.add(fingerprint=marked(FINGERPRINT), lock_name=lock, **columns)[0] for lock in locks]
+    return [table.add(wait_key=LIMITED, lock_name=lock, **columns)[0] for lock in locks]
 
 
 # --- one at a time ------------------------------------------------------------------------------------------------
@@ -109,7 +109,7 @@ def test_a_held_lock_hides_nobody(table: JobTable) -> None:
     # contract: F1
     [held] = with_locks(table, "a")
     assert take(table) == [held]
-    behind = table.add(2_500, fingerprint=marked(FINGERPRINT), lock_name="a")
+    behind = table.add(2_500, wait_key=LIMITED, lock_name="a")
     [other] = with_locks(table, "b", run_at=table.now())
     [plain] = table.add(run_at=table.now())
     found = [id_ for _ in range(5) for id_ in take(table, 10)]
@@ -281,32 +281,61 @@ def test_the_turn_leaves_the_session_as_it_was(table: JobTable, engine: sa.Engin
     assert failed
 
 
-# --- what an older worker does --------------------------------------------------------------------------------------
-
-
-def test_a_worker_of_an_earlier_version_leaves_these_records_alone(table: JobTable) -> None:
+def test_a_parked_job_keeps_its_fingerprint_and_no_plain_claim_takes_it(table: JobTable) -> None:
     # contract: F1, S7
-    first, second, third = with_locks(table, "a", "a", "b", run_at=table.now() - timedelta(days=1))
-    assert table.db.run(claim, table.source(), 10) == []  # its statement is this one
-    assert take(table, 10) == [first, third]
-    assert take(table, 10) == []  # the second is in a line now
-    stored = table.db.run(lambda conn, db: db.dialect.pending_pairs(conn))
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
-    assert announced == [pair[2] for pair in stored]  # at once: nobody may take it for unknown
-    known = {Pair("a", FINGERPRINT)}
-    table.db.run(announce, known)
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
-    assert {pair[2] for pair in stored} <= set(announced)
-    assert table.db.run(block_unknown, known, 0) == []
-    assert table.row(second).state == "pending"
-    # The announcement of a line ends some time after the line.
+    first, second = with_locks(table, "a", "a")
+    assert table.claim(10) == []
+    assert take(table, 10) == [first]
+    assert take(table, 10) == []
+    assert table.row(second).wait_key == wait_list_of("default", "a", FINGERPRINT, "a", None).wait_key
+    assert table.claim(10) == []
+    assert table.db.run(block_unknown, {JobVersion("a", FINGERPRINT)}, 0) == []
     table.change(first, state="succeeded")
-    table.change(second, state="cancelled")
-    assert take(table) == []
-    table.clock.move(hours=1, seconds=1)
-    table.db.run(announce, known)
-    announced = table.db.run(lambda conn, db: conn.execute(sa.select(schema.known_job.c.fingerprint)).scalars().all())
-    assert set(announced) == {FINGERPRINT, marked(FINGERPRINT)}
+    assert take(table) == [second]
+    assert table.row(second).wait_key == LIMITED
+
+
+# --- queues that share a lock or a limit ------------------------------------------------------------------------------
+
+
+def poll(table: JobTable, queue: str) -> list[int]:
+    """Do one round of the queue's worker."""
+    source = leases.JobLeases(table.source(queue))
+    due = table.db.run(source.peek).due
+    return [record.id for record in table.db.run(source.claim, 2, Skip(limited=True))] if due else []
+
+
+@pytest.mark.parametrize("shared", ["lock", "concurrency", "rate"])
+def test_every_queue_gets_its_turn(table: JobTable, shared: str) -> None:
+    # contract: F6
+    values = {"rate": 1, "every_ms": 1_000} if shared == "rate" else {"at_once": 1}
+    table.db.run(lambda conn, _: conn.execute(schema.limit.insert().values(name="x", **values)))
+    queues, turns = ["a", "b", "c"], list[str]()
+    for queue in queues:
+        table.add(9, queue=queue, wait_key=LIMITED, **{"lock_name" if shared == "lock" else "limit_name": "x"})
+    for _ in range(7):
+        # The worker whose job has just ended always asks first.
+        [id_] = [id_ for queue in turns[-1:] + queues for id_ in poll(table, queue)]
+        turns.append(table.row(id_).queue)
+        table.clock.move(seconds=1)
+        table.change(id_, state="succeeded")
+    assert all(set(turns[n : n + 4]) == set(queues) for n in range(4)), turns
+
+
+@pytest.mark.parametrize("worker", ["polls", "is gone", "is paused"])
+def test_a_reservation_lasts_while_its_worker_can_use_it(table: JobTable, worker: str) -> None:
+    # contract: F6
+    first, second = with_locks(table, "x", "x")
+    [urgent] = with_locks(table, "x", queue="urgent")
+    assert poll(table, "default") == [first]
+    assert poll(table, "urgent") == []
+    for _ in range(3):
+        table.clock.move(seconds=1.5)
+        assert worker == "is gone" or poll(table, "urgent") == []
+    if worker == "is paused":
+        table.db.run(lambda conn, _: conn.execute(schema.pause.insert().values(queue="urgent", paused_at=table.now())))
+    table.change(first, state="succeeded")
+    assert poll(table, "default") + poll(table, "urgent") == [urgent if worker == "polls" else second]
 
 
 # --- refusals ---------------------------------------------------------------------------------------------------------
@@ -391,7 +420,7 @@ def test_only_one_claim_waits_for_a_worker_that_stands_still(table: JobTable, da
     plain = table.add(3)
     source, other = leases.JobLeases(table.source()), table.another()
     patient = Store("default", database.url, wait_ms=1_000)
-    with closing(patient), other.engine().connect() as connection, other.in_turn(connection):
+    with closing(patient), other.engine().connect() as connection, other.limit_lock(connection):
         waited = [0.0]
         for _ in plain:
             begun = monotonic()
@@ -405,9 +434,8 @@ def test_no_line_waits_for_ever_behind_others(table: JobTable) -> None:
     source, best = table.source(), table.now() - timedelta(hours=1)
     ids = []
     for n in range(100):
-        fingerprint = in_line(marked(FINGERPRINT), source.queue, "a", str(n), None)
-        ids += table.add(3, fingerprint=fingerprint, lock_name=str(n), run_at=best if n == 99 else table.now())
-        line = {"fingerprint": fingerprint, "queue": source.queue, "job": "a", "lock_name": str(n)}
+        line = wait_list_of(source.queue, "a", FINGERPRINT, str(n), None)._asdict() | {"queue": source.queue}
+        ids += table.add(3, wait_key=line["wait_key"], lock_name=str(n), run_at=best if n == 99 else table.now())
         opens_at = best + timedelta(seconds=n)  # so the best record is in the line that is looked at last
         table.db.run(
             lambda conn, _, row=line | {"opens_at": opens_at}: conn.execute(schema.wait_list.insert().values(row))

@@ -41,10 +41,9 @@ from rowlock.store.database import Database as Store
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.enqueue import enqueue
-from rowlock.store.jobs.known_jobs import Pair
 from rowlock.store.jobs.renew import renew, renew_one, standing
 from rowlock.store.jobs.settle import settle, settle_one
-from rowlock.store.types import Branch, LeaseRef, Source
+from rowlock.store.types import JobVersion, LeaseRef, Source, VersionSet
 from support.databases import Database
 from support.jobtable import FINGERPRINT, NOON, JobTable
 from support.model import BACKOFF_CAP_MS, BACKOFF_MS, MS, Model, Record
@@ -53,7 +52,7 @@ from support.races import Blocker
 pytestmark = pytest.mark.rest
 
 LEASES = {"a": 1_000, "b": 2_500}
-PROGRAM = {Pair(job, FINGERPRINT): Known((job,), None) for job in LEASES}
+PROGRAM = {JobVersion(job, FINGERPRINT): Known((job,), None) for job in LEASES}
 BACKOFF = Backoff(BACKOFF_MS / 1_000, BACKOFF_CAP_MS / 1_000)
 COLUMNS = (
     *("id", "job", "key", "priority", "run_at", "max_attempts", "state", "attempt", "handed_back", "lease_expires_at"),
@@ -178,7 +177,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(known=st.sampled_from(["a", "b", "ab"]), limit=st.integers(1, 4))
     def claim(self, known: str, limit: int) -> None:
-        source = Source("default", tuple(Branch(job, FINGERPRINT, LEASES[job]) for job in known), "tester:1")
+        source = Source("default", VersionSet({(job, FINGERPRINT): LEASES[job] for job in known}), "tester:1")
         claimed = self.db.run(claim, source, limit)
         wanted = self.model.claimable(known)[:limit]
         if self.model.locked:  # rows that others hold may stand in for some: fewer, never in another order

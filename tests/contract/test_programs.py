@@ -14,7 +14,8 @@ import sqlalchemy as sa
 
 from rowlock import App, Jobs, State
 from rowlock.store import schema
-from rowlock.store.jobs.known_jobs import Pair, announce, block_unknown
+from rowlock.store.jobs.known_jobs import announce, block_unknown
+from rowlock.store.types import JobVersion
 from support.jobtable import FINGERPRINT, JobTable
 from support.waiting import wait_until
 
@@ -79,7 +80,7 @@ def test_what_another_version_knows_is_left_alone(
     old = app_factory(post(), settings=settings(database_url, unknown_ms=60_000))
     new_jobs = post(LongLetter)
     new = app_factory(new_jobs, settings=settings(database_url))
-    roster_pairs = {Pair("post", new_jobs.jobs[0].wire.fingerprint)}
+    roster_pairs = {JobVersion("post", new_jobs.jobs[0].wire.fingerprint)}
     new.databases["default"].run(announce, roster_pairs)
     theirs = new_jobs.jobs[0].enqueue(LongLetter("a", "b"))
     with old.worker_thread():
@@ -135,7 +136,7 @@ def table(database: Any) -> Any:
 
 def test_only_silence_of_the_whole_window_makes_a_pair_unknown(database: Any) -> None:  # contract: S7
     with table(database) as jobs:
-        ours, theirs = Pair("ours", FINGERPRINT), Pair("theirs", FINGERPRINT)
+        ours, theirs = JobVersion("ours", FINGERPRINT), JobVersion("theirs", FINGERPRINT)
         [id_] = jobs.add(job="theirs")
         jobs.db.run(announce, {theirs})
         jobs.clock.move(hours=1)
@@ -147,13 +148,13 @@ def test_only_silence_of_the_whole_window_makes_a_pair_unknown(database: Any) ->
 def test_a_record_waits_the_window_itself(database: Any) -> None:  # contract: S7
     with table(database) as jobs:
         [id_] = jobs.add(job="theirs", run_at=jobs.now() - timedelta(minutes=59))
-        assert jobs.db.run(block_unknown, {Pair("ours", FINGERPRINT)}, HOUR_MS) == []
+        assert jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS) == []
         jobs.clock.move(minutes=1)
-        assert [found.id for found in jobs.db.run(block_unknown, {Pair("ours", FINGERPRINT)}, HOUR_MS)] == [id_]
+        assert [found.id for found in jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS)] == [id_]
 
 
 def test_a_long_queue_alone_makes_nothing_unknown(database: Any) -> None:  # contract: S7
     with table(database) as jobs:
         jobs.add(300, job="theirs", run_at=jobs.now() - timedelta(days=9))
-        jobs.db.run(announce, {Pair("theirs", FINGERPRINT)})
-        assert jobs.db.run(block_unknown, {Pair("ours", FINGERPRINT)}, HOUR_MS) == []
+        jobs.db.run(announce, {JobVersion("theirs", FINGERPRINT)})
+        assert jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS) == []

@@ -8,8 +8,9 @@ from collections.abc import Callable
 from rowlock import App, Reason
 from rowlock.store.admin.explain import explain
 from rowlock.store.admin.release import Known
-from rowlock.store.jobs.claim import free
-from rowlock.store.jobs.known_jobs import Pair, announce
+from rowlock.store.jobs.known_jobs import announce
+from rowlock.store.jobs.rescue import free
+from rowlock.store.types import JobVersion
 from rowlock.store.workers import list_, write_alive
 from rowlock.worker import process_name
 from support.databases import Database
@@ -74,7 +75,7 @@ def test_a_worker_that_fell_silent_is_listed_for_an_hour(database: Database) -> 
 
 def test_free_workers_that_leave_a_record_alone_do_not_know_its_job(database: Database) -> None:  # contract: H4, H7
     with JobTable(database) as table:
-        pair = Pair("a", FINGERPRINT)
+        pair = JobVersion("a", FINGERPRINT)
         table.db.run(announce, {pair})  # by a worker that has ended a moment ago
         table.db.run(write_alive, "one:1", "1.0", {"default": 2})
         [id_] = table.add(run_at=table.now())

@@ -14,8 +14,9 @@ import sqlalchemy as sa
 
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.database import Database as Store
-from rowlock.store.jobs.claim import claim, rescue
+from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.renew import renew, renew_one
+from rowlock.store.jobs.rescue import rescue
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database
@@ -224,7 +225,7 @@ def test_many_claimers_get_each_record_once_and_nobody_an_error(jobs: JobTable) 
     ids = jobs.add(250) + jobs.add(150, job="b", priority=7)
     claimers = [jobs.another() for _ in range(8)]
     got = in_threads(*(lambda db=db, n=n: drained(jobs, db, 1 + n * 3) for n, db in enumerate(claimers)))
-    wait_until(lambda: not jobs.look(jobs=("a", "b")).due or drained_rest(jobs, got))
+    wait_until(lambda: not jobs.peek(jobs=("a", "b")).due or drained_rest(jobs, got))
     assert Counter(id_ for part in got for id_ in part) == Counter(ids)
     assert {(row.state, row.attempt) for row in jobs.rows()} == {("running", 1)}
     assert len({row.token for row in jobs.rows()}) == len(ids)

@@ -9,12 +9,11 @@ import pytest
 from sqlalchemy.engine import Connection
 
 from rowlock.store.database import Database as Store
-from rowlock.store.fingerprints import marked
 from rowlock.store.jobs import limited
-from rowlock.store.types import Claimed
+from rowlock.store.types import LIMITED, Claimed
 from support import busy
 from support.databases import Database
-from support.jobtable import FINGERPRINT, JobTable
+from support.jobtable import JobTable
 from support.races import in_background, wait_for_waiters
 from support.waiting import BOUND
 
@@ -30,13 +29,11 @@ def jobs(database: Database) -> Iterator[JobTable]:
 
 def test_a_claim_waits_for_the_one_before(jobs: JobTable, database: Database) -> None:
     # contract: F1, F2
-    first, second, other = (
-        jobs.add(fingerprint=marked(FINGERPRINT), lock_name=lock)[0] for lock in ("one", "one", "other")
-    )
+    first, second, other = (jobs.add(wait_key=LIMITED, lock_name=lock)[0] for lock in ("one", "one", "other"))
     has_judged, may_commit = threading.Event(), threading.Event()
 
     def slowly(conn: Connection, db: Store) -> list[Claimed]:
-        with db.in_turn(conn):
+        with db.limit_lock(conn):
             claimed = limited.claim(conn, db, jobs.source(), 1, None)
             has_judged.set()
             assert may_commit.wait(BOUND)

@@ -18,9 +18,10 @@ import sqlalchemy as sa
 
 from rowlock.store import schema
 from rowlock.store.database import Database as Store
-from rowlock.store.jobs.claim import bury, claim, look, rescue
+from rowlock.store.jobs.claim import claim, peek
+from rowlock.store.jobs.rescue import bury, rescue
 from rowlock.store.migrations import migrate
-from rowlock.store.types import SYSTEM, Branch, Claimed, Clock, LeaseRef, Source
+from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, Source, VersionSet
 from support import ready
 from support.databases import Database
 
@@ -146,14 +147,14 @@ class JobTable:
         self, queue: str = "default", *, jobs: Sequence[str] = ("a",), lease_ms: int = LEASE_MS,
         fingerprints: Sequence[str] = (FINGERPRINT,),
     ) -> Source:  # fmt: skip
-        branches = tuple(Branch(job, fingerprint, lease_ms) for job in jobs for fingerprint in fingerprints)
-        return Source(queue, branches, "tester:1")
+        versions = VersionSet({(job, fingerprint): lease_ms for job in jobs for fingerprint in fingerprints})
+        return Source(queue, versions, "tester:1")
 
     def claim(self, limit: int = 1, *, db: Store | None = None, **source: Any) -> list[Claimed]:
         return (db or self.db).run(claim, self.source(**source), limit)
 
-    def look(self, **source: Any) -> Any:
-        return self.db.run(look, self.source(**source))
+    def peek(self, **source: Any) -> Any:
+        return self.db.run(peek, self.source(**source))
 
     def rescue(self, limit: int = 200) -> list[Any]:
         return self.db.run(rescue, limit)

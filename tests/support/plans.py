@@ -74,7 +74,9 @@ def _postgresql(conn: sa.Connection, act: Callable[[], Any]) -> Read:
     return read
 
 
-WATCHED = frozenset({"rowlock_job", "rowlock_cancel", "rowlock_schedule", "rowlock_batch", "rowlock_batch_job"})
+WATCHED = frozenset(
+    {"rowlock_job", "rowlock_version_set", "rowlock_cancel", "rowlock_schedule", "rowlock_batch", "rowlock_batch_job"}
+)
 
 
 def _of_node(node: dict[str, Any], read: Read, *, top: bool = True) -> None:
@@ -142,7 +144,8 @@ def _is_search(step: str) -> bool:
     if step.startswith("SEARCH"):
         return bool(
             re.search(
-                r"USING ((COVERING )?INDEX rowlock_(job|attempt|batch|member|line|rate)_|(INTEGER )?PRIMARY KEY)", step
+                r"USING ((COVERING )?INDEX rowlock_(job|attempt|batch|member|line|rate|version_set)_|(INTEGER )?PRIMARY KEY)",
+                step,
             )
         ) or (
             any(
@@ -150,6 +153,7 @@ def _is_search(step: str) -> bool:
                 for small in (
                     "rowlock_known_job",
                     "rowlock_meta",
+                    "rowlock_wait_list",
                     "rowlock_pause",
                     "rowlock_cancel",
                     "rowlock_schedule",

@@ -32,9 +32,9 @@ from rowlock.store.admin.release import Known, Release
 from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.database import Database
 from rowlock.store.failed_attempts import FailedAttempt, last_of
-from rowlock.store.jobs.known_jobs import Pair
 from rowlock.store.operation import Operation
 from rowlock.store.results import stored
+from rowlock.store.types import JobVersion
 from rowlock.worker.application import Program
 from rowlock.worker.registry import KnownPairs
 
@@ -219,7 +219,7 @@ class Records:
     def _database(self, name: str | None) -> Database:
         return pick(self._program.databases, name)
 
-    def _known(self, db: Database) -> tuple[Mapping[Pair, Known], int]:
+    def _known(self, db: Database) -> tuple[Mapping[JobVersion, Known], int]:
         """Return the jobs and inputs that this program knows, and `job.unknown_ms`."""
         program = self._program
         return KnownPairs(program, db), program.settings.job.unknown_ms

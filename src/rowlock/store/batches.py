@@ -25,7 +25,6 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.fingerprints import stored_form
 from rowlock.store.types import Row, one_of
 
 if TYPE_CHECKING:
@@ -97,7 +96,7 @@ def begin(conn: Connection, db: Db, then: Job[Any, Any]) -> int:
     """Write a new batch, and return its id. `then` is enqueued when it ends, with the options that it has now."""
     lock, limit = then.limit_texts()
     row = Row(
-        then.name, stored_form(PAYLOAD.fingerprint, lock, limit), "", None, then.queue, then.priority, None, None,
+        then.name, PAYLOAD.fingerprint, "", None, then.queue, then.priority, None, None,
         then.max_attempts, then.timeout_ms, None, "", lock_name=lock, limit_name=limit,
     )  # fmt: skip
     # In ASCII: the character set of a caller's session may lack other characters.
@@ -193,7 +192,7 @@ def _end(conn: Connection, db: Db, id: int) -> Then | None:
     values = values_of(row.payload)
     lock = fill(row.lock_name, values)
     limit = fill(row.limit_name, values) or (row.limit_name and row.limit_name.partition(":")[0])
-    row = row._replace(lock_name=lock, limit_name=limit, fingerprint=stored_form(PAYLOAD.fingerprint, lock, limit))
+    row = row._replace(lock_name=lock, limit_name=limit, fingerprint=PAYLOAD.fingerprint)
     [made] = db.dialect.insert(conn, db, [row])
     conn.execute(
         schema.batch.update().where(c.id == id).values(

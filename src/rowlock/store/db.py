@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator, Hashable
+from collections.abc import Generator
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from typing import Any
@@ -37,14 +37,12 @@ class Db:
         """Whether the settings name a transaction pooler. One that was only found may keep a client in its session."""
         self.dialect: Dialect = dialect_for(url)
         """Chosen by the URL at first. From the first connection on, the server's own version text decides."""
-        self.hints: dict[Hashable, tuple[int, ...]] = {}
-        """The priorities that the last look of each source found: a guess for the next one, never trusted."""
-        self.starts: dict[str, Any] = {}
-        """For each queue, where the next claim begins to read. Only PostgreSQL needs it."""
-        self.no_lines: dict[str, float] = {}
-        """Queues without records that wait in lines, and until when that needs no new look (monotonic)."""
-        self.turn_is_free_at = 0.0
-        """Until then (monotonic), no claim waits for its turn, because one has waited in vain."""
+        self.version_sets: dict[str, datetime] = {}
+        """When each version set was last found in the database, by its id."""
+        self.skip_wait_lists_until: dict[str, float] = {}
+        """Polls of these queues don't read wait lists until then (monotonic), because the last one found none."""
+        self.skip_limit_lock_until = 0.0
+        """Claims don't wait for the limit lock until then (monotonic), because the last wait timed out."""
         self.trusted_from = 0.0
         """Connections that were made before this moment (monotonic) are closed, not used: one of their time failed."""
         self.notify = False
@@ -77,9 +75,9 @@ class Db:
             if not conn.invalidated and not conn.closed:
                 conn.info.pop("rowlock_transaction", None)
 
-    def in_turn(self, conn: Connection) -> AbstractContextManager[None]:
+    def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
         """Begin the transaction that judges locks and limits. No two workers have it at the same time."""
-        return self.dialect.in_turn(conn, self)
+        return self.dialect.limit_lock(conn, self)
 
     def in_transaction(self, conn: Connection) -> bool:
         """Return whether `transaction` is open on this connection."""

@@ -26,7 +26,6 @@ from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.fingerprints import stored_form
 from rowlock.store.operation import Operation, Step
 from rowlock.store.types import Row
 
@@ -193,10 +192,9 @@ def _is_active(conn: Connection, id: int | None) -> bool:
 def _rows(job: AnyJob, minutes: Sequence[datetime]) -> list[Row]:
     payload, nonce = job.wire.encode(None), secrets.token_hex(12)
     lock, limit = job.limits_of(payload)
-    fingerprint = stored_form(job.wire.fingerprint, lock, limit)
     return [
         Row(
-            job.name, fingerprint, payload, None, job.queue, job.priority, minute, None, job.max_attempts,
+            job.name, job.wire.fingerprint, payload, None, job.queue, job.priority, minute, None, job.max_attempts,
             whole_ms(job.timeout), None, f"{nonce}{n:08x}", exact=True, lock_name=lock, limit_name=limit,
         )
         for n, minute in enumerate(minutes)

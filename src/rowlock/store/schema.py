@@ -5,27 +5,11 @@ They are private, and only Rowlock writes to them. You can read them with SQL. L
 
 from __future__ import annotations
 
-from typing import Any
-
 from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Text, text
-from sqlalchemy.types import TypeDecorator
-from typing_extensions import override
 
+from rowlock.store.dialects.claim_queries import BY_VERSION
 from rowlock.store.dialects.ddl import Index
-from rowlock.store.fingerprints import plain
 from rowlock.store.utc_datetime import Instant
-
-
-class Fingerprint(TypeDecorator[str]):
-    """A fingerprint, read without the mark of records that have a lock or a limit."""
-
-    impl = String(64)
-    cache_ok = True
-
-    @override
-    def process_result_value(self, value: str | None, dialect: Any) -> str | None:
-        return None if value is None else plain(value)
-
 
 metadata = MetaData()
 
@@ -36,7 +20,7 @@ job = Table(
     metadata,
     Column("id", BigInteger, primary_key=True),
     Column("job", String(1024), nullable=False),
-    Column("fingerprint", Fingerprint, nullable=False),
+    Column("fingerprint", String(64), nullable=False),
     Column("payload", Text, nullable=False),
     Column("key", String(1024)),
     Column("queue", String(128), nullable=False, server_default=text("'default'")),
@@ -59,6 +43,7 @@ job = Table(
     Column("handed_back", Integer, nullable=False, server_default=text("0")),
     Column("lock_name", String(1024)),
     Column("limit_name", String(1024)),
+    Column("wait_key", String(32), nullable=False, server_default=text("''")),
     info={
         "checks": {
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
@@ -68,9 +53,8 @@ job = Table(
         # These stand in for partial indexes: they are NULL in the rows that the index would leave out.
         "mysql_columns": (
             (
-                "pair binary(16) GENERATED ALWAYS AS"
-                " (unhex(left(sha2(concat(cast(job AS binary), x'00', cast(fingerprint AS binary)), 256), 32)))"
-                " STORED"
+                "pending_version varbinary(2049) GENERATED ALWAYS AS (if(state = 'pending',"
+                " concat(cast(job AS binary), x'00', cast(fingerprint AS binary)), NULL)) VIRTUAL"
             ),
             (
                 "active_key varbinary(2049) GENERATED ALWAYS AS"
@@ -191,6 +175,18 @@ known_job = Table(
     Column("announced_at", Instant, nullable=False),
 )
 
+version_set = Table(
+    "rowlock_version_set",
+    metadata,
+    Column("id", String(64), primary_key=True),
+    Column("set_id", String(32), nullable=False),
+    Column("job", String(1024), nullable=False),
+    Column("fingerprint", String(64), nullable=False),
+    Column("lease_ms", BigInteger, nullable=False),
+    Column("stored_at", Instant, nullable=False),
+)
+"""The job versions that workers can run. Workers of the same program share one `set_id`."""
+
 cancel = Table(
     "rowlock_cancel",
     metadata,
@@ -279,19 +275,24 @@ rate = Table(
 wait_list = Table(
     "rowlock_wait_list",
     metadata,
-    Column("fingerprint", String(64), primary_key=True),
+    Column("wait_key", String(32), primary_key=True),
     Column("queue", String(128), nullable=False),
     Column("job", String(1024), nullable=False),
+    Column("fingerprint", String(64), nullable=False),
     Column("lock_name", String(1024)),
     Column("limit_name", String(1024)),
     Column("opens_at", Instant, nullable=False),
+    Column("waiting_since", Instant),
 )
-"""The lines of records that wait for a full lock or limit. Before `opens_at`, none of them can start."""
+"""The lists of jobs that wait for a full lock or limit. Before `opens_at`, none of them can start."""
 
 INDEXES = (
     # The claim.
-    Index(job.name, "due", "queue, job, fingerprint, priority, run_at, id", where="state = 'pending'",
-          mysql="state, queue, pair, priority, run_at, id"),
+    Index(job.name, "due", "queue, wait_key, priority, run_at, id", where="state = 'pending'",
+          mysql="state, queue, wait_key, priority, run_at, id"),
+    Index(version_set.name, "member", "set_id, job, fingerprint", mysql="set_id, job(255), fingerprint"),
+    # The announcer: pending jobs that no program knows.
+    Index(job.name, "version", "job, fingerprint, run_at", where=BY_VERSION, mysql="pending_version, run_at"),
     # The rescuer: expired leases, and pending jobs without attempts left.
     Index(job.name, "expired", "lease_expires_at", where="state = 'running'", mysql="state, lease_expires_at"),
     Index(job.name, "exhausted", "state, id", where="state = 'pending' AND attempt >= max_attempts", mysql="exhausted"),
@@ -317,4 +318,5 @@ INDEXES = (
     Index(rate.name, "limit", "limit_hash, until"),
     Index(rate.name, "until", "until"),
     Index(wait_list.name, "opens", "queue, opens_at"),
+    Index(wait_list.name, "reserved", "opens_at", where="waiting_since IS NOT NULL", mysql="opens_at"),
 )  # fmt: skip

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+import hashlib
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -40,8 +41,6 @@ class DbLike(Protocol):
     clock: Clock
     wait_ms: int
     pooler: bool
-    hints: dict[Hashable, tuple[int, ...]]
-    starts: dict[str, Any]
     notify_throttle: NotifyThrottle
 
     @property
@@ -69,18 +68,31 @@ Found = list[tuple[str, int, str]]
 R = TypeVar("R")
 
 
-@dataclass(frozen=True, slots=True)
-class Branch:
-    """One (job, fingerprint) pair that this program can run, and the lease that its records get, in ms."""
+READY = ""
+"""The `wait_key` of a job without a lock or a limit."""
+LIMITED = "limited"
+"""The `wait_key` of a job with a lock or a limit, unless it is parked. Then it has the key of its wait list."""
+UNPARK = f"wait_key = CASE wait_key WHEN '{READY}' THEN '{READY}' ELSE '{LIMITED}' END"
+"""SQL that takes a job off its wait list. The list may be gone by the time that the job is pending again."""
+
+
+class JobVersion(NamedTuple):
+    """A job's name (or alias) and the fingerprint of an input type. A worker must know both to run a record."""
 
     job: str
     fingerprint: str
-    lease_ms: int
 
-    @property
-    def pair(self) -> tuple[str, str]:
-        """The job and the fingerprint."""
-        return self.job, self.fingerprint
+
+class VersionSet:
+    """The job versions that a worker can run, and the lease of each in ms. Equal sets have the same `id`."""
+
+    def __init__(self, lease_ms: Mapping[tuple[str, str], int]) -> None:
+        self.lease_ms: Mapping[tuple[str, str], int] = dict(lease_ms)
+        content = sorted((*version, lease) for version, lease in lease_ms.items())
+        self.id = hashlib.sha256(ascii(content).encode()).hexdigest()[:32]
+
+    def __len__(self) -> int:
+        return len(self.lease_ms)
 
 
 @dataclass(frozen=True)
@@ -88,7 +100,7 @@ class Source:
     """The records that a worker can claim: those of one queue whose job and fingerprint this program knows."""
 
     queue: str
-    branches: tuple[Branch, ...]
+    versions: VersionSet
     claimed_by: str
 
 
@@ -119,34 +131,46 @@ class Claimed(NamedTuple):
     """It has a lock or a limit, so others may be able to start when it ends."""
 
 
-class Level(NamedTuple):
-    """The first record of one branch at one priority. It is due in `wait` seconds, or now if that is 0 or less."""
+class FencedUpdate(NamedTuple):
+    """The arguments of `Dialect.fenced_update`."""
 
-    branch: int
+    assignments: str
+    records: Records
+
+
+class Exchange(NamedTuple):
+    """The jobs that a claim took, and the ids of those that it settled with the same commit."""
+
+    claimed: list[Claimed]
+    settled: set[int]
+
+
+class Level(NamedTuple):
+    """The first job of one wait key and priority. It is due in `wait` seconds, or now if that is 0 or less."""
+
+    wait_key: str
     priority: int
     wait: float
 
 
-class Range(NamedTuple):
-    """The first `most` due records of a range of the claim's index: of all priorities, or of one."""
-
-    job: str
-    fingerprint: str
-    priority: int | None
-    most: int
-
-
-class Waiting(NamedTuple):
-    """A due record that was read without a lock. Its first three values are its place in the claim order."""
+class Candidate(Protocol):
+    """The row of a pending job that was read without a lock."""
 
     priority: int
     run_at: Any
     id: int
-    place: int
-    """The number of its range, or of its branch."""
-    lock: str | None
-    limit: str | None
+    job: str
+    fingerprint: str
+    wait_key: str
+    lock_name: str | None
+    limit_name: str | None
     suspect: bool | int
+    is_due: bool | int
+
+
+def claim_order(record: Candidate | Claimed) -> tuple[int, Any, int]:
+    """Return the sort key of the claim order."""
+    return record.priority, record.run_at, record.id
 
 
 class Row(NamedTuple):
@@ -176,6 +200,11 @@ class Row(NamedTuple):
     def is_limited(self) -> bool:
         """Whether the record has a lock or a limit. Only then are these columns written."""
         return self.lock_name is not None or self.limit_name is not None
+
+    @property
+    def wait_key(self) -> str:
+        """The range of the claim's index in which the job begins."""
+        return LIMITED if self.is_limited else READY
 
 
 class Inserted(NamedTuple):
@@ -250,11 +279,6 @@ def at_most(suspects: int | None, records: Sequence[R], is_suspect: Callable[[R]
     return kept
 
 
-def lease_of(source: Source) -> dict[str, int]:
-    """Return the lease of each job's records, in ms."""
-    return {branch.job: branch.lease_ms for branch in source.branches}
-
-
 def driver_error(error: BaseException) -> Any:
     """Return the driver's own error inside SQLAlchemy's wrapping."""
     return getattr(error, "orig", None) or error
@@ -303,7 +327,7 @@ class Signals(Protocol):
         ...
 
 
-class Look(NamedTuple):
+class Peek(NamedTuple):
     """Whether something is due, and else in how many seconds the next known record will be (None: none waits)."""
 
     due: bool

@@ -129,7 +129,7 @@ class ConnectionDatabase(Database):
         """True: a renewal inside a handler's savepoint would be undone with it."""
         return True
 
-    def in_turn(self, conn: Connection) -> AbstractContextManager[None]:
+    def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
         """Wait for nobody: other cases would have their turn until they end, and don't see these records."""
         return self.transaction(conn)
 

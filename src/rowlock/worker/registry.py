@@ -14,8 +14,7 @@ from rowlock.model.locks import AdvisoryLock, Form, RowLock
 from rowlock.model.settlement import Blocked, Cancelled, Category, End, GivenBack, Settlement, decide
 from rowlock.store.admin.release import Known
 from rowlock.store.database import Database
-from rowlock.store.jobs.known_jobs import Pair
-from rowlock.store.types import Branch, Claimed, Source
+from rowlock.store.types import Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
 from rowlock.worker.attempts.handler import HandlerSpec, Refused, Rows
@@ -71,7 +70,6 @@ class JobRegistry:
         )
         self.plans: dict[tuple[str, str], JobHandler] = {}
         self.names: dict[str, Job[Any, Any]] = {}
-        branches: list[Branch] = []
         for job in self.jobs:
             lease = default if largest_lease else lease_of(job, default, db)
             overrun_s = (job.overrun or _overrun(settings.overrun_ms) or lease).total_seconds()
@@ -81,8 +79,6 @@ class JobRegistry:
                     self.plans[name, fingerprint] = JobHandler(
                         job, fingerprint, lease, job.backoff or backoff, overrun_s, settings.payload_max
                     )
-                    branches.append(Branch(name, fingerprint, round(lease.total_seconds() * 1000)))
-        self.branches = tuple(branches)
         known = pairs_of(app, db)
         self.pairs = set(known)
         """All jobs that this program knows, also those whose handlers are in another program."""
@@ -94,19 +90,18 @@ class JobRegistry:
     batch: int | None = None
     """Handlers of jobs take one record each."""
 
-    def learn(self, found: Iterable[Pair]) -> set[Pair]:
+    def learn(self, found: Iterable[JobVersion]) -> set[JobVersion]:
         """Add those of the pairs whose records can run here, because they lack only fields that have defaults now.
 
-        Returns the new ones. They aren't known from the start, as each of them costs every claim a search.
+        Returns the new ones.
         """
         new = {pair for pair in found if self.can_run(pair)} - self.pairs
         for pair in new:
-            plan = self.plans[pair] = self.plans[pair.job, self.names[pair.job].wire.fingerprint]
-            self.branches += (Branch(pair.job, pair.fingerprint, round(plan.lease_s * 1000)),)
+            self.plans[pair] = self.plans[pair.job, self.names[pair.job].wire.fingerprint]
         self.pairs = self.pairs | new
         return new
 
-    def can_run(self, pair: Pair) -> bool:
+    def can_run(self, pair: JobVersion) -> bool:
         """Return whether a job here can read payloads of this pair."""
         return pair.job in self.names and self.names[pair.job].knows(pair.fingerprint)
 
@@ -135,22 +130,21 @@ class JobRegistry:
 
     def source(self, queue: str) -> Source:
         """Return the source of `queue`."""
-        return self._source(queue, self.branches)
+        return self._source(queue, self.plans)
 
     def sources_apart(self, queue: str) -> tuple[Source, Source]:
         """Return two sources of `queue`: transactional jobs, and the others."""
-        mine: dict[bool, list[Branch]] = {True: [], False: []}
-        for branch in self.branches:
-            mine[self.plans[branch.job, branch.fingerprint].transactional].append(branch)
-        return self._source(queue, tuple(mine[True])), self._source(queue, tuple(mine[False]))
+        transactional = {version for version, plan in self.plans.items() if plan.transactional}
+        return self._source(queue, transactional), self._source(queue, self.plans.keys() - transactional)
 
     @property
     def transactional(self) -> bool:
         """Whether a handler here works in a transaction of its own."""
         return any(job.transactional for job in self.jobs)
 
-    def _source(self, queue: str, branches: tuple[Branch, ...]) -> Source:
-        return Source(queue, branches, process_name.name())
+    def _source(self, queue: str, versions: Iterable[tuple[str, str]]) -> Source:
+        lease_ms = {version: round(self.plans[version].lease_s * 1000) for version in versions}
+        return Source(queue, VersionSet(lease_ms), process_name.name())
 
 
 def jobs_of(app: Program, db: Database) -> list[Job[Any, Any]]:
@@ -158,10 +152,10 @@ def jobs_of(app: Program, db: Database) -> list[Job[Any, Any]]:
     return [job for name, job in app.jobs.items() if name == job.name and job.database == db.name and job.has_handler]
 
 
-def pairs_of(app: Program, db: Database) -> dict[Pair, Job[Any, Any]]:
+def pairs_of(app: Program, db: Database) -> dict[JobVersion, Job[Any, Any]]:
     """Return all jobs of `db` that the program knows, also those whose handlers are in another program."""
     return {
-        Pair(name, fingerprint): job
+        JobVersion(name, fingerprint): job
         for job in app.jobs.values()
         if job.database == db.name
         for name in job.names
@@ -169,7 +163,7 @@ def pairs_of(app: Program, db: Database) -> dict[Pair, Job[Any, Any]]:
     }
 
 
-class KnownPairs(Mapping[Pair, Known]):
+class KnownPairs(Mapping[JobVersion, Known]):
     """The jobs of `pairs_of`, with what operators' calls need to know. A lookup also finds earlier inputs of a job."""
 
     def __init__(self, app: Program, db: Database) -> None:
@@ -178,7 +172,7 @@ class KnownPairs(Mapping[Pair, Known]):
         self._jobs = {name: job for name, job in app.jobs.items() if job.database == db.name}
         self._pairs = pairs_of(app, db)
 
-    def __getitem__(self, pair: Pair) -> Known:
+    def __getitem__(self, pair: JobVersion) -> Known:
         job = self._jobs[pair.job]
         if not job.knows(pair.fingerprint):
             raise KeyError(pair)
@@ -186,7 +180,7 @@ class KnownPairs(Mapping[Pair, Known]):
         lease_ms = round(lease_of(job, self._lease, self._db).total_seconds() * 1000) if covers else None
         return Known(tuple(job.names), lease_ms, runs=job.has_handler)
 
-    def __iter__(self) -> Iterator[Pair]:
+    def __iter__(self) -> Iterator[JobVersion]:
         return iter(self._pairs)
 
     def __len__(self) -> int:

@@ -20,8 +20,9 @@ from rowlock.store.admin.records import Record, get
 from rowlock.store.admin.release import Program, own_jobs, why_not
 from rowlock.store.batches import open_of
 from rowlock.store.db import database_now
-from rowlock.store.jobs.known_jobs import Pair, last_announced
-from rowlock.store.jobs.room import Room, in_work
+from rowlock.store.jobs.capacity import Capacity, in_work
+from rowlock.store.jobs.known_jobs import last_announced
+from rowlock.store.types import JobVersion
 from rowlock.store.workers import LIVELY, serving
 
 if TYPE_CHECKING:
@@ -105,7 +106,7 @@ def _pending(conn: Connection, db: Db, record: Record, now: datetime, program: P
             f"its {record.attempt} attempts of {record.max_attempts} are used up; a worker will soon set it aside"
         )
         return Reason.EXHAUSTED, sentence, facts
-    pair = Pair(record.job, record.fingerprint)
+    pair = JobVersion(record.job, record.fingerprint)
     announced = last_announced(conn, db, pair)
     here, lively = pair in program, announced is not None and now - announced <= LIVELY
     unknown = None if here else _unknown(record, program, announced and now - announced, unknown_ms)
@@ -164,7 +165,7 @@ def _limited(conn: Connection, db: Db, record: Record) -> _Answer | None:
     if holders:
         sentence = f"it is due, and waits for its lock {lock!r}, which record {holders[0]} has now"
         return Reason.LOCKED, sentence, {"lock": lock, "holder": holders[0]}
-    if limit is not None and (full := Room(conn, db).full(limit)):
+    if limit is not None and (full := Capacity(conn, db).full(limit)):
         return Reason.LIMITED, f"it is due, and waits for its limit {limit!r}: {full}", {"limit": limit}
     return None
 

@@ -20,7 +20,7 @@ from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
 from rowlock.store.db import database_now
-from rowlock.store.jobs.room import in_work, read_numbers
+from rowlock.store.jobs.capacity import in_work, read_numbers
 from rowlock.store.operation import Operation, Step
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ def _changing(conn: Connection, db: Db, limit: str) -> Generator[None]:
     """
     name = schema.wait_list.c.limit_name
     waiting = or_(name == limit, func.substr(name, 1, len(limit) + 1) == f"{limit}:")
-    with db.in_turn(conn):
+    with db.limit_lock(conn):
         yield
         conn.execute(schema.wait_list.update().where(waiting).values(opens_at=database_now(conn, db)))
 

@@ -14,7 +14,7 @@ from rowlock.model.settlement import Category, State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
-from rowlock.store.jobs.known_jobs import Pair
+from rowlock.store.types import JobVersion
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -34,7 +34,7 @@ class Known(NamedTuple):
     """False if its handler is in another program."""
 
 
-Program = Mapping[Pair, Known]
+Program = Mapping[JobVersion, Known]
 
 
 def own_jobs(program: Program) -> set[str]:
@@ -63,7 +63,7 @@ class Release(Change):
 
     @override
     def names(self, row: Any) -> tuple[str, ...]:
-        return self._program[Pair(row.job, row.fingerprint)].names
+        return self._program[JobVersion(row.job, row.fingerprint)].names
 
     @override
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
@@ -76,7 +76,7 @@ def why_not(program: Program, row: Any) -> str | None:
         return f"it is {row.state}, not blocked"
     if row.error_category not in _CATEGORIES:
         return f"it is blocked as {row.error_category}, which no program can cure; replay or purge it"
-    known = program.get(Pair(row.job, row.fingerprint))
+    known = program.get(JobVersion(row.job, row.fingerprint))
     if known is None:
         what = "with its input" if any(each.job == row.job for each in program) else "at all"
         return f"this program doesn't know job {row.job!r} {what}; deploy a program that does, or purge the record"

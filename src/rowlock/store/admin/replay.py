@@ -17,7 +17,8 @@ from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.release import Program, own_jobs
 from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.known_jobs import Pair, may_wait_for_ever
+from rowlock.store.jobs.known_jobs import may_wait_for_ever
+from rowlock.store.types import JobVersion
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
@@ -62,9 +63,9 @@ class Replay(_OfDeadLetters):
         rows = fetch(
             conn, select(c.job, c.fingerprint, func.count()).where(c.id.in_(ids)).group_by(c.job, c.fingerprint)
         )
-        counts: Counter[Pair] = Counter()
+        counts: Counter[JobVersion] = Counter()
         for job, fingerprint, count in rows:  # a fingerprint can be there in several forms
-            if (pair := Pair(job, fingerprint)) not in self._program:
+            if (pair := JobVersion(job, fingerprint)) not in self._program:
                 counts[pair] += count
         return sum(counts[pair] for pair in may_wait_for_ever(conn, self.db, counts, own_jobs(self._program)))
 

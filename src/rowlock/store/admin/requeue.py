@@ -16,10 +16,10 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from rowlock.model.settlement import State
-from rowlock.store.fingerprints import OUT_OF_LINE
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.operation import On, Operation, Step
+from rowlock.store.types import UNPARK
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
@@ -34,7 +34,7 @@ UNSEEN = 0
 
 _BACK = (
     "UPDATE rowlock_job {hint} SET state = 'pending', run_at = {now},"
-    " finished_at = NULL, lease_expires_at = NULL, {more}, " + OUT_OF_LINE + " WHERE id {ids} AND {still}"
+    " finished_at = NULL, lease_expires_at = NULL, {more}, " + UNPARK + " WHERE id {ids} AND {still}"
 )
 
 

@@ -6,9 +6,8 @@ A hook gets a `Connection` that is already in the right mode (see `Database.run`
 from __future__ import annotations
 
 import hashlib
-import re
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Generator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,21 +17,23 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, Executable, literal, text
 from sqlalchemy.engine import URL, Connection
 
+from rowlock.store.dialects import claim_queries
 from rowlock.store.dialects.ddl import Ddl
 from rowlock.store.dialects.time_columns import AS_STORED, TimeColumns
 from rowlock.store.types import (
-    IS_SUSPECT,
+    Candidate,
     Claimed,
+    Exchange,
+    FencedUpdate,
     Found,
     Inserted,
+    JobVersion,
     Level,
     Looking,
-    Range,
     Records,
     Row,
     Signals,
     Source,
-    Waiting,
     one_of,
 )
 
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
 LONGEST_HOLD_S = 10_800
 """The longest timeout and the longest overrun: no session of a living worker is idle for longer while it holds."""
 
-LONGEST_TURN_S = 10
+LIMIT_LOCK_IDLE_S = 10
 """How long a worker that stands still while it judges locks and limits can keep others from that."""
 
 
@@ -156,57 +157,30 @@ class Dialect(ABC):
 
     # --- records ------------------------------------------------------------------------------------------
 
-    @abstractmethod
-    def levels(self, conn: Connection, db: DbLike, source: Source) -> list[Level]:
-        """Return the priorities with pending records, and the seconds until their first record is due. Each branch (a
-        pair of job and fingerprint) has its own.
-
-        Nothing for a paused queue. One read.
-        """
-
-    @abstractmethod
-    def claim(self, conn: Connection, db: DbLike, source: Source, limit: int, suspects: int | None) -> list[Claimed]:
-        """Take ownership of at most `limit` due records, best first. Skip what others have locked."""
-
-    def front(self, conn: Connection, db: DbLike, source: Source, most: int, *, calm: bool) -> list[Waiting]:
-        """Return the first `most` due records in claim order, read without a lock. `calm`: no suspects."""
-        found: list[Waiting] = []
-        due = [level for level in self.levels(conn, db, source) if level.wait <= 0]
-        for priority in sorted({level.priority for level in due}):
-            places = [level.branch for level in due if level.priority == priority]
-            ranges = [Range(*source.branches[place].pair, priority, most) for place in places]
-            there = self.first_of(conn, db, source.queue, ranges, calm=calm)
-            found += sorted((each._replace(place=places[each.place]) for each in there), key=lambda each: each[:3])
-            if len(found) >= most:
-                break
-        return found[:most]
-
-    def first_of(
-        self, conn: Connection, db: DbLike, queue: str, ranges: Sequence[Range], *, calm: bool
-    ) -> list[Waiting]:
-        """Return the first due records of each of these ranges, read without a lock. `calm`: no suspects."""
-        parts, params = list[str](), dict[str, Any](db.now_params())
-        more = f"run_at <= {self.scan_now(db)} AND attempt < max_attempts{f' AND NOT {IS_SUSPECT}' if calm else ''}"
-        for n, each in enumerate(ranges):
-            condition, values = self.in_pair(queue, each.job, each.fingerprint)
-            if each.priority is not None:
-                condition, values = f"{condition} AND priority = :priority", values | {"priority": each.priority}
-            condition = re.sub(r":(\w+)", rf":\g<1>{n}", condition)
-            params |= {f"{name}{n}": value for name, value in values.items()}
-            # Each number that is written out is a statement of its own to prepare, so it is rounded up.
-            parts.append(
-                f"SELECT * FROM (SELECT priority, run_at, id, {n} AS place, lock_name, limit_name,"
-                f" {IS_SUSPECT} AS suspect FROM rowlock_job t {self.due_hint} WHERE {condition} AND {more}"
-                f" ORDER BY priority, run_at, id LIMIT {1 << (each.most - 1).bit_length()}) AS r{n}"
-            )
-        return [Waiting(*row) for row in fetch(conn, text(" UNION ALL ".join(parts)), params)] if parts else []
+    def levels(self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str]) -> Iterator[Level]:
+        """Yield the first job of each wait key and priority, better priorities first. Nothing for a paused queue."""
+        statement = claim_queries.levels(len(wait_keys), self.scan_now(db))
+        for row in fetch(conn, statement, claim_queries.parameters(db, source, wait_keys)):
+            if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
+                yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
 
     @abstractmethod
-    def claim_ids(self, conn: Connection, db: DbLike, source: Source, ids: Sequence[int]) -> list[Claimed]:
-        """Take ownership of those of these records that are still due. Skip what others have locked."""
+    def take(
+        self, conn: Connection, db: DbLike, source: Source, candidates: Sequence[Candidate], limit: int
+    ) -> list[Claimed]:
+        """Claim the first `limit` candidates that are still due, and not locked by others. Needs a transaction."""
+
+    claims_in_one_statement: ClassVar[bool] = False
+    """Whether `claim` is implemented. Otherwise the store reads candidates, and calls `take`."""
+
+    def claim(
+        self, conn: Connection, db: DbLike, source: Source, limit: int, suspects: int | None, also: FencedUpdate | None
+    ) -> Exchange:
+        """Find and claim at most `limit` due jobs without a lock or a limit. `also` runs in the same statement."""
+        raise NotImplementedError
 
     @abstractmethod
-    def in_turn(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
+    def limit_lock(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
         """Begin a transaction that no other worker can have at the same time. It ends if this process stands still."""
 
     @abstractmethod
@@ -322,9 +296,9 @@ class Dialect(ABC):
 
     # --- programs and what they know (S7) ---------------------------------------------------------------
 
-    @abstractmethod
-    def pending_pairs(self, conn: Connection) -> list[tuple[str, str, str]]:
-        """Return each (queue, job, fingerprint) with pending records, by skipping through the claim's index."""
+    def pending_versions(self, conn: Connection) -> dict[JobVersion, int]:
+        """Return the versions that have pending jobs, each with the id of one such job."""
+        return {JobVersion(row.job, row.fingerprint): row.id for row in fetch(conn, claim_queries.PENDING_VERSIONS)}
 
     def upsert_programs(self, conn: Connection, db: DbLike, rows: Sequence[Mapping[str, str]]) -> None:
         """Write that the pairs (`pair`, `job`, `fingerprint`) are announced now."""
@@ -334,9 +308,14 @@ class Dialect(ABC):
         )
         conn.execute(statement, [dict(row) | db.now_params() for row in rows])
 
-    @abstractmethod
-    def in_pair(self, queue: str, job: str, fingerprint: str) -> tuple[str, dict[str, Any]]:
-        """Return the condition for pending rows of a queue and pair that `pending_pairs` returned, and its values."""
+    def jobs_of_version(self, version: JobVersion, sample_id: int) -> tuple[str, dict[str, Any]]:
+        """Return FROM and WHERE for the pending jobs of an entry of `pending_versions`, and the parameters."""
+        # By the sample's row: on SQLite, a name that isn't valid UTF-8 doesn't survive the way through Python.
+        return (
+            f"FROM rowlock_job WHERE {claim_queries.BY_VERSION}"
+            " AND job = (SELECT job FROM rowlock_job WHERE id = :sample_id)"
+            " AND fingerprint = (SELECT fingerprint FROM rowlock_job WHERE id = :sample_id)"
+        ), {"sample_id": sample_id}
 
     def insert_new(self, conn: Connection, statement: str, params: Mapping[str, Any]) -> bool:
         """Insert one row, and return False if its key is taken. A caller's transaction can go on in both cases."""
@@ -483,7 +462,7 @@ class Dialect(ABC):
 
 def fetch(conn: Connection, statement: Executable, params: Mapping[str, Any] | None = None) -> list[Any]:
     """Return the rows of a statement that is written as text. Type checkers don't know its columns."""
-    return list(conn.execute(statement, params or {}))
+    return list(conn.execute(statement, params or {}).all())
 
 
 STARTS = "INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at)"

@@ -1,144 +1,113 @@
-"""Claim due records, and requeue those of dead workers.
-
-`look` finds out whether anything is due. `claim` takes records and counts the attempt in one step. `rescue` requeues
-records whose lease has expired. `bury` ends pending records that have no attempts left.
-"""
+"""Find due jobs, and claim those without a lock or a limit. `limited.py` claims the others."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from typing import TYPE_CHECKING
 
-from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.job_options import MAX_ATTEMPTS
-from rowlock.model.settlement import Category, State
-from rowlock.store import schema
-from rowlock.store.db import database_now
+from rowlock.model.settlement import Settlement
+from rowlock.store.dialects import claim_queries as sql
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import LOST, keep
-from rowlock.store.jobs.limited import with_limited
-from rowlock.store.types import Branch, Claimed, Look, Rescued, Source
-from rowlock.store.workers import write_end
+from rowlock.store.jobs.settle import success_update
+from rowlock.store.jobs.version_sets import ensure_stored
+from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Exchange, Peek, Source, at_most, claim_order
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
 
-__all__ = ["Branch", "Claimed", "Look", "Rescued", "Source", "bury", "claim", "look", "rescue"]
 
-MOST_PAGES = 50
-
-
-def look(conn: Connection, db: Db, source: Source) -> Look:
-    """Return whether there is something for this source to claim. Reads once, without a lock."""
-    if not source.branches:
-        return Look(due=False, wait=None)
-    levels = db.dialect.levels(conn, db, with_limited(source))
-    due = [level.branch for level in levels if level.wait <= 0]
-    return Look(
-        due=bool(due),
-        wait=min((level.wait for level in levels if level.wait > 0), default=None),
-        limited=any(branch >= len(source.branches) for branch in due),
-    )
+def peek(conn: Connection, db: Db, source: Source) -> Peek:
+    """Return whether there is something for this source to claim. Takes no lock."""
+    if not source.versions:
+        return Peek(due=False, wait=None)
+    ensure_stored(conn, db, source.versions)
+    levels = list(db.dialect.levels(conn, db, source, (READY, LIMITED)))
+    due = {level.wait_key for level in levels if level.wait <= 0}
+    wait = min((level.wait for level in levels if level.wait > 0), default=None)
+    return Peek(due=bool(due), wait=wait, limited=LIMITED in due)
 
 
 def claim(conn: Connection, db: Db, source: Source, limit: int, suspects: int | None = None) -> list[Claimed]:
-    """Take ownership of at most `limit` due records, in claim order: priority, run_at, id.
+    """Take ownership of at most `limit` due jobs, in claim order: priority, run_at, id.
 
-    The attempt is counted in the same step. Only rows that are returned are locked, and those only until this
-    returns. May return fewer than there are. An empty list means that nothing could be had at this moment.
-
-    `suspects` is how many of them may be records whose last attempt never ended, None for any number.
+    The attempt is counted in the same step. Rows that others have locked are skipped. `suspects` is how many of the
+    jobs may have a last attempt that never ended, None for any number.
     """
-    if not source.branches or limit < 1:
+    if not source.versions or limit < 1:
         return []
-    return db.dialect.claim(conn, db, source, limit, suspects)
+    return settle_and_claim(conn, db, source, limit, suspects, ()).claimed
 
 
-def rescue(conn: Connection, db: Db, limit: int = 200, *, crashed: bool = True) -> list[Rescued]:
-    """Move on running records whose lease has ended: back to pending, or to dead with no attempt left.
+def settle_and_claim(
+    conn: Connection, db: Db, source: Source, limit: int, suspects: int | None, successes: Sequence[Settlement]
+) -> Exchange:
+    """`claim`, and settle `successes` with the same commit. They must have no result to keep.
 
-    Whether this program knows their jobs doesn't matter: some worker can always move a record on. The token is cleared,
-    so that the earlier worker doesn't think that it settled the record itself. A token of NULL also marks the record as
-    a suspect. If `crashed` is False, the record isn't marked, because an outage may have ended the leases of healthy
-    workers.
+    The claim runs first. So while it waits or is slow, another connection can still settle these jobs.
     """
-    expired = f"lease_expires_at <= {db.dialect.scan_now(db)}"
-    for ids in _pages(conn, db, f"state = 'running' AND {expired} ORDER BY lease_expires_at", limit):
-        with db.transaction(conn):
-            # The clock is read after the rows are held; what was renewed or settled meanwhile is left alone (L2).
-            rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
-            back = [row for row in rows if row[3] < row[4]]
-            dead = [row for row in rows if row[3] >= row[4]]
-            _move(conn, db, back, State.PENDING, None, mark="NULL" if crashed else "''")
-            _move(conn, db, dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
-            keep(conn, db, [row[0] for row in rows], LOST)
-        if rows:
-            return _rescued(back, State.PENDING, None) + _rescued(dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
-    return []
+    ensure_stored(conn, db, source.versions)
+    update = success_update(db, successes) if successes else None
+    if db.dialect.claims_in_one_statement:
+        return db.dialect.claim(conn, db, source, limit, suspects, update)
+    # Read before BEGIN: with nothing to do, SQLite's write lock isn't needed.
+    candidates = read_front(conn, db, source, {READY: limit}, skip_suspects=suspects == 0)
+    with db.transaction(conn) if candidates else nullcontext():
+        claimed = _claim_candidates(conn, db, source, candidates, limit, suspects)
+        return Exchange(claimed, db.dialect.fenced_update(conn, db, *update) if update else set())
 
 
-def free(conn: Connection, db: Db, workers: Collection[str]) -> None:
-    """End the leases of workers that are certainly dead, so that `rescue` finds their records at once."""
-    write_end(conn, db, workers)
-    c = schema.job.c
-    held = (c.state == State.RUNNING.value, c.claimed_by.in_(workers))
-    # Read first: MySQL and MariaDB would lock every record in work. Somebody may have taken one over since.
-    if ids := [row[0] for row in fetch(conn, select(c.id).where(*held))]:
-        conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
+def _claim_candidates(
+    conn: Connection, db: Db, source: Source, candidates: list[Candidate], limit: int, suspects: int | None
+) -> list[Claimed]:
+    """Claim the candidates. Read further if others have taken or locked some, so that those hide nothing."""
+    claimed, tried, window = list[Claimed](), set[int](), limit
+    while True:
+        untried = [each for each in candidates if each.id not in tried]
+        if chosen := at_most(suspects, untried, lambda each: each.suspect):
+            taken = db.dialect.take(conn, db, source, chosen, limit - len(claimed))
+            claimed += taken
+            if suspects:
+                suspects -= sum(record.suspect for record in taken)
+            tried.update(each.id for each in chosen)
+        if len(claimed) == limit or len(candidates) < window:
+            break
+        window *= 4
+        candidates = read_front(conn, db, source, {READY: window}, skip_suspects=suspects == 0)
+    return sorted(claimed, key=claim_order)
 
 
-def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
-    """Set aside pending records without attempts left: dead, or blocked if their limits make no sense."""
-    for ids in _pages(conn, db, db.dialect.exhausted(), limit):  # unsorted, or a planner may read every id in order
-        with db.transaction(conn):
-            rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
-            invalid = [row for row in rows if not 1 <= row[4] <= MAX_ATTEMPTS]
-            dead = [row for row in rows if 1 <= row[4] <= MAX_ATTEMPTS]
-            _move(conn, db, invalid, State.BLOCKED, Category.INVALID_POLICY)
-            _move(conn, db, dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
-        if rows:
-            return _rescued(invalid, State.BLOCKED, Category.INVALID_POLICY) + _rescued(
-                dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED
-            )
-    return []
+def read_front(
+    conn: Connection, db: Db, source: Source, limits: Mapping[str, int], *, skip_suspects: bool
+) -> list[Candidate]:
+    """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
+    statement = sql.candidates(len(limits), db.dialect.due_hint, db.dialect.scan_now(db), skip_suspects=skip_suspects)
+    params = sql.parameters(db, source, limits) | {f"limit{n}": limit for n, limit in enumerate(limits.values())}
+    by_key: dict[str, list[Candidate]] = {}
+    for row in fetch(conn, statement, params):
+        by_key.setdefault(row.wait_key, []).append(row)
+    front: list[Candidate] = []
+    for key, rows in by_key.items():
+        due = [row for row in rows if row.is_due]
+        if len(due) < len(rows) == limits[key]:  # due jobs of a worse priority may be behind the future ones
+            due = _read_by_priority(conn, db, source, key, limits[key], skip_suspects=skip_suspects)
+        front += due
+    return sorted(front, key=claim_order)
 
 
-def _pages(conn: Connection, db: Db, condition: str, limit: int) -> Iterator[list[int]]:
-    """Return the ids that match, `limit` at a time. If others hold all of these, take the next page."""
-    for page in range(MOST_PAGES):
-        offset = f" OFFSET {page * limit}" if page else ""
-        statement = text(f"SELECT id FROM rowlock_job WHERE {condition} LIMIT {limit}{offset}")
-        ids = [row[0] for row in conn.execute(statement, db.now_params())]
-        if ids:
-            yield ids
-        if len(ids) < limit:
-            return
-
-
-def _lock(conn: Connection, db: Db, ids: list[int], condition: str) -> list[Any]:
-    statement = text(
-        f"SELECT id, job, queue, attempt, max_attempts FROM rowlock_job {db.dialect.looking.by_id}"
-        f" WHERE id {db.dialect.in_ids(ids)} AND {condition} {db.dialect.skip_locked()}"
+def _read_by_priority(
+    conn: Connection, db: Db, source: Source, wait_key: str, limit: int, *, skip_suspects: bool
+) -> list[Candidate]:
+    dialect, due = db.dialect, list[Candidate]()
+    statement = sql.candidates(
+        1, dialect.due_hint, dialect.scan_now(db), skip_suspects=skip_suspects, one_priority=True
     )
-    return list(conn.execute(statement, db.now_params()).all())
-
-
-def _move(
-    conn: Connection, db: Db, rows: list[Any], state: State, category: Category | None, *, mark: str = "NULL"
-) -> None:
-    """Give rows another state. This transaction has them locked, so they are as they were read."""
-    if not rows:
-        return
-    ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"
-    statement = text(
-        f"UPDATE rowlock_job {db.dialect.looking.by_id}"
-        f" SET state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
-        f" WHERE id {db.dialect.in_ids([row[0] for row in rows])} AND {db.dialect.is_still('pending', 'running')}"
-    )
-    conn.execute(statement, db.now_params())
-
-
-def _rescued(rows: list[Any], state: State, category: Category | None) -> list[Rescued]:
-    return [Rescued(row[0], row[1], row[2], row[3], state, category) for row in rows]
+    for level in dialect.levels(conn, db, source, [wait_key]):
+        if level.wait <= 0:
+            params = sql.parameters(db, source, [wait_key]) | {"priority": level.priority, "limit0": limit - len(due)}
+            due += fetch(conn, statement, params)
+            if len(due) == limit:
+                break
+    return due

@@ -18,7 +18,6 @@ from rowlock.errors import EnqueueBusy, RowlockError
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
-from rowlock.store.fingerprints import marked
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.types import Row
 
@@ -40,8 +39,8 @@ class Insertion:
         self._deadline = time.monotonic() + db.wait_ms / 1000
         prefix = secrets.token_hex(12)
         self._rows = [
-            Row(  # most have no lock, and pay for no call of `stored_form`
-                job.name, each.fingerprint if each.lock is each.limit is None else marked(each.fingerprint),
+            Row(
+                job.name, each.fingerprint,
                 each.payload, each.key, each.queue, each.priority, each.run_at, each.delay_ms, job.max_attempts,
                 job.timeout_ms, each.headers, f"{prefix}{number:08x}", lock_name=each.lock, limit_name=each.limit,
             )

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from time import monotonic
 from typing import TYPE_CHECKING
 
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
+from rowlock.model.settlement import Settlement
 from rowlock.store.jobs import limited
-from rowlock.store.jobs.claim import claim, look
+from rowlock.store.jobs.claim import claim, peek, settle_and_claim
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
 from rowlock.store.jobs.settle import settle, settle_one
-from rowlock.store.types import Look, Source
+from rowlock.store.types import Exchange, Peek, Source
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
     from rowlock.store.sessions.protocols import Skip
     from rowlock.store.types import Claimed
 
-LOOK_S = 5.0
-"""How often to look for records that wait in lines, while none is known. Who has a part in a line knows it at once."""
+WAIT_LIST_POLL_S = 5.0
+"""How often to poll for wait lists while none is known. A worker that parks a job sees the wait list at once."""
 
 
 class JobLeases:
@@ -38,22 +40,28 @@ class JobLeases:
     def __init__(self, source: Source) -> None:
         self.source = source
 
-    def peek(self, conn: Connection, db: Db) -> Look:
+    def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether something is due."""
-        seen = look(conn, db, self.source)
-        if seen.limited or monotonic() < db.no_lines.get(self.source.queue, 0.0):
+        seen = peek(conn, db, self.source)
+        if seen.limited or monotonic() < db.skip_wait_lists_until.get(self.source.queue, 0.0):
             return seen
-        lines = limited.look(conn, db, self.source)
-        if not lines.limited:
-            db.no_lines[self.source.queue] = monotonic() + LOOK_S
-        waits = [each.wait for each in (seen, lines) if each.wait is not None]
-        return Look(seen.due or lines.due, min(waits, default=None), lines.due)
+        parked = limited.peek(conn, db, self.source)
+        if not parked.limited:
+            db.skip_wait_lists_until[self.source.queue] = monotonic() + WAIT_LIST_POLL_S
+        waits = [each.wait for each in (seen, parked) if each.wait is not None]
+        return Peek(seen.due or parked.due, min(waits, default=None), parked.due)
+
+    def settle_and_claim(
+        self, conn: Connection, db: Db, limit: int, suspects: int | None, successes: Sequence[Settlement]
+    ) -> Exchange:
+        """Claim jobs without a lock or a limit, and settle `successes` with the same commit."""
+        return settle_and_claim(conn, db, self.source, limit, suspects, successes)
 
     def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
         """Claim at most `limit` due records, and at most `past.suspects` whose last attempt never ended."""
         if not past.limited:
             return claim(conn, db, self.source, limit, past.suspects)
-        db.no_lines.pop(self.source.queue, None)
+        db.skip_wait_lists_until.pop(self.source.queue, None)
         records, suspects = limited.claim(conn, db, self.source, limit, past.suspects), past.suspects
         if suspects and any(record.suspect for record in records):
             suspects = 0

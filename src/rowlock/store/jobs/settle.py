@@ -21,7 +21,7 @@ from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import HAND_BACKS_FREE, keep_settled
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.renew import standing
-from rowlock.store.types import SettleResult
+from rowlock.store.types import FencedUpdate, SettleResult
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
@@ -49,6 +49,12 @@ def settle(
 def settle_one(conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
     """Write one settlement, and wait for its row. The clock is read after the wait."""
     return settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
+
+
+def success_update(db: Db, successes: Sequence[Settlement]) -> FencedUpdate:
+    """Return the update that settles successes without a result, for a claim to send."""
+    records = [{"id": each.id, "token": each.token} for each in successes]
+    return FencedUpdate(_assignments(db.dialect, _SUCCEEDED), records)
 
 
 def _cancelled(conn: Connection, db: Db, ids: Sequence[int]) -> set[int]:

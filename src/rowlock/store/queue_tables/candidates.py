@@ -20,7 +20,7 @@ from rowlock.store.queue_tables.fifo import first_of_group
 from rowlock.store.queue_tables.table_queue import TableQueue
 from rowlock.store.queue_tables.time_precision import aware
 from rowlock.store.sessions.protocols import NO_CAP, Skip, Values
-from rowlock.store.types import Claimed, Look
+from rowlock.store.types import Claimed, Peek
 
 MOST_PAST = 512
 """The most rows in work that the compiled claim can exclude."""
@@ -47,14 +47,14 @@ class Unreadable(NamedTuple):
     rl_now: Any = None
 
 
-def look(conn: Connection, db: Db, feed: TableQueue, past: Skip | None = None) -> Look:
+def look(conn: Connection, db: Db, feed: TableQueue, past: Skip | None = None) -> Peek:
     """Return whether something is due that isn't in `past`, with one read and without a lock."""
     others = [] if past is None else list(_past(db, feed, past))
     spans = feed.walk.due(conn, db, [*due(db, feed), *others])
     if spans is not None:
-        return Look(due=bool(spans), wait=None)
+        return Peek(due=bool(spans), wait=None)
     found = conn.execute(sa.select(feed.id).where(*due(db, feed), *others).limit(_literal(1))).first()
-    return Look(due=found is not None, wait=None)
+    return Peek(due=found is not None, wait=None)
 
 
 def lock_due(

@@ -24,7 +24,7 @@ from rowlock.store.queue_tables.table_queue import TableQueue
 from rowlock.store.queue_tables.time_precision import aware, rounded_up
 from rowlock.store.sessions.handler_transaction import JOINED, WHOLE
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, LeaseRef, Look, Renewal, Rescued, SettleResult, at_most
+from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult, at_most
 
 
 class _Own(NamedTuple):
@@ -47,7 +47,7 @@ class ByLease:
         self._deadlines: dict[str, _Own] = {}
         """Only without a token column: the values by which each lease is recognised, by its token here."""
 
-    def peek(self, conn: Connection, db: Db) -> Look:
+    def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether there is something to claim, with one read."""
         return candidates.look(conn, db, self.feed)
 

@@ -18,7 +18,7 @@ from rowlock.store.queue_tables.settle import moved
 from rowlock.store.queue_tables.table_queue import TableQueue
 from rowlock.store.sessions.advisory_keys import free_last, let_go, try_key
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, Look, Rescued, SettleResult
+from rowlock.store.types import Claimed, Peek, Rescued, SettleResult
 
 
 class LockedTable:
@@ -27,7 +27,7 @@ class LockedTable:
     def __init__(self, feed: TableQueue) -> None:
         self.feed = feed
 
-    def peek(self, conn: Connection, db: Db) -> Look:
+    def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether there is something to claim, with one read on any connection."""
         return candidates.look(conn, db, self.feed)
 

@@ -20,7 +20,7 @@ from rowlock.store.queue_tables.table_queue import TableQueue
 from rowlock.store.sessions import start_log
 from rowlock.store.sessions.local_keys import KeysInWork
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, Look, Rescued, SettleResult, at_most
+from rowlock.store.types import Claimed, Peek, Rescued, SettleResult, at_most
 
 APART_S = 0.25
 """How long a row that may crash the process is skipped while another one runs."""
@@ -33,7 +33,7 @@ class ByProcess:
         self.feed = feed
         self._keys = keys
 
-    def peek(self, conn: Connection, db: Db) -> Look:
+    def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether there is something to claim, with one read."""
         return candidates.look(conn, db, self.feed)
 

@@ -39,6 +39,7 @@ _RECORD = Lifecycle("record")
 OWN: Mapping[str, Lifecycle] = {
     "rowlock_job": Lifecycle("transient", retention=Retention(FINISHED_FOR)),
     "rowlock_known_job": Lifecycle("transient", ttl=Ttl("announced_at", "30d")),
+    "rowlock_version_set": Lifecycle("transient", ttl=Ttl("stored_at", "30d")),
     "rowlock_audit": Lifecycle("audit", retention=Retention("90d")),
     "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # of records that are gone
     "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # of records that nobody tried again

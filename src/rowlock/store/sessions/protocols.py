@@ -10,13 +10,13 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
 from rowlock.store.db import Db
-from rowlock.store.types import Claimed, LeaseRef, Look, Renewal, Rescued, SettleResult
+from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult
 
 
 class RecordSource(Protocol):
     """A table that a worker claims records from, and settles them in."""
 
-    def peek(self, conn: Connection, db: Db) -> Look:
+    def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether something is due, with one read and without a lock."""
         ...
 

@@ -15,7 +15,7 @@ from rowlock.worker.monitoring.health import REST_S
 
 if TYPE_CHECKING:
     from rowlock.store.sessions.protocols import PooledSource
-    from rowlock.store.types import Look
+    from rowlock.store.types import Peek
     from rowlock.worker.claim.slots import Slots
     from rowlock.worker.claim.transaction_slots import WriterSlot
     from rowlock.worker.monitoring.outage import ServiceHealth
@@ -30,7 +30,7 @@ class Claimer(Protocol):
     met_limited: bool
     """The last claim was also for records with a lock or a limit."""
 
-    def peek(self) -> Coroutine[Any, Any, Look]:
+    def peek(self) -> Coroutine[Any, Any, Peek]:
         """Ask whether something is due, with one read."""
         ...
 
@@ -128,7 +128,7 @@ class LeaseClaimer:
         """Records with a lock or a limit may be able to start. Claims look for them only then."""
         self._peek_at = monotonic() + PEEK_S if limits else float("inf")
 
-    async def peek(self) -> Look:
+    async def peek(self) -> Peek:
         """Ask whether something is due."""
         self._peek_at = max(self._peek_at, monotonic() + PEEK_S)
         seen = await self._db.aread(self._source.peek)

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
-from rowlock.store.types import Claimed, Look, Rescued
+from rowlock.store.types import Claimed, Peek, Rescued
 from rowlock.worker.clock import monotonic
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ class LockClaimer:
         self._width = 1
         """The number of slots that the next claim tries to fill."""
 
-    def peek(self) -> Coroutine[Any, Any, Look]:
+    def peek(self) -> Coroutine[Any, Any, Peek]:
         """Ask whether something is due."""
         return self._slots.db.aread(self._source.peek)
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING
 
-from rowlock.store.jobs.claim import free
+from rowlock.store.jobs.rescue import free
 from rowlock.store.workers import in_namespace, write_alive, write_end
 from rowlock.worker import process_name
 from rowlock.worker.background_service import Service

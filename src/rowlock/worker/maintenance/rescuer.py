@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rowlock.model.validation import counted
 from rowlock.store.jobs.cancel_requests import apply_cancels
-from rowlock.store.jobs.claim import bury, rescue
+from rowlock.store.jobs.rescue import bury, rescue
 from rowlock.store.types import Rescued
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service

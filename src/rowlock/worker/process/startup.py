@@ -17,7 +17,7 @@ from rowlock.model.validation import counted
 from rowlock.store import schedules
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
-from rowlock.store.jobs.claim import free
+from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.own_thread import on_a_thread
 from rowlock.store.queue_tables.startup_check import prepare as prepare_table

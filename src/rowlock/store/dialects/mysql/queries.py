@@ -9,98 +9,58 @@ from typing import Any
 
 from sqlalchemy import text
 
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, Records, Row
-
-PAUSED = -1
-
+from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable, runnable_or_future
+from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, UNPARK, Records, Row
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
 """In each statement that names rows by id. Where few rows are in work, an optimizer likes an index of all that are in
 this state as well, and then waits for, and locks, those that others have locked."""
 
-_CLAIMED = (
-    "t.id, t.job, t.fingerprint, t.payload, t.`key`, t.queue, t.priority, t.run_at, t.attempt, t.max_attempts,"
-    f" t.timeout_ms, t.headers, t.token, {IS_CANCELLED}, TIMESTAMPDIFF(MICROSECOND, t.run_at, {{now}})"
-)
-"""A record as a claim returns it, and the microseconds since it was due. The cancel is read without a lock, although
-the record is read with one."""
-
 
 # --- claims -----------------------------------------------------------------------------------------------------------
 
 
-@lru_cache(maxsize=128)
-def heads(branches: int, places: int, now: str) -> Any:
-    """Find each branch's first waiting row behind each of some priorities, and the microseconds until it is due.
+@lru_cache(maxsize=8)
+def next_levels(wait_keys: int, now: str) -> Any:
+    """Find each wait key's first job behind a priority, and the microseconds until it is due.
 
-    Written out, one index probe each: a recursive statement would read every waiting row of a branch here, since a
-    range whose bound comes from another row is not used. A paused queue has one row more, of no branch.
+    A recursive statement would read every pending row here: a range whose bound comes from another row isn't used.
     """
-    probes = [
-        f"(SELECT {n} AS n, {k} AS k, t.priority, TIMESTAMPDIFF(MICROSECOND, {now}, t.run_at)"
-        f" FROM rowlock_job t FORCE INDEX (rowlock_job_due)"
-        f" WHERE t.state = 'pending' AND t.queue = :queue AND t.pair = :pair{n} AND t.priority > :after{k}"
-        f" ORDER BY t.priority, t.run_at LIMIT 1)"
-        for n in range(branches)
-        for k in range(places)
-    ]
-    paused = f"(SELECT {PAUSED}, 0, 0, 0 FROM rowlock_pause p WHERE p.queue = :queue)"
-    return text(" UNION ALL ".join([*probes, paused]))
-
-
-@lru_cache(maxsize=128)
-def candidates(branches: int, per_branch: int, now: str, *, calm: bool, whole: bool = False) -> Any:
-    """Read the due rows at one priority, a slice of each branch in index order, without locks. `calm`: no suspects."""
-    columns = _CLAIMED.format(now=now) if whole else "t.id, t.run_at"
-    slices = [
-        f"(SELECT {n} AS n, {columns} FROM rowlock_job t FORCE INDEX (rowlock_job_due)"
-        f" WHERE t.state = 'pending' AND t.queue = :queue AND t.pair = :pair{n} AND t.priority = :priority"
-        f" AND t.run_at <= {now} AND t.attempt < t.max_attempts{_calm(calm=calm)}"
-        f" ORDER BY t.run_at, t.id LIMIT {per_branch})"
-        for n in range(branches)
-    ]
-    return text(" UNION ALL ".join(slices))
-
-
-def _calm(*, calm: bool) -> str:
-    return f" AND NOT {IS_SUSPECT}" if calm else ""
-
-
-def lock_pending(in_ids: str, now: str) -> str:
-    """Lock candidates by primary key, and read them whole. Skip those that have changed since."""
-    return (
-        f"SELECT {_CLAIMED.format(now=now)} FROM rowlock_job t {ID_HINT} WHERE id {in_ids}"
-        f" AND state = 'pending' AND run_at <= {now} AND attempt < max_attempts FOR UPDATE SKIP LOCKED"
+    probes = (
+        f"""
+(SELECT t.wait_key, t.priority, TIMESTAMPDIFF(MICROSECOND, {now}, t.run_at) AS wait_us,
+        (SELECT MAX(t.priority) FROM rowlock_job t WHERE {pending(f":key{n}")}) AS last_priority
+   FROM rowlock_job t FORCE INDEX (rowlock_job_due)
+  WHERE {pending(f":key{n}")} AND t.priority > :after{n} AND {runnable_or_future(now)} AND {NOT_PAUSED}
+  ORDER BY t.priority, t.run_at LIMIT 1)"""
+        for n in range(wait_keys)
     )
+    return text("\nUNION ALL".join(probes))
 
 
-def lock_first(limit: int, now: str, *, calm: bool) -> str:
-    """Lock the first rows of a branch at one priority that nobody else holds."""
-    return (
-        f"SELECT {_CLAIMED.format(now=now)} FROM rowlock_job t FORCE INDEX (rowlock_job_due)"
-        f" WHERE t.state = 'pending' AND t.queue = :queue AND t.pair = :pair AND t.priority = :priority"
-        f" AND t.run_at <= {now} AND t.attempt < t.max_attempts{_calm(calm=calm)}"
-        f" ORDER BY t.run_at, t.id LIMIT {limit} FOR UPDATE SKIP LOCKED"
-    )
+def lock_due(in_ids: str, limit: int, now: str) -> str:
+    """Lock those of some jobs that are still due, and read them as they will be after `take`."""
+    return f"""
+SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt, t.max_attempts,
+       t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {IS_SUSPECT} AS suspect,
+       TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us
+  FROM rowlock_job t {ID_HINT}
+ WHERE t.id {in_ids} AND t.state = 'pending' AND t.run_at <= {now} AND {runnable()}
+ ORDER BY t.id LIMIT {limit} FOR UPDATE SKIP LOCKED"""
 
 
 def take(in_ids: str, now: str) -> str:
-    """Make locked rows running. A row's token is the claim's nonce and its id, so one statement serves all."""
-    return (
-        f"UPDATE rowlock_job {ID_HINT} SET state = 'running', attempt = attempt + 1,"
-        f" token = CONCAT(:nonce, LOWER(HEX(id))), lease_expires_at = {now} + INTERVAL :lease_ms * 1000 MICROSECOND,"
-        f" claimed_by = :claimed_by, claimed_at = {now} WHERE id {in_ids}"
-    )
+    """Make locked rows running. A job's token is the claim's nonce and its id."""
+    return f"""
+UPDATE rowlock_job {ID_HINT}
+   SET state = 'running', attempt = attempt + 1, token = CONCAT(:nonce, LOWER(HEX(id))), {UNPARK},
+       lease_expires_at = {now} + INTERVAL :lease_ms * 1000 MICROSECOND, claimed_by = :claimed_by, claimed_at = {now}
+ WHERE id {in_ids}"""
 
 
-def take_due(in_ids: str, tries: str, now: str) -> str:
-    """Make rows running that were only read: those that are still due, and were not tried since (`tries`)."""
-    return f"{take(in_ids, now)} AND state = 'pending' AND run_at <= {now} AND (id, attempt) IN ({tries})"
-
-
-def of_tokens(in_ids: str, tokens: str) -> str:
-    """Find the rows among these that a claim took."""
-    return f"SELECT id FROM rowlock_job {ID_HINT} WHERE id {in_ids} AND token IN ({tokens})"
+NEXT_VERSION = """
+SELECT id, job, fingerprint, pending_version FROM rowlock_job FORCE INDEX (rowlock_job_version)
+ WHERE pending_version > :after ORDER BY pending_version LIMIT 1"""
 
 
 # --- renewals and settlements -----------------------------------------------------------------------------------------
@@ -186,7 +146,7 @@ def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[
     params: dict[str, Any] = {"job": first.job}
     params |= {"most": first.max_attempts, "timeout": first.timeout_ms}
     marks: dict[str, str] = {}
-    more = ("lock_name", "limit_name") if any(row.is_limited for row in rows) else ()
+    more = ("lock_name", "limit_name", "wait_key") if any(row.is_limited for row in rows) else ()
     for name in ("fingerprint", "payload", "key", "queue", "headers", "nonce", *more):
         column = [getattr(row, name) for row in rows]
         same = all(value == column[0] for value in column)

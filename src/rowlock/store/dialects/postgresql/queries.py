@@ -15,7 +15,8 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, Row
+from rowlock.store.dialects.claim_queries import LEASE_MS, NOT_PAUSED, pending, runnable
+from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, READY, UNPARK, Row
 
 _TYPES = {"instant": "timestamptz"}
 MOST_RESERVED = 1_000
@@ -24,158 +25,76 @@ lock in the server's shared table, which has room for a few thousand."""
 OUT_OF_MEMORY = "53200"
 
 
-# A claim reads one index range for each priority of each pair of job and fingerprint, best priority first. It finds the
-# priorities by skipping: one index probe each, however many rows wait. `starts.py` says where it begins to read.
-#
 # The partial index `rowlock_job_due` serves only statements that repeat its condition, `state = 'pending'`, word for
 # word.
 #
 # Where rows are named by id, the condition is `(state || '') = …`. It hides the indexes of all rows in that state from
 # the planner, which prefers them to the primary key at small numbers, and then reads every record in work.
 
-_BRANCHES = """
-branch AS MATERIALIZED (
-  SELECT b.job, b.fingerprint, b.n
-    FROM unnest(CAST(:jobs AS text[]), CAST(:fingerprints AS text[])) WITH ORDINALITY AS b(job, fingerprint, n)
-   WHERE NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = :queue))"""
-_LEVELS = f"""{_BRANCHES},
-level(job, fingerprint, n, priority) AS (
-  SELECT b.job, b.fingerprint, b.n,
-         (SELECT t.priority FROM rowlock_job t
-           WHERE t.state = 'pending' AND t.queue = :queue AND t.job = b.job AND t.fingerprint = b.fingerprint
-           ORDER BY t.priority LIMIT 1)
-    FROM branch b
-  UNION ALL
-  SELECT l.job, l.fingerprint, l.n,
-         (SELECT t.priority FROM rowlock_job t
-           WHERE t.state = 'pending' AND t.queue = :queue AND t.job = l.job AND t.fingerprint = l.fingerprint
-             AND t.priority > l.priority
-           ORDER BY t.priority LIMIT 1)
-    FROM level l WHERE l.priority IS NOT NULL)"""
-_LEVELS_FROM = f"""{_BRANCHES},
-found(job, fingerprint, n, priority, high) AS (
-  SELECT b.job, b.fingerprint, b.n,
-         (SELECT t.priority FROM rowlock_job t
-           WHERE t.state = 'pending' AND t.queue = :queue AND t.job = b.job AND t.fingerprint = b.fingerprint
-             AND t.priority > g.low AND t.priority < g.high
-           ORDER BY t.priority LIMIT 1), g.high
-    FROM branch b JOIN unnest(CAST(:gap_of AS bigint[]), CAST(:lows AS integer[]), CAST(:highs AS integer[]))
-      AS g(n, low, high) ON g.n = b.n
-  UNION ALL
-  SELECT f.job, f.fingerprint, f.n,
-         (SELECT t.priority FROM rowlock_job t
-           WHERE t.state = 'pending' AND t.queue = :queue AND t.job = f.job AND t.fingerprint = f.fingerprint
-             AND t.priority > f.priority AND t.priority < f.high
-           ORDER BY t.priority LIMIT 1), f.high
-    FROM found f WHERE f.priority IS NOT NULL),
-level(job, fingerprint, n, priority, run_at, id) AS (
-  SELECT job, fingerprint, n, priority, CAST('-infinity' AS timestamptz), CAST(0 AS bigint) FROM found
-  UNION ALL
-  SELECT b.job, b.fingerprint, b.n, s.priority, s.run_at, s.id
-    FROM branch b JOIN unnest(CAST(:start_of AS bigint[]), CAST(:priorities AS integer[]),
-                              CAST(:run_ats AS timestamptz[]), CAST(:last_ids AS bigint[]))
-      AS s(n, priority, run_at, id) ON s.n = b.n)"""
-"""Like `_LEVELS`, but known priorities begin at their last claimed record. Others are looked for between them."""
-_OF_LEVEL = """t.state = 'pending' AND t.queue = :queue AND t.job = l.job AND t.fingerprint = l.fingerprint
-        AND t.priority = l.priority"""
-
-
-def _levels(starts: bool) -> tuple[str, str]:
-    """Return the levels, and the condition for the records of one."""
-    if starts:
-        return _LEVELS_FROM, f"{_OF_LEVEL} AND (t.run_at, t.id) >= (l.run_at, l.id)"
-    return _LEVELS, _OF_LEVEL
-
 
 @lru_cache(maxsize=16)
-def levels(scan_now: str, *, starts: bool) -> str:
-    """Find the first record of each branch and priority, and the seconds until it is due."""
-    ctes, of_level = _levels(starts)
-    return f"""
-WITH RECURSIVE {ctes}
-SELECT h.n, h.priority, extract(epoch FROM h.head - {scan_now})
-  FROM (SELECT l.n, l.priority,
-               (SELECT t.run_at FROM rowlock_job t
-                 WHERE {of_level}
-                 ORDER BY t.run_at, t.id LIMIT 1) AS head
-          FROM level l WHERE l.priority IS NOT NULL) h
- WHERE h.head IS NOT NULL"""
+def claim(now: str, suspects: int | None) -> str:
+    """Claim due jobs in claim order, and at most `suspects` whose last attempt never ended (None: any number).
 
-
-@lru_cache(maxsize=64)
-def front(most: int, scan_now: str, *, calm: bool) -> str:
-    """Read the first due records in claim order, without locks. `calm`: no suspects."""
-    return f"""
-WITH RECURSIVE {_LEVELS}
-SELECT l.priority, due.run_at, due.id, l.n - 1, due.lock_name, due.limit_name, due.suspect
-  FROM (SELECT * FROM level WHERE priority IS NOT NULL ORDER BY priority) l
- CROSS JOIN LATERAL (
-   SELECT t.id, t.run_at, t.lock_name, t.limit_name, {IS_SUSPECT} AS suspect FROM rowlock_job t
-    WHERE {_OF_LEVEL} AND t.run_at <= {scan_now} AND t.attempt < t.max_attempts
-      {f"AND NOT {IS_SUSPECT}" if calm else ""}
-    ORDER BY t.run_at, t.id LIMIT {most}) due
- ORDER BY l.priority, due.run_at, due.id LIMIT {most}"""
-
-
-FIRST_SUSPECT = "(SELECT id FROM candidate WHERE suspect LIMIT 1)"
-
-
-@lru_cache(maxsize=256)
-def claim(over: int, scan_now: str, now: str, suspects: int | None, *, starts: bool) -> str:
-    """Claim due records, best first.
-
-    `over` is how many candidates to read. `suspects` is how many records may be claimed whose last attempt never
-    ended: none, one, or any number if it is None.
-
-    Candidates are read without locks, so only the rows that are returned get locked. `id = ANY(ARRAY(…))` keeps
-    the primary key's index at every batch size; a join flips to a full scan.
+    `level` is the first job of each priority, best first. It is evaluated only as far as the LIMIT needs, so no other
+    rows are read or locked. An ORDER BY around it would lock rows of every priority.
     """
-    calm = f" AND NOT {IS_SUSPECT}" if suspects == 0 else ""
-    alone = f"\n     AND (NOT {IS_SUSPECT} OR t.id = {FIRST_SUSPECT})" if suspects else ""
-    ctes, of_level = _levels(starts)
+    ready, chosen = pending(f"'{READY}'"), "SELECT id FROM locked"
+    if suspects:
+        chosen = f"{chosen} WHERE NOT suspect UNION ALL ({chosen} WHERE suspect LIMIT {suspects})"
     return f"""
-WITH RECURSIVE {ctes},
-candidate AS (
-  SELECT due.id, due.suspect
-    FROM (SELECT * FROM level WHERE priority IS NOT NULL ORDER BY priority) l
-   CROSS JOIN LATERAL (
-     SELECT t.id, t.run_at, {IS_SUSPECT} AS suspect FROM rowlock_job t
-      WHERE {of_level} AND t.run_at <= {scan_now} AND t.attempt < t.max_attempts{calm}
-      ORDER BY t.run_at, t.id LIMIT {over}) due
-   ORDER BY l.priority, due.run_at, due.id LIMIT {over}),
-held AS (
-  SELECT t.id FROM rowlock_job t
-   WHERE t.id = ANY(ARRAY(SELECT id FROM candidate))
-     AND (t.state || '') = 'pending' AND t.run_at <= {scan_now} AND t.attempt < t.max_attempts{calm}{alone}
-   ORDER BY t.priority, t.run_at, t.id LIMIT CAST(:limit AS bigint) FOR UPDATE SKIP LOCKED)
-{_take(now, f"coalesce(t.id = {FIRST_SUSPECT}, false)" if suspects else "false")}"""
-
-
-def _take(now: str, suspect: str) -> str:
-    """Make the rows of `held` running, and return them."""
-    return f"""UPDATE rowlock_job AS t
-   SET state = 'running', attempt = t.attempt + 1,
-       token = replace(CAST(gen_random_uuid() AS text), '-', ''),
-       lease_expires_at = {now} + (CAST(:leases AS bigint[]))[array_position(CAST(:jobs AS text[]), t.job)]
-         * interval '1 millisecond',
-       claimed_by = :claimed_by, claimed_at = {now}
- WHERE t.id = ANY(ARRAY(SELECT id FROM held))
-RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.queue, t.priority, t.run_at, t.attempt, t.max_attempts,
-          t.timeout_ms, t.headers, t.token, {IS_CANCELLED},
-          CAST(extract(epoch FROM {now} - t.run_at) AS double precision),
-          {suspect}"""
+WITH RECURSIVE level AS (
+  (SELECT t.priority, t.run_at FROM rowlock_job t
+    WHERE {ready}
+      AND {NOT_PAUSED}
+    ORDER BY t.priority, t.run_at, t.id LIMIT 1)
+  UNION ALL
+  SELECT following.* FROM level l CROSS JOIN LATERAL (
+     SELECT t.priority, t.run_at FROM rowlock_job t
+      WHERE {ready} AND t.priority > l.priority
+      ORDER BY t.priority, t.run_at, t.id LIMIT 1) following),
+locked AS MATERIALIZED (
+  SELECT due.* FROM level l CROSS JOIN LATERAL (
+     SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
+      WHERE {ready} AND t.priority = l.priority
+        AND t.run_at BETWEEN l.run_at AND {now} AND {runnable(skip_suspects=suspects == 0)}
+      ORDER BY t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED) due
+   LIMIT :limit)
+{_start(chosen, now)}"""
 
 
 @lru_cache(maxsize=4)
-def claim_ids(scan_now: str, now: str) -> str:
-    """Claim those of some records that are still due."""
+def take(now: str) -> str:
+    """Claim those of some jobs that are still due."""
     return f"""
-WITH held AS (
-  SELECT t.id FROM rowlock_job t
-   WHERE t.id = ANY(CAST(:ids AS bigint[]))
-     AND (t.state || '') = 'pending' AND t.run_at <= {scan_now} AND t.attempt < t.max_attempts
-   FOR UPDATE SKIP LOCKED)
-{_take(now, "false")}"""
+WITH locked AS MATERIALIZED (
+  SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
+   WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'pending' AND t.run_at <= {now} AND {runnable()}
+   ORDER BY t.priority, t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED)
+{_start("SELECT id FROM locked", now)}"""
+
+
+def _start(ids: str, now: str) -> str:
+    """Make locked rows running. `= ANY(ARRAY(…))` keeps the primary key's index; a join flips to a full scan."""
+    return f"""UPDATE rowlock_job AS t
+   SET state = 'running', attempt = t.attempt + 1, token = CAST(:nonce AS text) || to_hex(t.id),
+       claimed_by = :claimed_by, claimed_at = {now},
+       {UNPARK},
+       lease_expires_at = {now} + interval '1 millisecond' *
+            {LEASE_MS}
+ WHERE t.id = ANY(ARRAY({ids}))
+RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.attempt, t.max_attempts, t.timeout_ms,
+          t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited,
+          t.id = ANY(ARRAY(SELECT id FROM locked WHERE suspect)) AS suspect,
+          {IS_CANCELLED} AS cancelled"""
+
+
+@lru_cache(maxsize=16)
+def settle_and_claim(claim: str, settle: str) -> str:
+    """Combine both statements. Each row has the settled ids, and there is one row even if nothing was claimed."""
+    return f"""
+WITH claimed AS ({claim}), settled AS ({settle})
+SELECT claimed.*, ARRAY(SELECT id FROM settled) AS settled FROM (SELECT 1) one LEFT JOIN claimed ON true"""
 
 
 def type_of(name: str) -> str:
@@ -278,7 +197,9 @@ AND_NOTIFY = """,
 
 def _limited(value: Mapping[str, str]) -> tuple[str, str]:
     """Return the columns that only records with a lock or a limit have, and their values."""
-    return ", lock_name, limit_name", f", {value['lock_name']}, {value['limit_name']}"
+    names = f"{value['lock_name']}, {value['limit_name']}"
+    wait_key = f"CASE WHEN coalesce({names}) IS NULL THEN '{READY}' ELSE '{LIMITED}' END"
+    return ", lock_name, limit_name, wait_key", f", {names}, {wait_key}"
 
 
 def arrays_of(rows: Sequence[Row]) -> dict[str, str]:

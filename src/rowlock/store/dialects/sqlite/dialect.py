@@ -9,6 +9,7 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, closing
 from datetime import datetime, timedelta
+from itertools import islice, zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -17,8 +18,8 @@ from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import URL, Connection
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.store.dialects import claim_order
 from rowlock.store.dialects.base import Dialect
+from rowlock.store.dialects.claim_queries import claimed_from, parameters
 from rowlock.store.dialects.ddl import Ddl, SQLiteDdl
 from rowlock.store.dialects.sqlite import file
 from rowlock.store.dialects.sqlite import invalid_text as texts
@@ -27,18 +28,16 @@ from rowlock.store.dialects.sqlite.data_version import DataVersion
 from rowlock.store.dialects.time_columns import SQLiteAging, TimeColumns
 from rowlock.store.types import (
     PARAMETERS,
+    Candidate,
     Claimed,
     Found,
     Inserted,
-    Level,
     Looking,
     Records,
     Row,
     Signals,
     Source,
-    at_most,
     driver_error,
-    lease_of,
 )
 from rowlock.store.utc_datetime import from_text, to_text
 
@@ -152,80 +151,21 @@ class SQLite(Dialect):
 
     # --- records ------------------------------------------------------------------------------------------
 
-    def levels(self, conn: Connection, db: DbLike, source: Source) -> list[Level]:
-        params: dict[str, Any] = {"queue": source.queue}
-        for n, branch in enumerate(source.branches):
-            params |= {f"job{n}": branch.job, f"fingerprint{n}": branch.fingerprint}
-        now = db.clock.host_now()
-        rows = conn.exec_driver_sql(sql.levels(len(source.branches)), params).all()
-        return [Level(n, p, (from_text(head) - now).total_seconds()) for n, p, head in rows if head is not None]
-
-    def claim(self, conn: Connection, db: DbLike, source: Source, limit: int, suspects: int | None) -> list[Claimed]:
-        # Looked first: with nothing due it neither takes the write lock nor waits for who has it (C7).
-        if not db.in_transaction(conn) and not claim_order.due_levels(self.levels(conn, db, source)):
-            return []
-        with db.transaction(conn):
-            now, nonce = db.clock.host_now(), secrets.token_hex(12)
-            claimed: list[Claimed] = []
-            for priority, branches in claim_order.due_levels(self.levels(conn, db, source)):
-                claimed += self._best(
-                    conn, source, priority, branches, now, limit - len(claimed), nonce, calm=suspects == 0
-                )
-                if len(claimed) >= limit:
-                    break
-            claimed = at_most(suspects, claimed, lambda record: record.suspect)
-            self._take(conn, source, claimed, now, nonce)
-            return claimed
-
-    @staticmethod
-    def _best(
-        conn: Connection, source: Source, priority: int, branches: list[int], now: datetime, limit: int, nonce: str,
-        *, calm: bool,
-    ) -> list[Claimed]:  # fmt: skip
-        """Return the first due records of a priority, as they will be when they are taken."""
-        statement, due = sql.candidates(calm=calm), to_text(now)
-        per_branch = claim_order.slice_of(limit, len(branches))
-        slices: list[list[Claimed]] = []
-        for n in branches:
-            job, fingerprint, lease_ms = (branch := source.branches[n]).job, branch.fingerprint, branch.lease_ms
-            rows = conn.exec_driver_sql(statement, (source.queue, job, fingerprint, priority, due, per_branch))
-            slices.append([
-                Claimed(
-                    id_, job, fingerprint, payload, None if key is None else key.decode("utf-8", "replace"),
-                    source.queue, priority, run_at, attempt + 1, most, timeout_ms, headers, f"{nonce}{id_:x}", lease_ms,
-                    cancelled, (now - from_text(run_at)).total_seconds(), suspect,
-                )
-                for id_, run_at, payload, key, attempt, most, timeout_ms, headers, cancelled, suspect in rows
-            ])  # fmt: skip
-        if len(slices) == 1:
-            return slices[0]
-        found = {record.id: record for records in slices for record in records}
-        in_order = [[claim_order.Candidate(record.run_at, record.id) for record in records] for records in slices]
-        return [found[candidate.id] for candidate in claim_order.merge(in_order, per_branch, limit)]
-
-    @staticmethod
-    def _take(conn: Connection, source: Source, claimed: list[Claimed], now: datetime, nonce: str) -> None:
-        by_lease: dict[int, list[int]] = {}
-        for record in claimed:
-            by_lease.setdefault(record.lease_ms, []).append(record.id)
-        for lease_ms, ids in by_lease.items():
-            # One statement, its tokens computed there: each row that goes through Python costs a turn of the GIL.
-            statement, params = sql.take(ids)
-            lease = to_text(now + timedelta(milliseconds=lease_ms))
-            conn.exec_driver_sql(statement, (nonce, lease, source.claimed_by, to_text(now), *params))
-
-    def claim_ids(self, conn: Connection, db: DbLike, source: Source, ids: Sequence[int]) -> list[Claimed]:
-        now, nonce, leases = db.clock.host_now(), secrets.token_hex(12), lease_of(source)
-        claimed: list[Claimed] = []
-        for row in conn.exec_driver_sql(sql.due_among(self.in_ids(ids)), (to_text(now),)):
-            id_, job, key, run_at, attempt = row[0], row[1], row[4], row[7], row[8]
-            key = None if key is None else key.decode("utf-8", "replace")
-            claim = (f"{nonce}{id_:x}", leases[job], row[12], (now - from_text(run_at)).total_seconds(), False, False)
-            claimed.append(Claimed._make((*row[:4], key, *row[5:8], attempt + 1, *row[9:12], *claim)))
-        self._take(conn, source, claimed, now, nonce)
+    def take(
+        self, conn: Connection, db: DbLike, source: Source, candidates: Sequence[Candidate], limit: int
+    ) -> list[Claimed]:
+        params = parameters(db, source) | {"nonce": secrets.token_hex(12), "claimed_by": source.claimed_by}
+        now, suspects = from_text(params["rl_now"]), {each.id for each in candidates if each.suspect}
+        ids, claimed = (each.id for each in candidates), list[Claimed]()
+        while part := list(islice(ids, min(limit - len(claimed), self.max_batch))):
+            room = sql.places(len(part))
+            named = {f"id{n}": id_ for n, id_ in zip_longest(range(room), part)}
+            for row in conn.exec_driver_sql(sql.take(room), params | named).all():
+                waited = (now - from_text(row.run_at)).total_seconds()
+                claimed.append(claimed_from(row, source, token=row.token, waited=waited, suspect=row.id in suspects))
         return claimed
 
-    def in_turn(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
+    def limit_lock(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
         return db.transaction(conn)
 
     def fenced_update(
@@ -278,7 +218,10 @@ class SQLite(Dialect):
         now = db.clock.host_now()
         at = to_text(now)
         limited = any(row.is_limited for row in rows)
-        params = [(*row[:6], _due(row, now, at), *row[8:12], at, *(row[13:] if limited else ())) for row in rows]
+        params = [
+            (*row[:6], _due(row, now, at), *row[8:12], at, *((*row[13:], row.wait_key) if limited else ()))
+            for row in rows
+        ]
         statement = sql.insert(one=len(rows) == 1, limited=limited)
         if len(rows) == 1:
             made = conn.exec_driver_sql(statement, params[0]).first()
@@ -331,14 +274,6 @@ class SQLite(Dialect):
 
     def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
         return sa.cast(column, sa.LargeBinary())
-
-    # --- programs -----------------------------------------------------------------------------------------
-
-    def pending_pairs(self, conn: Connection) -> list[tuple[str, str, str]]:
-        return texts.pending_pairs(conn)
-
-    def in_pair(self, queue: str, job: str, fingerprint: str) -> tuple[str, dict[str, Any]]:
-        return texts.equal({"queue": queue, "job": job, "fingerprint": fingerprint})
 
     # --- schema -------------------------------------------------------------------------------------------
 

@@ -3,69 +3,18 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from datetime import timedelta
 from functools import lru_cache
 from typing import Any
 
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, Records
+from rowlock.store.dialects.claim_queries import LEASE_MS, runnable
+from rowlock.store.types import UNPARK, Records
 from rowlock.store.utc_datetime import from_text, to_text
 
 
+@lru_cache(maxsize=16)  # a claim calls it for each row, with the same arguments
 def plus_ms(instant: str, milliseconds: float) -> str:
     return to_text(from_text(instant) + timedelta(milliseconds=milliseconds))
-
-
-@lru_cache(maxsize=32)
-def levels(branches: int) -> str:
-    """Find each branch's priorities with pending rows, by skipping, and the earliest run_at of each."""
-    values = ", ".join(f"({n}, :job{n}, :fingerprint{n})" for n in range(branches))
-    return f"""
-WITH RECURSIVE branch(n, job, fingerprint) AS (VALUES {values}),
-level(n, job, fingerprint, priority) AS (
-  SELECT b.n, b.job, b.fingerprint,
-         (SELECT t.priority FROM rowlock_job t
-           WHERE t.state = 'pending' AND t.queue = :queue AND t.job = b.job AND t.fingerprint = b.fingerprint
-           ORDER BY t.priority LIMIT 1)
-    FROM branch b WHERE NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = :queue)
-  UNION ALL
-  SELECT l.n, l.job, l.fingerprint,
-         (SELECT t.priority FROM rowlock_job t
-           WHERE t.state = 'pending' AND t.queue = :queue AND t.job = l.job AND t.fingerprint = l.fingerprint
-             AND t.priority > l.priority
-           ORDER BY t.priority LIMIT 1)
-    FROM level l WHERE l.priority IS NOT NULL)
-SELECT l.n, l.priority,
-       (SELECT t.run_at FROM rowlock_job t
-         WHERE t.state = 'pending' AND t.queue = :queue AND t.job = l.job AND t.fingerprint = l.fingerprint
-           AND t.priority = l.priority
-         ORDER BY t.run_at LIMIT 1) AS head
-  FROM level l WHERE l.priority IS NOT NULL"""
-
-
-@lru_cache(maxsize=2)
-def candidates(*, calm: bool) -> str:
-    """Read the due rows of one branch and priority: one index range, in order, no sorting. `calm`: no suspects.
-
-    Columns whose values the condition gives aren't read. Texts are read as bytes, so that one that isn't valid UTF-8
-    fails only its own record.
-    """
-    return f"""
-SELECT id, run_at, CAST(payload AS BLOB), CAST(key AS BLOB), attempt, max_attempts, timeout_ms, CAST(headers AS BLOB),
-       {IS_CANCELLED}, {IS_SUSPECT}
-  FROM rowlock_job t
- WHERE state = 'pending' AND queue = ? AND job = ? AND fingerprint = ? AND priority = ? AND run_at <= ?
-   AND attempt < max_attempts{f" AND NOT {IS_SUSPECT}" if calm else ""}
- ORDER BY run_at, id LIMIT ?"""
-
-
-def due_among(in_ids: str) -> str:
-    """Read those of some rows that are due."""
-    return f"""
-SELECT id, job, fingerprint, CAST(payload AS BLOB), CAST(key AS BLOB), queue, priority, run_at, attempt, max_attempts,
-       timeout_ms, CAST(headers AS BLOB), {IS_CANCELLED}
-  FROM rowlock_job t NOT INDEXED
- WHERE id {in_ids} AND state = 'pending' AND run_at <= ? AND attempt < max_attempts"""
 
 
 def places(count: int) -> int:
@@ -78,20 +27,20 @@ def places(count: int) -> int:
     return room if count > room * 3 // 4 else room * 3 // 4
 
 
-def take(ids: Sequence[int]) -> tuple[str, tuple[Any, ...]]:
-    """Make due rows running: the statement, and the parameters behind nonce, lease, claimed_by and claimed_at."""
-    room = places(len(ids))
-    return _take(room), (*ids, *[None] * (room - len(ids)))
-
-
 @lru_cache(maxsize=64)
-def _take(room: int) -> str:
-    """Make due rows running. A row's token is the claim's nonce and its id."""
+def take(room: int) -> str:
+    """Claim those of the jobs `id0`, `id1`, … that are still due. A job's token is the claim's nonce and its id.
+
+    Texts are returned as bytes, so that one that isn't valid UTF-8 fails only its own job.
+    """
     return f"""
-UPDATE rowlock_job
-   SET state = 'running', attempt = attempt + 1, token = ? || printf('%x', id), lease_expires_at = ?, claimed_by = ?,
-       claimed_at = ?
- WHERE id IN ({",".join("?" * room)})"""
+UPDATE rowlock_job AS t NOT INDEXED
+   SET state = 'running', attempt = attempt + 1, token = :nonce || printf('%x', id), {UNPARK},
+       lease_expires_at = rowlock_plus_ms(:rl_now, {LEASE_MS}), claimed_by = :claimed_by, claimed_at = :rl_now
+ WHERE id IN ({", ".join(f":id{n}" for n in range(room))}) AND state = 'pending' AND run_at <= :rl_now AND {runnable()}
+RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BLOB) AS key, priority, run_at, attempt,
+          max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token,
+          id IN (SELECT k.id FROM rowlock_cancel k) AS cancelled"""
 
 
 @lru_cache(maxsize=64)
@@ -148,8 +97,8 @@ def insert(*, one: bool, limited: bool) -> str:
     """Insert rows. `limited`: with the columns that only records with a lock or a limit have."""
     return f"""
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
-                         timeout_ms, headers, token, created_at{", lock_name, limit_name" if limited else ""})
-VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?{", ?, ?" if limited else ""})
+                         timeout_ms, headers, token, created_at{", lock_name, limit_name, wait_key" if limited else ""})
+VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?{", ?, ?, ?" if limited else ""})
     ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING
 {"RETURNING token, id" if one else ""}"""
 

@@ -6,7 +6,7 @@ somebody has put them back into their queue. To judge their leases here would be
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
@@ -24,13 +24,14 @@ if TYPE_CHECKING:
 
 NO_LIMIT = 1 << 30
 NEVER = datetime(9999, 12, 31, tzinfo=UTC)
-"""When a limit of 0 opens. To change it opens its lines."""
+"""When a limit of 0 opens. To change it opens its wait lists."""
 
 
 class InWork(NamedTuple):
     """A record in work that has a lock or a limit."""
 
     id: int
+    queue: str
     lock: str | None
     limit: str | None
 
@@ -39,13 +40,13 @@ def in_work(conn: Connection, db: Db) -> list[InWork]:
     """Return the records in work that have a lock or a limit."""
     hint = db.dialect.looking.by_state.get("running", "")
     rows = fetch(conn, text(
-        f"SELECT id, lock_name, limit_name FROM rowlock_job {hint} WHERE state = 'running'"
+        f"SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint} WHERE state = 'running'"
         " AND (lock_name IS NOT NULL OR limit_name IS NOT NULL)"
     ))  # fmt: skip
-    return [InWork(*row) for row in rows]
+    return [InWork(row.id, row.queue, row.lock_name, row.limit_name) for row in rows]
 
 
-class Numbers(NamedTuple):
+class LimitValues(NamedTuple):
     """The numbers of a limit that count now."""
 
     at_once: int | None
@@ -55,11 +56,11 @@ class Numbers(NamedTuple):
     """Whether an operator has set one of them."""
 
 
-def read_numbers(conn: Connection) -> dict[str, Numbers]:
+def read_numbers(conn: Connection) -> dict[str, LimitValues]:
     """Return the numbers of each limit: an operator's, else those that a program has declared."""
     rows = conn.execute(select(schema.limit).order_by(schema.limit.c.name))
     return {
-        row.name: Numbers(
+        row.name: LimitValues(
             row.at_once if row.set_at_once is None else row.set_at_once,
             # An operator's rate counts only in a window that the program declares.
             row.rate if row.set_rate is None or row.rate is None else row.set_rate,
@@ -70,22 +71,23 @@ def read_numbers(conn: Connection) -> dict[str, Numbers]:
     }
 
 
-class Room:
+class Capacity:
     """How many records can still start, by their lock and limit."""
 
     def __init__(self, conn: Connection, db: Db) -> None:
         self._conn, self._db = conn, db
         self._in_work: Counter[tuple[str, str | None]] = Counter()
-        for each in in_work(conn, db):
-            self._in_work.update({("lock", each.lock), ("limit", each.limit)})
+        self._queues: defaultdict[tuple[str, str | None], set[str]] = defaultdict(set)
         self._starts: dict[str, tuple[int, Any]] = {}
         """The starts in the window of each limit with a rate, and when the first of them leaves it."""
+        for each in in_work(conn, db):
+            self.reserve(each.queue, each.lock, each.limit)
 
     @cached_property
-    def _limits(self) -> dict[str, Numbers]:
+    def _limits(self) -> dict[str, LimitValues]:
         return read_numbers(self._conn)
 
-    def _numbers(self, limit: str) -> Numbers:
+    def _numbers(self, limit: str) -> LimitValues:
         """Return the numbers of a record's limit. Until a worker has declared it, no record starts."""
         return self._limits.get(limit.partition(":")[0], _UNKNOWN)
 
@@ -137,6 +139,17 @@ class Room:
         if limit in self._starts:
             self._starts[limit] = (self._starts[limit][0] + number, self._starts[limit][1])
 
+    def reserve(self, queue: str, lock: str | None, limit: str | None) -> None:
+        """Count a job of `queue` that runs, or that has a place reserved."""
+        self.take(lock, limit)
+        self._queues["lock", lock].add(queue)
+        self._queues["limit", limit].add(queue)
+
+    def queues_using(self, lock: str | None, limit: str | None) -> set[str]:
+        """Return the queues whose jobs hold or have reserved the lock, or the limit if that is full."""
+        of_lock = set[str]() if lock is None else self._queues["lock", lock]
+        return of_lock if self.left(None, limit) else of_lock | self._queues["limit", limit]
+
     def opens_at(self, limit: str | None) -> datetime | None:
         """Return when more records of a full limit can start at the earliest. None if that can be at any moment."""
         if limit is None:
@@ -169,4 +182,4 @@ class Room:
         return digest(f"{self._numbers(limit).every_ms}:{limit}").hex()
 
 
-_UNKNOWN = Numbers(at_once=0, rate=None, every_ms=None)
+_UNKNOWN = LimitValues(at_once=0, rate=None, every_ms=None)

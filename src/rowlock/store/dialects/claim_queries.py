@@ -1,0 +1,126 @@
+"""The parts of the claim's SQL that all databases share. `contributing/sql.md` explains them.
+
+`t` is a row of `rowlock_job`. `now` is SQL for the time of the statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any
+
+from sqlalchemy import TextClause, text
+
+from rowlock.store.types import IS_SUSPECT, Claimed, DbLike, Source
+
+LEASE_MS = """(SELECT v.lease_ms FROM rowlock_version_set v
+              WHERE v.set_id = :set_id AND v.job = t.job AND v.fingerprint = t.fingerprint)"""
+"""The lease that this worker gives the job. NULL if it doesn't know the job's version."""
+
+NOT_PAUSED = "NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = :queue)"
+
+
+def parameters(db: DbLike, source: Source, wait_keys: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the parameters that these statements share. The wait keys become `key0`, `key1`, and so on."""
+    keys = {f"key{n}": key for n, key in enumerate(wait_keys)}
+    return {"queue": source.queue, "set_id": source.versions.id, **keys, **db.now_params()}
+
+
+def pending(wait_key: str) -> str:
+    """Return the condition for one range of the index `rowlock_job_due`. Within it, jobs are in claim order."""
+    return f"t.state = 'pending' AND t.queue = :queue AND t.wait_key = {wait_key}"
+
+
+def runnable(*, skip_suspects: bool = False) -> str:
+    """Return the condition that this worker may start a pending job once it is due."""
+    no_suspect = f" AND NOT {IS_SUSPECT}" if skip_suspects else ""
+    return f"t.attempt < t.max_attempts{no_suspect}\n        AND {LEASE_MS} IS NOT NULL"
+
+
+def runnable_or_future(now: str, *, skip_suspects: bool = False) -> str:
+    """Return `runnable` for reads without an upper bound of `run_at`.
+
+    Future jobs match, so they count towards the LIMIT. Filtering them out would read all of them.
+    """
+    return f"(t.run_at > {now} OR ({runnable(skip_suspects=skip_suspects)}))"
+
+
+@lru_cache(maxsize=8)
+def levels(wait_keys: int, now: str) -> TextClause:
+    """Find the first job of each wait key and priority. The recursion takes one index probe for each priority."""
+    keys = ", ".join(f"(CAST(:key{n} AS text))" for n in range(wait_keys))
+    return text(f"""
+WITH RECURSIVE wanted(wait_key) AS (VALUES {keys}),
+level(wait_key, priority) AS (
+  SELECT w.wait_key, (SELECT t.priority FROM rowlock_job t WHERE {pending("w.wait_key")} ORDER BY t.priority LIMIT 1)
+    FROM wanted w WHERE {NOT_PAUSED}
+  UNION ALL
+  SELECT l.wait_key, (SELECT t.priority FROM rowlock_job t WHERE {pending("l.wait_key")} AND t.priority > l.priority
+                       ORDER BY t.priority LIMIT 1)
+    FROM level l WHERE l.priority IS NOT NULL)
+SELECT l.wait_key, l.priority, {now} AS now,
+       (SELECT t.run_at FROM rowlock_job t
+         WHERE {pending("l.wait_key")} AND t.priority = l.priority AND {runnable_or_future(now)}
+         ORDER BY t.run_at LIMIT 1) AS run_at
+  FROM level l WHERE l.priority IS NOT NULL""")
+
+
+@lru_cache(maxsize=256)
+def candidates(wait_keys: int, hint: str, now: str, *, skip_suspects: bool, one_priority: bool = False) -> TextClause:
+    """Read the first jobs of each wait key in claim order, without locks. With `one_priority`, only due ones."""
+    if one_priority:
+        condition = f"t.priority = :priority AND t.run_at <= {now} AND {runnable(skip_suspects=skip_suspects)}"
+    else:
+        condition = runnable_or_future(now, skip_suspects=skip_suspects)
+    ranges = (
+        f"""
+SELECT * FROM (
+  SELECT t.priority, t.run_at, t.id, t.job, t.fingerprint, t.wait_key, t.lock_name, t.limit_name,
+         {IS_SUSPECT} AS suspect, t.run_at <= {now} AS is_due
+    FROM rowlock_job t {hint}
+   WHERE {pending(f":key{n}")} AND {condition} AND {NOT_PAUSED}
+   ORDER BY t.priority, t.run_at, t.id LIMIT :limit{n}) AS range{n}"""
+        for n in range(wait_keys)
+    )
+    return text("\nUNION ALL".join(ranges))
+
+
+def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect: bool) -> Claimed:
+    """Return the row that a claim has taken."""
+    key = row.key
+    return Claimed(
+        id=row.id,
+        job=row.job,
+        fingerprint=row.fingerprint,
+        payload=row.payload,
+        key=key.decode("utf-8", "replace") if isinstance(key, bytes) else key,
+        queue=source.queue,
+        priority=row.priority,
+        run_at=row.run_at,
+        attempt=row.attempt,
+        max_attempts=row.max_attempts,
+        timeout_ms=row.timeout_ms,
+        headers=row.headers,
+        token=token,
+        lease_ms=source.versions.lease_ms[row.job, row.fingerprint],
+        cancelled=row.cancelled,
+        waited=waited,
+        suspect=suspect,
+    )
+
+
+BY_VERSION = "state = 'pending' AND length(job) >= 0"
+"""The condition of the partial index `rowlock_job_version`. The second half is always true. It keeps a planner with
+old statistics from using this index for claims."""
+
+PENDING_VERSIONS = text(f"""
+WITH RECURSIVE version(id, job, fingerprint) AS (
+  SELECT id, job, fingerprint FROM rowlock_job
+   WHERE id = (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job >= '' ORDER BY job, fingerprint LIMIT 1)
+  UNION ALL
+  SELECT t.id, t.job, t.fingerprint FROM version v JOIN rowlock_job t ON t.id = coalesce(
+    (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job = v.job AND fingerprint > v.fingerprint
+      ORDER BY fingerprint LIMIT 1),
+    (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job > v.job ORDER BY job, fingerprint LIMIT 1)))
+SELECT id, job, fingerprint FROM version""")
+"""Find one pending job of each version, by skipping through the index."""

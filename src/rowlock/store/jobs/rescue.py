@@ -1,0 +1,111 @@
+"""Requeue the jobs of dead workers, and end pending jobs that have no attempts left."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.settlement import Category, State
+from rowlock.store import schema
+from rowlock.store.db import database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.failed_attempts import LOST, keep
+from rowlock.store.types import Rescued
+from rowlock.store.workers import write_end
+
+if TYPE_CHECKING:
+    from rowlock.store.db import Db
+
+MOST_PAGES = 50
+
+
+def rescue(conn: Connection, db: Db, limit: int = 200, *, crashed: bool = True) -> list[Rescued]:
+    """Move on running records whose lease has ended: back to pending, or to dead with no attempt left.
+
+    Whether this program knows their jobs doesn't matter: some worker can always move a record on. The token is cleared,
+    so that the earlier worker doesn't think that it settled the record itself. A token of NULL also marks the record as
+    a suspect. If `crashed` is False, the record isn't marked, because an outage may have ended the leases of healthy
+    workers.
+    """
+    expired = f"lease_expires_at <= {db.dialect.scan_now(db)}"
+    for ids in _pages(conn, db, f"state = 'running' AND {expired} ORDER BY lease_expires_at", limit):
+        with db.transaction(conn):
+            # The clock is read after the rows are held; what was renewed or settled meanwhile is left alone (L2).
+            rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
+            back = [row for row in rows if row[3] < row[4]]
+            dead = [row for row in rows if row[3] >= row[4]]
+            _move(conn, db, back, State.PENDING, None, mark="NULL" if crashed else "''")
+            _move(conn, db, dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
+            keep(conn, db, [row[0] for row in rows], LOST)
+        if rows:
+            return _rescued(back, State.PENDING, None) + _rescued(dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
+    return []
+
+
+def free(conn: Connection, db: Db, workers: Collection[str]) -> None:
+    """End the leases of workers that are certainly dead, so that `rescue` finds their records at once."""
+    write_end(conn, db, workers)
+    c = schema.job.c
+    held = (c.state == State.RUNNING.value, c.claimed_by.in_(workers))
+    # Read first: MySQL and MariaDB would lock every record in work. Somebody may have taken one over since.
+    if ids := [row[0] for row in fetch(conn, select(c.id).where(*held))]:
+        conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
+
+
+def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
+    """Set aside pending records without attempts left: dead, or blocked if their limits make no sense."""
+    for ids in _pages(conn, db, db.dialect.exhausted(), limit):  # unsorted, or a planner may read every id in order
+        with db.transaction(conn):
+            rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
+            invalid = [row for row in rows if not 1 <= row[4] <= MAX_ATTEMPTS]
+            dead = [row for row in rows if 1 <= row[4] <= MAX_ATTEMPTS]
+            _move(conn, db, invalid, State.BLOCKED, Category.INVALID_POLICY)
+            _move(conn, db, dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
+        if rows:
+            return _rescued(invalid, State.BLOCKED, Category.INVALID_POLICY) + _rescued(
+                dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED
+            )
+    return []
+
+
+def _pages(conn: Connection, db: Db, condition: str, limit: int) -> Iterator[list[int]]:
+    """Return the ids that match, `limit` at a time. If others hold all of these, take the next page."""
+    for page in range(MOST_PAGES):
+        offset = f" OFFSET {page * limit}" if page else ""
+        statement = text(f"SELECT id FROM rowlock_job WHERE {condition} LIMIT {limit}{offset}")
+        ids = [row[0] for row in conn.execute(statement, db.now_params())]
+        if ids:
+            yield ids
+        if len(ids) < limit:
+            return
+
+
+def _lock(conn: Connection, db: Db, ids: list[int], condition: str) -> list[Any]:
+    statement = text(
+        f"SELECT id, job, queue, attempt, max_attempts FROM rowlock_job {db.dialect.looking.by_id}"
+        f" WHERE id {db.dialect.in_ids(ids)} AND {condition} {db.dialect.skip_locked()}"
+    )
+    return list(conn.execute(statement, db.now_params()).all())
+
+
+def _move(
+    conn: Connection, db: Db, rows: list[Any], state: State, category: Category | None, *, mark: str = "NULL"
+) -> None:
+    """Give rows another state. This transaction has them locked, so they are as they were read."""
+    if not rows:
+        return
+    ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"
+    statement = text(
+        f"UPDATE rowlock_job {db.dialect.looking.by_id}"
+        f" SET state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
+        f" WHERE id {db.dialect.in_ids([row[0] for row in rows])} AND {db.dialect.is_still('pending', 'running')}"
+    )
+    conn.execute(statement, db.now_params())
+
+
+def _rescued(rows: list[Any], state: State, category: Category | None) -> list[Rescued]:
+    return [Rescued(row[0], row[1], row[2], row[3], state, category) for row in rows]

@@ -1,0 +1,192 @@
+"""Wait lists: where jobs are parked while their lock or limit is full.
+
+A parked job has the list's key in `wait_key`, so it is in another range of the claim's index. Nobody reads that range
+until there is capacity, however long it is.
+
+Wait lists also keep queues from starving each other. The worker that frees a lock knows it first, and would always take
+it again. So a worker that waits for another queue, or for a rate, makes a reservation: it sets `waiting_since`, and
+keeps `opens_at` recent. Other queues leave one place for each reservation that is older than their own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from datetime import UTC, datetime, timedelta
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from sqlalchemy import func, literal, text
+from sqlalchemy.engine import Connection
+
+from rowlock.store import schema
+from rowlock.store.db import database_now
+from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
+from rowlock.store.jobs.capacity import Capacity
+from rowlock.store.types import Candidate, Source
+
+if TYPE_CHECKING:
+    from rowlock.store.db import Db
+
+MAX_LISTS = 64
+"""The most wait lists that one claim takes jobs from."""
+TURN_MS = 500
+"""A reservation counts after this time. A hand-over between processes takes a poll, too long to do after each job."""
+RESERVATION_MS = 2_000
+"""A reservation ends this long after `opens_at`, so a worker that is gone or has no free slot holds up nobody."""
+ALWAYS = datetime(1970, 1, 1, tzinfo=UTC)
+"""The `opens_at` of a list that every claim checks, because a running job can end at any moment."""
+
+
+class WaitList(NamedTuple):
+    """The jobs of one version in one queue that wait for the same lock and limit."""
+
+    wait_key: str
+    job: str
+    fingerprint: str
+    lock_name: str | None
+    limit_name: str | None
+
+
+def wait_list_of(queue: str, job: str, fingerprint: str, lock: str | None, limit: str | None) -> WaitList:
+    """Return the wait list for such jobs."""
+    return WaitList(digest(queue, job, fingerprint, lock or "", limit or "").hex()[:32], job, fingerprint, lock, limit)
+
+
+class WaitLists:
+    """The open wait lists of a queue that this worker can claim from. Change them only under the limit lock.
+
+    The places that other queues have reserved are taken from `capacity`.
+    """
+
+    def __init__(self, conn: Connection, db: Db, source: Source, capacity: Capacity) -> None:
+        self._conn, self._db, self._source, self._capacity = conn, db, source, capacity
+        self.ready: list[WaitList] = []
+        """Lists whose first job can start."""
+        self.to_reserve: list[WaitList] = []
+        """Full lists whose reservation has to be made or renewed."""
+        self.contended = False
+        """Whether a list waits for another queue."""
+        self._reserved: set[WaitList] = set()
+        rows = self._read()
+        self._yield_to_other_queues(rows)
+        for row in rows:
+            self._classify(row)
+
+    @cached_property
+    def _now(self) -> datetime:
+        return database_now(self._conn, self._db)
+
+    def _read(self) -> list[Any]:
+        """Read open lists until more than `MAX_LISTS` of them have capacity, or there are no more."""
+        db, capacity, limit = self._db, self._capacity, 2 * MAX_LISTS
+        statement = text(f"""
+SELECT wait_key, job, fingerprint, lock_name, limit_name, opens_at, waiting_since FROM rowlock_wait_list
+ WHERE queue = :queue AND opens_at <= {db.dialect.scan_now(db)} AND {NOT_PAUSED} ORDER BY opens_at LIMIT :limit""")
+        while True:
+            rows = fetch(self._conn, statement, {"queue": self._source.queue, "limit": limit} | db.now_params())
+            known = [row for row in rows if (row.job, row.fingerprint) in self._source.versions.lease_ms]
+            capacity.look_up(row.limit_name for row in known)
+            if len(rows) < limit or sum(capacity.left(row.lock_name, row.limit_name) > 0 for row in known) > MAX_LISTS:
+                return known
+            limit *= 8
+
+    def _yield_to_other_queues(self, own: Sequence[Any]) -> None:
+        dialect, capacity, queue = self._db.dialect, self._capacity, self._source.queue
+        now = dialect.scan_now(self._db)
+        statement = text(f"""
+SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_list w
+ WHERE w.opens_at > {dialect.plus_ms(now, f"-{RESERVATION_MS}")} AND w.opens_at <= {now}
+   AND w.waiting_since <= {dialect.plus_ms(now, f"-{TURN_MS}")} AND w.queue <> :queue
+   AND NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = w.queue)
+   AND (SELECT t.id FROM rowlock_job t {dialect.due_hint}
+         WHERE t.state = 'pending' AND t.queue = w.queue AND t.wait_key = w.wait_key LIMIT 1) IS NOT NULL""")
+        others = fetch(self._conn, statement, {"queue": queue} | self._db.now_params())
+        capacity.look_up(other.limit_name for other in others)
+        reserved = [row for row in own if row.waiting_since and capacity.left(row.lock_name, row.limit_name)]
+        for other in sorted(others, key=lambda other: (other.waiting_since, other.queue)):
+            older = (row for row in reserved if (row.waiting_since, queue) < (other.waiting_since, other.queue))
+            if capacity.left(other.lock_name, other.limit_name) and not any(_compete(row, other) for row in older):
+                capacity.reserve(other.queue, other.lock_name, other.limit_name)
+
+    def _classify(self, row: Any) -> None:
+        each = WaitList(row.wait_key, row.job, row.fingerprint, row.lock_name, row.limit_name)
+        if row.waiting_since is not None:
+            self._reserved.add(each)
+        if self._capacity.left(each.lock_name, each.limit_name):
+            self.ready.append(each)
+        elif self._capacity.opens_at(each.limit_name) is not None:
+            self.to_reserve.append(each)
+        elif self.needs_reservation(each):
+            self.contended = True
+            age = self._now - (self._db.dialect.from_db(row.opens_at) or ALWAYS)
+            if row.waiting_since is None or age > timedelta(milliseconds=RESERVATION_MS / 2):
+                self.to_reserve.append(each)
+
+    def needs_reservation(self, blocked: WaitList | Candidate) -> bool:
+        """Return whether another queue could take what these jobs wait for, before this worker learns of it."""
+        users = self._capacity.queues_using(blocked.lock_name, blocked.limit_name)
+        return bool(users - {self._source.queue}) or self._capacity.opens_at(blocked.limit_name) is not None
+
+    def take_turn(self) -> list[WaitList]:
+        """Return the lists to claim from, and end their reservations. Reserve for the lists that go on waiting."""
+        self._save(self.to_reserve)
+        lists = self.ready[:MAX_LISTS]
+        if len(lists) < len(self.ready):  # these go behind the others, so that none waits for ever
+            self._update(lists, opens_at=self._now)
+        self._update(self._reserved.intersection(lists), waiting_since=None)
+        return lists
+
+    def park(self, blocked: Sequence[Candidate]) -> None:
+        """Move jobs that can't start to their wait lists. Skip those that somebody has locked."""
+        conn, dialect, queue = self._conn, self._db.dialect, self._source.queue
+        lists = {
+            each.id: wait_list_of(queue, each.job, each.fingerprint, each.lock_name, each.limit_name)
+            for each in blocked
+        }
+        self._save(set(lists.values()))
+        ids, table = list(lists), f"rowlock_job {dialect.looking.by_id}"
+        for start in range(0, len(ids), dialect.max_batch):
+            part = dialect.in_ids(ids[start : start + dialect.max_batch])
+            lock = f"SELECT id FROM {table} WHERE id {part} AND {dialect.is_still('pending')} {dialect.skip_locked()}"
+            if held := [row.id for row in fetch(conn, text(lock))]:
+                keys = " ".join(f"WHEN {id_} THEN '{lists[id_].wait_key}'" for id_ in held)
+                conn.execute(text(f"UPDATE {table} SET wait_key = CASE id {keys} END WHERE id {dialect.in_ids(held)}"))
+
+    def delete_if_empty(self, wait_key: str) -> None:
+        """Delete a list that has no pending job."""
+        any_job = text(f"SELECT 1 FROM rowlock_job t {self._db.dialect.due_hint} WHERE {pending(':key')} LIMIT 1")
+        if not fetch(self._conn, any_job, {"queue": self._source.queue, "key": wait_key}):
+            self._conn.execute(schema.wait_list.delete().where(schema.wait_list.c.wait_key == wait_key))
+
+    def _save(self, full: Collection[WaitList]) -> None:
+        """Create these lists if they are new, and write when to check them again."""
+        if not full:
+            return
+        dialect, queue = self._db.dialect, self._source.queue
+        opens_at = {
+            each: self._capacity.opens_at(each.limit_name) or self._now for each in full if self.needs_reservation(each)
+        }
+        statement = text(f"""
+INSERT INTO rowlock_wait_list (wait_key, queue, job, fingerprint, lock_name, limit_name, opens_at)
+VALUES (:wait_key, :queue, :job, :fingerprint, :lock_name, :limit_name, :opens_at)
+{dialect.or_update("wait_key", "opens_at")}""")
+        self._conn.execute(
+            statement,
+            [each._asdict() | {"queue": queue, "opens_at": dialect.to_db(opens_at.get(each, ALWAYS))} for each in full],
+        )
+        if opens_at:
+            since = schema.wait_list.c.waiting_since
+            self._update(opens_at, waiting_since=func.coalesce(since, literal(self._now, since.type)))
+
+    def _update(self, lists: Collection[WaitList], **values: object) -> None:
+        keys, size = [each.wait_key for each in lists], self._db.dialect.max_batch
+        for start in range(0, len(keys), size):
+            named = schema.wait_list.c.wait_key.in_(keys[start : start + size])
+            self._conn.execute(schema.wait_list.update().where(named).values(values))
+
+
+def _compete(one: Any, other: Any) -> bool:
+    """Return whether two wait lists have the same lock, or the same limit."""
+    same_lock = one.lock_name is not None and one.lock_name == other.lock_name
+    return same_lock or (one.limit_name is not None and one.limit_name == other.limit_name)

@@ -1,0 +1,75 @@
+"""A claim and a poll cost the same with 200 declared jobs as with one (S5)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock.store.jobs.leases import JobLeases
+from rowlock.store.sessions.protocols import Skip
+from rowlock.store.types import LIMITED
+from support.databases import Database
+from support.jobtable import NOON, JobTable
+from support.plans import Read, measure
+
+NAMES = [f"job{n}" for n in range(200)]
+CROWD = 1_000
+
+
+@pytest.fixture
+def jobs(database: Database) -> Iterator[JobTable]:
+    with JobTable(database) as made:
+        yield made
+
+
+def cost(jobs: JobTable, function: Callable[..., Any], *args: Any) -> tuple[Read, int]:
+    """Return what a function of the store read, and the size of its statements with their parameters."""
+    sent: list[str] = []
+    with jobs.db.engine().connect() as conn:
+        sa.event.listen(conn, "before_cursor_execute", lambda *event: sent.append(str(event[2:4])))
+        read = measure(conn, lambda: function(conn, jobs.db, *args))
+    assert read.complaints == []
+    return read, sum(map(len, sent))
+
+
+def crowd(jobs: JobTable, queue: str, kind: str) -> None:
+    """Put jobs that can't start at the front of the queue."""
+    front = {"queue": queue, "priority": 1, "job": NAMES[0]}
+    if kind == "future":
+        jobs.add(CROWD, **front, run_at=NOON + timedelta(days=1))
+    elif kind == "unknown":
+        jobs.add(CROWD, **front | {"job": "unknown"})
+    elif kind == "locked":
+        jobs.add(CROWD, **front, wait_key=LIMITED, lock_name=queue)
+        source = JobLeases(jobs.source(queue, jobs=NAMES))
+        while jobs.db.run(source.peek).due:
+            jobs.db.run(source.claim, 4, Skip(limited=True))
+
+
+@pytest.mark.parametrize("in_front", ["nothing", "future", "locked", "unknown"])
+def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front: str) -> None:
+    # contract: S5, S7, C2
+    costs = []
+    for queue, names in (("one", NAMES[:1]), ("all", NAMES)):
+        source = JobLeases(jobs.source(queue, jobs=names))
+        crowd(jobs, queue, in_front)
+        jobs.db.run(source.peek)  # stores the version set
+        jobs.db.skip_wait_lists_until.clear()
+        idle = cost(jobs, source.peek)
+        assert not idle[0].answer.due
+        [first] = jobs.add(queue=queue, job=names[-1])
+        row = {name: value for name, value in jobs.row(first)._asdict().items() if name != "id"}
+        ids = jobs.add_rows([row | {"job": names[n % len(names)]} for n in range(400)])
+        claim = cost(jobs, source.claim, 4, Skip(suspects=1))
+        assert [record.id for record in claim[0].answer] == [first, *ids[:3]]
+        costs.append((idle, claim))
+    # An unknown job costs its row, and one probe of the version set.
+    allowed = 60 + (2 * CROWD if in_front == "unknown" else 0)
+    for (with_one, size_with_one), (with_all, size_with_all) in zip(*costs, strict=True):
+        assert with_all.rows <= min(allowed, with_one.rows + 15), (with_one, with_all)
+        assert size_with_all <= 1.05 * size_with_one
+    assert not any(row.attempt for row in jobs.rows() if row.job == "unknown")
