@@ -143,8 +143,7 @@ def test_accepted_fingerprints_are_announced_for_each_name(version: Callable[...
     assert fingerprints > {version(V1).job.wire.fingerprint, version(V2).job.wire.fingerprint}
     with third.app.worker_thread():
         wait_until(lambda: announced(third.app))
-    stored = fingerprints | set(map(marked, fingerprints))  # without a lock or a limit, and with one
-    assert announced(third.app) == {(name, f) for name in ("print.new", "print", "press") for f in stored}
+    assert announced(third.app) == {(name, f) for name in ("print.new", "print", "press") for f in fingerprints}
 
 
 def test_an_upgrade_that_raises_spends_attempts_and_no_other_record(version: Callable[..., Version]) -> None:

@@ -15,6 +15,7 @@ MYSQL = f"{STORE}/dialects/mysql/dialect.py"
 MARIADB = f"{STORE}/dialects/mysql/mariadb.py"
 LITE = f"{STORE}/dialects/sqlite/queries.py"
 SQLITE = f"{STORE}/dialects/sqlite/dialect.py"
+SHARED = f"{STORE}/dialects/claim_queries.py"
 BATCHES = f"{STORE}/batches.py"
 EVERY = ("sqlite", "postgresql", "mariadb")
 
@@ -147,7 +148,7 @@ def _owning() -> list[Mutant]:
 
 # --- the rest: one text for all databases -----------------------------------------------------------------------------
 
-_RENEW, _SETTLE, _CLAIM = f"{STORE}/jobs/renew.py", f"{STORE}/jobs/settle.py", f"{STORE}/jobs/claim.py"
+_RENEW, _SETTLE, _RESCUE = f"{STORE}/jobs/renew.py", f"{STORE}/jobs/settle.py", f"{STORE}/jobs/rescue.py"
 
 MUTANTS: list[Mutant] = [
     *_owning(),
@@ -165,40 +166,43 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "rescue: the deadline is not looked at again",
-        EVERY, LEASE, (Change(_CLAIM, "is_still('running')} AND {expired}\"", "is_still('running')}\""),),
+        EVERY, LEASE, (Change(_RESCUE, "is_still('running')} AND {expired}\"", "is_still('running')}\""),),
     ),
     Mutant(
         "rescue: a lease that equals now is not expired",
-        EVERY, LEASE, (Change(_CLAIM, "<= {db.dialect.scan_now(db)}", "< {db.dialect.scan_now(db)}"),),
+        EVERY, LEASE, (Change(_RESCUE, "<= {db.dialect.scan_now(db)}", "< {db.dialect.scan_now(db)}"),),
     ),
     Mutant(
         "rescue: the token stays",
-        EVERY, LEASE, (Change(_CLAIM, ", token = {mark}", ""),),
+        EVERY, LEASE, (Change(_RESCUE, ", token = {mark}", ""),),
     ),
     Mutant(
         "bury: the attempts are not looked at again",
-        EVERY, LEASE, (Change(_CLAIM, "is_still('pending')} AND attempt >= max_attempts\"", "is_still('pending')}\""),),
+        EVERY, LEASE, (Change(_RESCUE, "is_still('pending')} AND attempt >= max_attempts\"", "is_still('pending')}\""),),
     ),
     Mutant(
-        "claim: what others took since the look is taken again",
-        ("postgresql",), CLAIM,
-        (Change(PG, " AND (t.state || '') = 'pending' AND t.run_at <= {scan_now} AND t.attempt < t.max_attempts", ""),),
+        "claim: rows aren't locked",
+        ("postgresql",), CLAIM, (Change(PG, " FOR UPDATE SKIP LOCKED) due", ") due"),),
     ),
-    Mutant(
-        "claim: what others took since the look is taken again",
-        ("mariadb",), CLAIM,
-        (
-            Change(MY, "{take(in_ids, now)} AND state = 'pending' AND run_at <= {now} AND (id, attempt) IN ({tries})", "{take(in_ids, now)}"),  # noqa: E501
-        ),
-    ),
-    Mutant(
-        "claim: the look is not in the writing transaction",
-        ("sqlite",), CLAIM,
-        (Change(SQLITE, "with db.transaction(conn):\n            now, nonce", "if conn:\n            now, nonce"),),
+    *(
+        Mutant("claim: what others took since the read is taken again", databases, CLAIM, (Change(file, state, ""),))
+        for databases, file, state in (
+            (("postgresql",), PG, " AND (t.state || '') = 'pending'"),
+            (("mariadb",), MY, " AND t.state = 'pending'"),
+            (("sqlite",), LITE, " AND state = 'pending'"),
+        )
     ),
     Mutant(
         "claim: exhausted records are taken",
-        ("postgresql",), CLAIM, (Change(PG, " AND t.attempt < t.max_attempts", ""),),
+        EVERY, CLAIM, (Change(SHARED, "t.attempt < t.max_attempts", "1 = 1"),),
+    ),
+    Mutant(
+        "claim: jobs of another version are taken",
+        EVERY, ("tests/contract/test_blocked.py",), (Change(SHARED, " AND v.fingerprint = t.fingerprint", ""),),
+    ),
+    Mutant(
+        "limits: reservations of other queues are ignored",
+        EVERY, LIMITS, (Change(f"{STORE}/jobs/wait_lists.py", "self._yield_to_other_queues(rows)", "pass"),),
     ),
     Mutant(
         "enqueue: an ended record answers for its key",
@@ -254,7 +258,7 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "limits: records in work hold nothing",
-        EVERY, LIMITS, (Change(f"{STORE}/jobs/room.py", "WHERE state = 'running'", "WHERE state = 'started'"),),
+        EVERY, LIMITS, (Change(f"{STORE}/jobs/capacity.py", "WHERE state = 'running'", "WHERE state = 'started'"),),
     ),
     Mutant(
         "batch: it ends twice",

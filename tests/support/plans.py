@@ -144,7 +144,7 @@ def _is_search(step: str) -> bool:
     if step.startswith("SEARCH"):
         return bool(
             re.search(
-                r"USING ((COVERING )?INDEX rowlock_(job|attempt|batch|member|line|rate|version_set)_|(INTEGER )?PRIMARY KEY)",
+                r"USING ((COVERING )?INDEX rowlock_(job|attempt|batch|rate|version_set)_|(INTEGER )?PRIMARY KEY)",
                 step,
             )
         ) or (

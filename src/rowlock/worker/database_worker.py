@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.sessions.local_keys import Keys
-from rowlock.worker.claim.producer import LeaseClaimer, Producer
+from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots
 from rowlock.worker.handler_processes.pool import ProcessPool
@@ -124,7 +124,7 @@ class DatabaseWorker:
                 apart[queue] = tuple(map(JobLeases, registry.sources_apart(queue)))
                 slots.writer = self._handling.alone(*apart[queue])
             claiming = guard(f"claim:{queue}")
-            claimer = LeaseClaimer(slots, claiming, source, limits=True)
+            claimer = JobClaimer(slots, claiming, source, settler)
             slots.on_freed = self._freed
             self.producers.append(Producer(slots, claimer, claiming, poll_s=poll_s))
         self.kept.append(RenewedLeases(db, guard("renewer"), self.held, lease_s, table, self._progress))
@@ -256,7 +256,7 @@ class DatabaseWorker:
     def _freed(self) -> None:
         """Look for records that waited for a lock or a limit, in any queue."""
         for producer in self.producers:
-            if isinstance(producer.claimer, LeaseClaimer):
+            if isinstance(producer.claimer, JobClaimer):
                 producer.claimer.limited = True
                 producer.call()
 

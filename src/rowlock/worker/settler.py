@@ -1,15 +1,19 @@
 """Writes how attempts ended. One statement is under way at a time, and takes all that has collected meanwhile.
 
 No settlement disappears silently: it is written, or its attempt is told that another worker can have the record.
+
+While a queue has a backlog, its successes are deferred, and the next claim writes them with its own commit.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
 
+from rowlock.model.settlement import State
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -27,6 +31,17 @@ MOST = 500
 SINGLES = 2
 AGAIN_S = 0.2
 """A locked row is tried again after this time. At most `SINGLES` rows are waited for on connections of their own."""
+MAX_DEFERRED = 32
+"""A larger batch is worth its own commit, and is written in parallel with the claim."""
+MAX_DEFER_S = 0.1
+"""How long a success waits for a claim to begin, and then for its answer, before it is settled alone."""
+
+
+class Loan(NamedTuple):
+    """The successes that a claim writes. It adds the ids of those that it has committed to `settled`."""
+
+    successes: list[Settlement]
+    settled: set[int]
 
 
 class Entry(NamedTuple):
@@ -51,6 +66,11 @@ class Settler(Service):
         self._unsure: set[str] = set()
         """Tokens of settlements whose statement failed. It may have taken effect all the same."""
         self._singles: dict[str, asyncio.Task[None]] = {}
+        self._claiming: set[object] = set()
+        """The slots that are filled again as soon as one is free."""
+        self._deferred: dict[int, Entry] = {}
+        self._defer_timer: asyncio.TimerHandle | None = None
+        self._lent = 0
         self._closed = False
         self._empty = asyncio.Event()
         self.on_room: Callable[[], None] = lambda: None
@@ -59,15 +79,26 @@ class Settler(Service):
     @property
     def backlog(self) -> int:
         """How many settlements aren't written yet."""
-        return len(self._waiting) + len(self._under_way) + len(self._singles)
+        return len(self._waiting) + len(self._under_way) + len(self._singles) + len(self._deferred) + self._lent
 
     def add(self, attempt: Attempt, settlement: Settlement) -> None:
         """Add a settlement to those that `work` writes. The attempt's owner gets the answer."""
         if attempt.unsure:
             self._unsure.add(settlement.token)
-        if not self._waiting:  # else the service works already, or makes a pause because the database fails
+        entry = Entry(attempt, settlement)
+        if not self._can_defer(entry):
+            self._queue([entry])
+            return
+        self._deferred[settlement.id] = entry
+        if len(self._deferred) > MAX_DEFERRED:
+            self._stop_deferring()
+        elif self._defer_timer is None:
+            self._defer_timer = asyncio.get_running_loop().call_later(MAX_DEFER_S, self._stop_deferring)
+
+    def _queue(self, entries: list[Entry]) -> None:
+        if entries and not self._waiting:  # else the service works already, or pauses because the database fails
             self.wake()
-        self._waiting.append(Entry(attempt, settlement))
+        self._waiting.extend(entries)
 
     def drop(self, attempt: Attempt) -> None:
         """Write nothing for this record, because it is lost.
@@ -77,6 +108,7 @@ class Settler(Service):
         """
         if not attempt.closed:  # nothing was added
             return
+        self._stop_deferring()
         if single := self._singles.get(attempt.token):
             single.cancel()
         elif attempt.token not in self._unsure:
@@ -88,6 +120,7 @@ class Settler(Service):
 
     async def flush(self) -> None:
         """Wait until every settlement has its answer."""
+        self._stop_deferring()
         while self.backlog:
             self._empty.clear()
             await self._empty.wait()
@@ -95,6 +128,7 @@ class Settler(Service):
     async def close(self) -> None:
         """End the settlements that wait for a locked row. Their records keep their leases."""
         self._closed = True
+        self._stop_deferring()
         await end_all(self._singles.values())
 
     async def work(self) -> float:
@@ -145,6 +179,59 @@ class Settler(Service):
         if not self.backlog:
             self._empty.set()
 
+    # --- successes that go with a claim -----------------------------------------------------------------------
+
+    def expect_claim(self, slots: object, *, expected: bool) -> None:
+        """Say whether a claim will call `lend` as soon as one of these slots is free."""
+        if expected:
+            self._claiming.add(slots)
+        elif slots in self._claiming:
+            self._claiming.remove(slots)
+            self._stop_deferring()
+
+    @contextmanager
+    def lend(self) -> Generator[Loan]:
+        """Lend the deferred successes to the claim in the block. Those that it doesn't settle in time come back."""
+        entries = self._take_deferred()
+        loan = Loan([entry.settlement for entry in entries], set())
+        self._lent += len(entries)
+
+        def take_back() -> None:
+            while entries:
+                entry = entries.pop(0)
+                self._lent -= 1
+                if entry.settlement.id in loan.settled:
+                    self._answer(entry, SettleResult.SETTLED)
+                else:
+                    self._unsure.add(entry.settlement.token)  # the claim may have committed, or may still do so
+                    self._queue([entry])
+
+        timer = asyncio.get_running_loop().call_later(MAX_DEFER_S, take_back)
+        try:
+            yield loan
+        finally:
+            timer.cancel()
+            take_back()
+
+    def _can_defer(self, entry: Entry) -> bool:
+        attempt, settlement = entry
+        return (
+            not self._waiting  # a statement of the settler's follows anyway
+            and attempt.owner in self._claiming
+            and settlement.state is State.SUCCEEDED
+            and settlement.result is None
+            and not (attempt.unsure or attempt.record.limited or settlement.id in self._deferred)
+        )
+
+    def _take_deferred(self) -> list[Entry]:
+        if self._defer_timer is not None:
+            self._defer_timer.cancel()
+        entries, self._deferred, self._defer_timer = list(self._deferred.values()), {}, None
+        return entries
+
+    def _stop_deferring(self) -> None:
+        self._queue(self._take_deferred())
+
     # --- rows that somebody else has locked -------------------------------------------------------------------
 
     def _wait_singly(self, entry: Entry) -> None:
@@ -169,7 +256,7 @@ class Settler(Service):
     async def _later(self, entry: Entry) -> None:
         """Try again with the others. Too many wait for a row already."""
         await asyncio.sleep(AGAIN_S)
-        self.add(*entry)
+        self._queue([entry])
 
     async def _single(self, entry: Entry) -> None:
         """Wait for the row's lock on a connection of its own."""

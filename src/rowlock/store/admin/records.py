@@ -24,7 +24,7 @@ from rowlock.store.utc_datetime import Instant
 if TYPE_CHECKING:
     from rowlock.store.db import Db
 
-_SHOWN = [column for column in schema.job.c if column.name not in {"payload", "token", "handed_back"}]
+_SHOWN = [column for column in schema.job.c if column.name not in {"payload", "token", "handed_back", "wait_key"}]
 
 
 MAX_ID = 2**63 - 1

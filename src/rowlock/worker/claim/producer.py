@@ -14,11 +14,13 @@ from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.health import REST_S
 
 if TYPE_CHECKING:
+    from rowlock.store.jobs.leases import JobLeases
     from rowlock.store.sessions.protocols import PooledSource
     from rowlock.store.types import Peek
     from rowlock.worker.claim.slots import Slots
     from rowlock.worker.claim.transaction_slots import WriterSlot
     from rowlock.worker.monitoring.outage import ServiceHealth
+    from rowlock.worker.settler import Settler
 
 PEEK_S = 0.25
 """How often a busy queue looks for records that its usual claims leave out."""
@@ -29,6 +31,8 @@ class Claimer(Protocol):
 
     met_limited: bool
     """The last claim was also for records with a lock or a limit."""
+    drained: bool
+    """The last claim took all that was due, so another one would find nothing."""
 
     def peek(self) -> Coroutine[Any, Any, Peek]:
         """Ask whether something is due, with one read."""
@@ -56,6 +60,8 @@ class Producer(Service):
         self._most_unsettled = max(2 * slots.size, 1_000)
         self._is_sure = True
         """Something may be due, so claim without looking first."""
+        self._called = False
+        """`call` came after the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
         slots.on_room = self.room
@@ -81,9 +87,13 @@ class Producer(Service):
                 return pause_s if seen.wait is None else min(pause_s, max(seen.wait, 0.001))
             if slots.resources.draining:
                 return REST_S
-        self._is_sure = await self.claimer.claim(free) > 0
-        if self._is_sure:
+        self._called = False
+        started = await self.claimer.claim(free)
+        more = started > 0 and not self.claimer.drained
+        self._is_sure = more or self._called
+        if started:
             self._worked_at = monotonic()
+        if more:
             await asyncio.sleep(0)  # short handlers end in their first step, so that the next claim is for all slots
             return 0.0
         if sure and self.claimer.met_limited:
@@ -92,7 +102,7 @@ class Producer(Service):
 
     def call(self) -> None:
         """Look now, because something may be due."""
-        self._is_sure = True
+        self._is_sure = self._called = True
         self.wake()
 
     def enqueued(self) -> None:
@@ -111,56 +121,102 @@ class Producer(Service):
 class LeaseClaimer:
     """Claims by statements on any connection. A lease holds the records, or on SQLite this process does.
 
-    `skip` returns what a claim has to leave out. `limits`: the records can have locks and limits.
+    `skip` returns what a claim has to leave out.
     """
 
+    met_limited = False
+    drained = False
+
     def __init__(
-        self, slots: Slots, guard: ServiceHealth, source: PooledSource, skip: Callable[[], Skip] = Skip,
-        *, limits: bool = False,
-    ) -> None:  # fmt: skip
+        self, slots: Slots, guard: ServiceHealth, source: PooledSource, skip: Callable[[], Skip] = Skip
+    ) -> None:
         self._slots = slots
         self._db = slots.db
         self._guard = guard
         self._source = source
         self._skip = skip
-        self.met_limited = False
-        self.limited = limits
-        """Records with a lock or a limit may be able to start. Claims look for them only then."""
-        self._peek_at = monotonic() + PEEK_S if limits else float("inf")
 
     async def peek(self) -> Peek:
         """Ask whether something is due."""
-        self._peek_at = max(self._peek_at, monotonic() + PEEK_S)
-        seen = await self._db.aread(self._source.peek)
+        return await self._db.aread(self._source.peek)
+
+    async def claim(self, limit: int) -> int:
+        """Claim due records for at most `limit` slots."""
+        writer, size = self._slots.writer, self._slots.batch or 1
+        if writer is None:
+            return await self._start(self._source, limit * size)
+        started, began = 0, monotonic()
+        if writer.others is not None and began >= writer.skip_others_until:
+            started = await self._start(writer.others, limit * size)
+            if not started:
+                writer.found_no_others(monotonic() - began)
+        if started < limit and writer.take():
+            started += await self._start(writer.source, size, writer)
+        return started
+
+    async def _start(self, source: PooledSource, limit: int, writer: WriterSlot | None = None) -> int:
+        sent, skip = monotonic(), self._skip()
+        records: list[Claimed] = []
+        isolation = self._slots.resources.apart
+        skip.suspects = int(isolation.reserve())
+        try:
+            records = await self._send(source, limit, skip)
+        finally:
+            if skip.suspects:
+                isolation.keep(next((record.token for record in records if record.suspect), None), self._slots.held)
+            if writer is not None:
+                writer.hold(records[0].token if records else None)
+        return self._slots.hand_over(records, sent) if records else 0
+
+    async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
+        return await self._guard.ask(self._db.arun_if_due(source.claim, limit, skip))
+
+
+class JobClaimer(LeaseClaimer):
+    """Claims from Rowlock's own table. Jobs can have locks and limits, and a claim can settle earlier jobs."""
+
+    def __init__(self, slots: Slots, guard: ServiceHealth, jobs: JobLeases, settler: Settler) -> None:
+        super().__init__(slots, guard, jobs)
+        self._jobs = jobs
+        self._settler = settler
+        self.limited = True
+        """Jobs with a lock or a limit may be able to start. Claims look for them only then."""
+        self._peek_at = monotonic() + PEEK_S
+
+    async def peek(self) -> Peek:
+        """Ask whether something is due."""
+        self._peek_at = monotonic() + PEEK_S
+        seen = await super().peek()
         self.limited |= seen.limited
         return seen
 
     async def claim(self, limit: int) -> int:
-        """Claim due records for at most `limit` slots."""
+        """Claim due jobs for at most `limit` slots."""
         if not self.limited and monotonic() >= self._peek_at:
             await self._guard.ask(self.peek())
-        limited = self.met_limited = self.limited
-        self.limited = False
-        writer, size = self._slots.writer, self._slots.batch or 1
-        if writer is None:
-            return await self._start(self._source, limit * size, limited)
-        started = 0 if writer.others is None else await self._start(writer.others, limit * size, limited)
-        if started < limit and writer.take():
-            started += await self._start(writer.source, size, limited, writer)
-        return started
+        self.met_limited, self.limited, self.drained = self.limited, False, False
+        return await super().claim(limit)
 
-    async def _start(self, source: PooledSource, limit: int, limited: bool, writer: WriterSlot | None = None) -> int:
-        sent, past = monotonic(), self._skip()
-        past.limited = limited
+    async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
+        if not self.met_limited and source is self._jobs:
+            return await self._settle_and_claim(limit, skip.suspects)
+        # This claim may wait for the limit lock, or on SQLite for a handler's transaction, so it settles nothing.
+        self._settler.expect_claim(self._slots, expected=False)
+        skip.limited = self.met_limited
+        records = await super()._send(source, limit, skip)
+        self.limited |= any(record.limited for record in records)
+        return records
+
+    async def _settle_and_claim(self, limit: int, suspects: int | None) -> list[Claimed]:
         records: list[Claimed] = []
-        apart = self._slots.resources.apart
-        past.suspects = int(apart.reserve())
         try:
-            records = await self._guard.ask(self._db.arun_if_due(source.claim, limit, past))
+            with self._settler.lend() as loan:
+                run = self._db.arun if loan.successes else self._db.arun_if_due
+                records, settled = await self._guard.ask(
+                    run(self._jobs.settle_and_claim, limit, suspects, loan.successes)
+                )
+                loan.settled.update(settled)
         finally:
-            if past.suspects:
-                apart.keep(next((record.token for record in records if record.suspect), None), self._slots.held)
-            if writer is not None:
-                writer.hold(records[0].token if records else None)
-        self.limited |= limited and any(record.limited for record in records)
-        return self._slots.hand_over(records, sent) if records else 0
+            self._settler.expect_claim(self._slots, expected=len(records) == limit)
+        self.drained = len(records) < limit and not any(record.suspect for record in records)
+        return records

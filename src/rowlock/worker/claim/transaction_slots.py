@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 LONGEST_GAP_S = 0.11
 """The longest gap between two handlers, in which others can write. A waiting writer tries again within 0.1 s."""
 SHORTEST_GAP_S = 0.002
+MAX_SKIP_S = 0.25
 
 
 class TransactionSlots:
@@ -79,6 +80,8 @@ class WriterSlot:
         """The token of the record whose handler has the turn."""
         self.on_free: Callable[[], None] = lambda: None
         """Called when the turn is over."""
+        self.skip_others_until = 0.0
+        """Claims leave out `others` until then (monotonic)."""
         self._place = place
         self._since = 0.0
         self._gap: asyncio.TimerHandle | None = None
@@ -90,10 +93,15 @@ class WriterSlot:
         self._since = monotonic()
         return True
 
+    def found_no_others(self, took_s: float) -> None:
+        """Pause the claims of `others`. Each reads past the whole backlog of `source`, which would slow that down."""
+        self.skip_others_until = monotonic() + min(10 * took_s, MAX_SKIP_S)
+
     def hold(self, token: str | None) -> None:
         """Keep the turn for this record until `leave`. Without one, give it back."""
         self.token = token
         if token is None:
+            self.skip_others_until = 0.0  # there is no backlog to read past
             self._place.give_back()
 
     def leave(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -104,6 +112,7 @@ class WriterSlot:
 
     def skip_gap(self) -> None:
         """End the turn now. In a drain by hand, nobody else writes."""
+        self.skip_others_until = 0.0
         if self._gap is not None:
             self._gap.cancel()
             self._free()

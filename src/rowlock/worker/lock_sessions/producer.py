@@ -27,6 +27,7 @@ class LockClaimer:
     """
 
     met_limited = False  # limits are for jobs
+    drained = False
 
     def __init__(
         self, slots: Slots, connections: LockConnections, suspects: Suspects, source: LockSource, *, one_by_one: bool

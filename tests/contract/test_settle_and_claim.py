@@ -1,0 +1,91 @@
+"""A claim settles earlier successes with the same commit, and never loses or holds up one of them (L6)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from rowlock import App
+from rowlock.errors import DatabaseUnavailable
+from rowlock.model.settlement import success
+from rowlock.store.jobs.claim import settle_and_claim
+from rowlock.worker import settler
+from support.databases import Database
+from support.jobtable import JobTable, statements
+from support.live import Live
+from support.races import Blocker
+from support.waiting import wait_until_async
+
+pytestmark = pytest.mark.core
+
+
+@pytest.mark.parametrize("due", [0, 3])
+def test_one_commit_claims_and_settles_only_what_is_held(database: Database, due: int) -> None:
+    # contract: L1, L6
+    with JobTable(database) as jobs:
+        held, one, other = jobs.running(3)
+        [expired] = jobs.running(lease=timedelta(0))
+        pending = jobs.add(due)
+        pairs = [held[:2], expired[:2], (one.id, other.token), (other.id, one.token)]
+        jobs.peek()
+        with statements(jobs.db.engine()) as sent:
+            claimed, settled = jobs.db.run(settle_and_claim, jobs.source(), 2, 1, [success(*pair) for pair in pairs])
+        assert ([record.id for record in claimed], settled) == (pending[:2], {held.id})
+        assert jobs.states()[:4] == ["succeeded", "running", "running", "running"]
+        assert (len(sent) if database.dialect == "postgresql" else sent.count("COMMIT")) == 1
+
+
+def backlog(live: Live, number: int, handler: Callable[[int], object] = lambda _: None) -> list[int]:
+    @live.jobs.job(max_attempts=2, timeout=30)
+    async def work(n: int) -> None:
+        await wait_until_async(lambda: len(live.told("settled")) >= n)
+        handler(n)
+
+    return [each.id for each in work.enqueue_many(range(number))]
+
+
+@pytest.mark.parametrize("fault", [None, "fails", "loses its reply"])
+async def test_a_backlog_is_settled_by_its_claims(
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch, fault: str | None
+) -> None:
+    # contract: L1, L6, K2
+    live = Live(app_factory, database, workers=1)
+    ids, carried, arun = backlog(live, 3), list[int](), live.store.arun
+    monkeypatch.setattr(settler, "MAX_DEFER_S", 600)
+
+    async def faulty(function: Any, *args: Any, **kwargs: Any) -> Any:
+        successes = [each.id for each in args[-1]] if function.__name__ == "settle_and_claim" else []
+        carried.extend(successes)
+        if fault is None or ids[-1] not in successes:
+            return await arun(function, *args, **kwargs)
+        if fault == "loses its reply":
+            await arun(function, *args, **kwargs)
+        raise DatabaseUnavailable(fault)
+
+    monkeypatch.setattr(live.store, "arun", faulty)
+    async with live.worker():
+        await wait_until_async(lambda: len(live.told("settled")) == 3)
+    assert ids[-1] in carried
+    assert [(row.state, row.attempt) for row in live.rows()] == [("succeeded", 1)] * 3
+    assert not live.told("lost")
+
+
+@pytest.mark.rest
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L6: on SQLite, all writes wait for the same lock")
+async def test_a_claim_that_waits_holds_up_no_settlement(app_factory: Callable[..., App], database: Database) -> None:
+    # contract: L6
+    live = Live(app_factory, database, workers=1)
+    lock = "LOCK TABLE rowlock_pause" + ("" if database.dialect == "postgresql" else " WRITE")
+    with Blocker(database) as operator:
+        ids = backlog(live, 4, lambda n: n == 2 and operator.execute(lock))
+        async with live.worker():
+            await wait_until_async(lambda: len(live.told("settled")) == 3)
+            assert [row.state for row in live.rows()] == ["succeeded"] * 3 + ["pending"]
+            assert not live.told("outage")
+            operator.execute("COMMIT" if database.dialect == "postgresql" else "UNLOCK TABLES")
+            await live.ended(ids[-1])
+    assert sorted(event.id for event in live.told("settled")) == ids
+    assert not live.told("lost")
