@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from bench import program
 from bench.places import Place, place, settle_down
-from rowlock.store.jobs.claim import claim
+from rowlock.store.jobs.claim import claim, peek
 from rowlock.store.types import Source, VersionSet
 
 HISTORY = {
@@ -60,8 +60,8 @@ class _Side:
         self._time("enqueue", times, lambda: self.job.enqueue(program.Input(1)))
         with db.engine().connect() as conn:
             self._time("claim", times, lambda: claim(conn, db, source, 1))
-            assert not look(conn, db, source).due, "not everything was claimed"
-            self._time("look", times, lambda: look(conn, db, source))
+            assert not peek(conn, db, source).due, "not everything was claimed"
+            self._time("look", times, lambda: peek(conn, db, source))
 
     def _time(self, what: str, times: int, act: Callable[[], object]) -> None:
         found: list[float] = []

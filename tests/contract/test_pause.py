@@ -52,14 +52,14 @@ def test_a_claim_takes_nothing_of_a_paused_queue_and_other_queues_go_on(table: J
     other = table.add(2, queue="other")
     assert set_pause(table) is True
     assert set_pause(table) is False
-    assert not table.look().due
-    assert table.look().wait is None
+    assert not table.peek().due
+    assert table.peek().wait is None
     assert table.claim(10) == []
     assert [record.id for record in table.claim(10, queue="other")] == other
     assert {row.state for row in table.rows(default)} == {"pending"}
     assert set_pause(table, on=False) is True
     assert set_pause(table, on=False) is False
-    assert table.look().due
+    assert table.peek().due
     assert [record.id for record in table.claim(10)] == default
 
 
@@ -71,12 +71,12 @@ def test_a_queue_is_paused_byte_for_byte(table: JobTable) -> None:  # contract: 
 
 
 def test_it_costs_an_idle_poll_no_further_read(table: JobTable) -> None:  # contract: K3, O5
-    table.look()  # connected
+    table.peek()  # connected
     for paused in (False, True):
         if paused:
             set_pause(table)
         with statements(table.db.engine()) as sent:
-            table.look()
+            table.peek()
         assert len(sent) == 1
 
 

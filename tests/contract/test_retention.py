@@ -199,6 +199,18 @@ def test_an_override_of_a_table_without_a_life_cycle_is_a_violation(
     assert "forever" in record
 
 
+def test_version_sets_that_nobody_refreshes_go_by_the_sweep(case: TestApp) -> None:
+    # contract: N3, S7
+    row = {"job": "März", "fingerprint": "f", "lease_ms": 1}
+    with case.engine().begin() as conn:
+        conn.execute(
+            schema.version_set.insert(), [row | {"set_id": str(n), "stored_at": NOW - n * DAY} for n in (2, 31)]
+        )
+    assert case.sweep().swept == 1
+    with case.engine().connect() as conn:
+        assert conn.scalars(sa.select(schema.version_set.c.set_id)).all() == ["2"]
+
+
 def test_old_announcements_go_by_the_sweep(case: TestApp) -> None:
     # contract: N3, S7
     rows = [

@@ -27,8 +27,8 @@ S = r"[`\"]?"
 STATEMENTS = {
     "claim": rf"SET {S}state{S} = 'running'",
     "settle": rf"SET {S}state{S} = 'succeeded'",
-    "renew": rf"UPDATE.*SET {S}lease{S} =",
-    "rescue": rf"{S}lease{S} <= .*ORDER BY {S}lease",
+    "renew": rf"UPDATE.*SET {S}lease_expires_at{S} =",
+    "rescue": rf"{S}lease_expires_at{S} <= .*ORDER BY {S}lease",
     "announce": r"INSERT INTO rowlock_known_job",
 }
 SECRET = "S3CR3T"

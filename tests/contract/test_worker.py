@@ -33,8 +33,8 @@ SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQ
 S = r"[`\"]?"
 CLAIM = rf"SET {S}state{S} = 'running'"
 SETTLE = rf"SET {S}state{S} = 'succeeded'"
-RENEW = rf"SET {S}lease{S} ="
-RESCUE = rf"{S}lease{S} <= .*ORDER BY {S}lease"
+RENEW = rf"SET {S}lease_expires_at{S} ="
+RESCUE = rf"{S}lease_expires_at{S} <= .*ORDER BY {S}lease"
 ANNOUNCE = r"INSERT INTO rowlock_known_job"
 
 

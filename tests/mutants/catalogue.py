@@ -178,7 +178,8 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "bury: the attempts are not looked at again",
-        EVERY, LEASE, (Change(_RESCUE, "is_still('pending')} AND attempt >= max_attempts\"", "is_still('pending')}\""),),
+        EVERY, LEASE,
+        (Change(_RESCUE, "is_still('pending')} AND attempt >= max_attempts\"", "is_still('pending')}\""),),
     ),
     Mutant(
         "claim: rows aren't locked",

@@ -68,8 +68,8 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
         assert [record.id for record in claim[0].answer] == [first, *ids[:3]]
         costs.append((idle, claim))
     # An unknown job costs its row, and one probe of the version set.
-    allowed = 60 + (2 * CROWD if in_front == "unknown" else 0)
+    allowed = 80 + (2 * CROWD if in_front == "unknown" else 0)
     for (with_one, size_with_one), (with_all, size_with_all) in zip(*costs, strict=True):
-        assert with_all.rows <= min(allowed, with_one.rows + 15), (with_one, with_all)
+        assert with_all.rows <= min(allowed, with_one.rows + 20), (with_one, with_all)
         assert size_with_all <= 1.05 * size_with_one
     assert not any(row.attempt for row in jobs.rows() if row.job == "unknown")

@@ -144,7 +144,7 @@ def _is_search(step: str) -> bool:
     if step.startswith("SEARCH"):
         return bool(
             re.search(
-                r"USING ((COVERING )?INDEX rowlock_(job|attempt|batch|rate|version_set)_|(INTEGER )?PRIMARY KEY)",
+                r"USING ((COVERING )?INDEX rowlock_(job|attempt|batch|rate)_|(INTEGER )?PRIMARY KEY)",
                 step,
             )
         ) or (
@@ -154,6 +154,7 @@ def _is_search(step: str) -> bool:
                     "rowlock_known_job",
                     "rowlock_meta",
                     "rowlock_wait_list",
+                    "rowlock_version_set",
                     "rowlock_pause",
                     "rowlock_cancel",
                     "rowlock_schedule",

@@ -178,10 +178,9 @@ known_job = Table(
 version_set = Table(
     "rowlock_version_set",
     metadata,
-    Column("id", String(64), primary_key=True),
-    Column("set_id", String(32), nullable=False),
-    Column("job", String(1024), nullable=False),
-    Column("fingerprint", String(64), nullable=False),
+    Column("set_id", String(32), primary_key=True),
+    Column("job", String(1024), primary_key=True, info={"mysql_type": "varbinary(1024)"}),  # fits an index as bytes
+    Column("fingerprint", String(64), primary_key=True),
     Column("lease_ms", BigInteger, nullable=False),
     Column("stored_at", Instant, nullable=False),
 )
@@ -290,12 +289,12 @@ INDEXES = (
     # The claim.
     Index(job.name, "due", "queue, wait_key, priority, run_at, id", where="state = 'pending'",
           mysql="state, queue, wait_key, priority, run_at, id"),
-    Index(version_set.name, "member", "set_id, job, fingerprint", mysql="set_id, job(255), fingerprint"),
     # The announcer: pending jobs that no program knows.
     Index(job.name, "version", "job, fingerprint, run_at", where=BY_VERSION, mysql="pending_version, run_at"),
     # The rescuer: expired leases, and pending jobs without attempts left.
     Index(job.name, "expired", "lease_expires_at", where="state = 'running'", mysql="state, lease_expires_at"),
-    Index(job.name, "exhausted", "state, id", where="state = 'pending' AND attempt >= max_attempts", mysql="exhausted"),
+    Index(job.name, "exhausted", "state, attempt", where="state = 'pending' AND attempt >= max_attempts",
+          mysql="exhausted"),
     # Unique keys, and `dedupe_for`.
     Index(job.name, "active_key", "job, key", where="state IN ('pending', 'running') AND key IS NOT NULL",
           mysql="active_key", unique=True),

@@ -206,8 +206,8 @@ class Dialect(ABC):
         return f"state {one_of(states)}"
 
     def exhausted(self) -> str:
-        """Return the condition for pending records without attempts left, in the words that its index needs."""
-        return "state = 'pending' AND attempt >= max_attempts"
+        """Return the condition for pending jobs without attempts left, and the order that only its index has."""
+        return "state = 'pending' AND attempt >= max_attempts ORDER BY attempt"
 
     def as_text(self, value: str) -> ColumnElement[str]:
         """Return a text for a statement of SQLAlchemy's. No character set of a caller's session can damage it."""

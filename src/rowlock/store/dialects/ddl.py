@@ -126,11 +126,15 @@ class MySQLDdl(Ddl):
     def shape(self, index: Index) -> tuple[str, str]:
         return index.mysql or ("" if index.where else index.columns), ""
 
+    def _type(self, column: Column[Any]) -> str:
+        return column.info.get("mysql_type") or super()._type(column)
+
     def _string(self, kind: Any) -> str:
         return "longtext" if isinstance(kind, Text) else f"varchar({kind.length})"
 
     def _primary_key(self, table: Table[Any]) -> str:
-        if any(getattr(column.type, "length", 0) > self.max_key_length for column in table.primary_key):
+        lengths = [getattr(each.type, "length", 0) for each in table.primary_key if "mysql_type" not in each.info]
+        if any(length > self.max_key_length for length in lengths):
             return f"id {self.identity}"  # such a table has a unique index on its key's hash
         return super()._primary_key(table)
 

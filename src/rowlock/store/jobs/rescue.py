@@ -58,7 +58,7 @@ def free(conn: Connection, db: Db, workers: Collection[str]) -> None:
 
 def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
     """Set aside pending records without attempts left: dead, or blocked if their limits make no sense."""
-    for ids in _pages(conn, db, db.dialect.exhausted(), limit):  # unsorted, or a planner may read every id in order
+    for ids in _pages(conn, db, db.dialect.exhausted(), limit):
         with db.transaction(conn):
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
             invalid = [row for row in rows if not 1 <= row[4] <= MAX_ATTEMPTS]

@@ -10,7 +10,6 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
 from rowlock.store.db import database_now
-from rowlock.store.dialects.base import digest
 from rowlock.store.types import VersionSet
 
 if TYPE_CHECKING:
@@ -41,12 +40,13 @@ def _store(conn: Connection, db: Db, versions: VersionSet) -> None:
     now = max(database_now(conn, db), db.clock.host_now())
     shared = {"set_id": versions.id, "stored_at": db.dialect.to_db(now)}
     rows = [
-        {"id": digest(versions.id, job, fingerprint).hex(), "job": job, "fingerprint": fingerprint, "lease_ms": lease}
+        {"job": job, "fingerprint": fingerprint, "lease_ms": lease}
         for (job, fingerprint), lease in sorted(versions.lease_ms.items())  # one order, so workers can't deadlock
     ]
+    refresh = db.dialect.or_update("set_id, job, fingerprint", "stored_at")
     statement = text(
-        "INSERT INTO rowlock_version_set (id, set_id, job, fingerprint, lease_ms, stored_at)"
-        f" VALUES (:id, :set_id, :job, :fingerprint, :lease_ms, :stored_at) {db.dialect.or_update('id', 'stored_at')}"
+        "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"
+        f" VALUES (:set_id, :job, :fingerprint, :lease_ms, :stored_at) {refresh}"
     )
     with db.transaction(conn):
         conn.execute(statement, [row | shared for row in rows])

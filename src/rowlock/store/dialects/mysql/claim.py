@@ -47,10 +47,11 @@ class ClaimHooks(Dialect):
             part = [ids.popleft() for _ in range(min(needed, len(ids), self.max_batch))]
             while ids and len(part) < self.max_batch and ids[0] > max(part):
                 part.append(ids.popleft())
-            rows = run(conn, sql.lock_due(self.in_ids(part), needed, self.scan_now(db)), parameters(db, source))
+            rows = run(conn, sql.lock_due(self.in_ids(part), needed, self.scan_now(db)), db.now_params())
             claimed += [
                 claimed_from(row, source, token=f"{nonce}{row.id:x}", waited=row.waited_us / 1e6, suspect=row.suspect)
                 for row in rows.all()
+                if (row.job, row.fingerprint) in source.versions.lease_ms
             ]
         params = {"nonce": nonce, "claimed_by": source.claimed_by} | db.now_params()
         for lease_ms in {record.lease_ms for record in claimed}:

@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import text
 
-from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable, runnable_or_future
+from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_or_future
 from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, UNPARK, Records, Row
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
@@ -45,7 +45,7 @@ SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.a
        t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {IS_SUSPECT} AS suspect,
        TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us
   FROM rowlock_job t {ID_HINT}
- WHERE t.id {in_ids} AND t.state = 'pending' AND t.run_at <= {now} AND {runnable()}
+ WHERE t.id {in_ids} AND t.state = 'pending' AND t.run_at <= {now} AND t.attempt < t.max_attempts
  ORDER BY t.id LIMIT {limit} FOR UPDATE SKIP LOCKED"""
 
 
