@@ -367,7 +367,7 @@ def test_run_refuses_tables_that_it_may_not_make_or_use(
 ) -> None:
     # contract: S1
     with engine.begin() as connection:
-        connection.execute(sa.text("UPDATE rowlock_meta SET value = '9999' WHERE name IN ('level', 'oldest')"))
+        connection.execute(sa.text("INSERT INTO rowlock_meta VALUES ('breaking:9999', 'done')"))
     failed = run(database.url, "news:app")
     assert failed.process.wait(BOUND) == 1
     assert "upgrade the rowlock package" in failed.said

@@ -219,17 +219,19 @@ async def test_an_enqueue_waits_for_another_of_its_key_no_longer_than_its_bound(
 
 
 @POSTGRESQL
-async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine: sa.Engine) -> None:
+@pytest.mark.parametrize("arguments", [{}, {"statement_cache_size": 0}], ids=["default", "no cache"])
+async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine: sa.Engine, arguments: Any) -> None:
     # contract: C8
     # case: U32
-    asyncpg = create_async_engine(async_url(url), poolclass=sa.NullPool, connect_args={"statement_cache_size": 0})
+    asyncpg = create_async_engine(async_url(url), poolclass=sa.NullPool, connect_args=arguments)
     app = App(asyncpg)
 
     @app.job(max_attempts=1, timeout=30)
     async def works() -> None: ...
 
     await app.amigrate()
-    await asyncio.gather(*(works.aenqueue() for _ in range(20)))
+    await asyncio.gather(*(works.aenqueue() for _ in range(19)))
+    works.enqueue()
     async with app.worker():
         assert await all_ended(engine) == {"succeeded": 20}
     await app.aclose()
@@ -343,3 +345,24 @@ async def test_a_pooler_that_nobody_declared_is_found_at_start(url: str, engine:
         async with app.worker():
             pass
     await app.aclose()
+
+
+@POSTGRESQL
+async def test_a_handlers_settings_do_not_stay_in_the_poolers_sessions(
+    pooled_app: Callable[..., App], engine: sa.Engine
+) -> None:
+    # contract: E3
+    jobs, seen = Jobs(), set[Any]()
+
+    @jobs.job(max_attempts=1, timeout=30, name="tenant", transactional=True)
+    def tenant(ctx: Context) -> None:
+        state = "SELECT current_schema(), coalesce(current_setting('shop.tenant', true), '')"
+        seen.add(tuple(ctx.connection.exec_driver_sql(state).one()))
+        ctx.connection.exec_driver_sql("SET search_path = pg_catalog; SET shop.tenant = 7")
+
+    app = pooled_app(jobs, workers=1)
+    tenant.enqueue_many([None] * (SESSIONS + 1))
+    async with app.worker():
+        assert await all_ended(engine) == {"succeeded": SESSIONS + 1}
+    await app.aclose()
+    assert seen == {("public", "")}

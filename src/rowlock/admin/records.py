@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any, Unpack, overload
 
 from rowlock.admin.filters import (
@@ -12,6 +13,7 @@ from rowlock.admin.filters import (
     checked_by,
     checked_filter,
     checked_id,
+    checked_ids,
     checked_limit,
     checked_most,
 )
@@ -31,6 +33,7 @@ from rowlock.store.admin.records import Filter, Page, Record
 from rowlock.store.admin.release import Known, Release
 from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.database import Database
+from rowlock.store.db import in_snapshot
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.operation import Operation
 from rowlock.store.results import stored
@@ -56,11 +59,11 @@ class Records:
 
     def get(self, id: int, *, database: str | None = None) -> Record:
         """Return one record, without its payload. Raises NotFound."""
-        return self._database(database).run(records.get, checked_id(id))
+        return self._database(database).run(in_snapshot(records.get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> Record:
         """`get` from a coroutine."""
-        return await self._database(database).aread(records.get, checked_id(id))
+        return await self._database(database).aread(in_snapshot(records.get), checked_id(id))
 
     def payload(self, id: int, *, database: str | None = None) -> bytes:
         """Return one record's payload as it is stored. It may contain secrets. Raises NotFound."""
@@ -90,27 +93,27 @@ class Records:
         last one. Raises FilterError.
         """
         wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
-        return self._database(database).run(records.list_, wanted, limit=limit, after=after)
+        return self._database(database).run(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     async def alist(
         self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[RecordFilter]
     ) -> Page:
         """`list` from a coroutine."""
         wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
-        return await self._database(database).aread(records.list_, wanted, limit=limit, after=after)
+        return await self._database(database).aread(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
         """Return how many records each queue has in each of these states. Pending ones that are due are counted apart.
 
         More than 10,000 succeeded or cancelled records are estimated. `count.estimated` says so.
         """
-        return tuple(self._database(database).run(counts, states))
+        return tuple(self._database(database).run(in_snapshot(counts), states))
 
     async def acounts(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[Count, ...]:
         """`counts` from a coroutine."""
-        return tuple(await self._database(database).aread(counts, states))
+        return tuple(await self._database(database).aread(in_snapshot(counts), states))
 
     def failures(self, *, database: str | None = None) -> tuple[Failure, ...]:
         """Return dead and blocked records in groups with the same job and error, the last failure first.
@@ -123,15 +126,18 @@ class Records:
         """`failures` from a coroutine."""
         return tuple(await self._database(database).aread(failures))
 
-    def explain(self, id: int, *, database: str | None = None) -> Explanation:
-        """Say why a record isn't running, or how it ended: a fixed word, a sentence, and the facts. Raises NotFound."""
-        db = self._database(database)
-        return db.run(explain, checked_id(id), *self._known(db))
+    def explain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
+        """Say why a record isn't running, or how it ended: a fixed word, a sentence, and the facts.
 
-    async def aexplain(self, id: int, *, database: str | None = None) -> Explanation:
+        `error_text=False` hides the text of the last error, which can contain arguments. Raises NotFound.
+        """
+        db = self._database(database)
+        return db.run(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
+
+    async def aexplain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
         """`explain` from a coroutine."""
         db = self._database(database)
-        return await db.aread(explain, checked_id(id), *self._known(db))
+        return await db.aread(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
 
     def attempts(self, id: int, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
         """Return the last attempts of a record that didn't succeed, newest first. `limit` is 1..1,000."""
@@ -229,6 +235,7 @@ class Records:
         action: Action,
         id: int | None,
         *,
+        ids: Collection[int] | None = None,
         limit: int | None = None,
         dry_run: bool = False,
         by: str | None = None,
@@ -236,7 +243,7 @@ class Records:
         **filter: Unpack[RecordFilter],
     ) -> tuple[Database, Operation[Any]]:
         """Check the options that all changes share. Returns the operation, and the database that it is for."""
-        db, wanted = self._database(database), checked_filter(**filter)
+        db, wanted = self._database(database), replace(checked_filter(**filter), ids=checked_ids(ids))
         by, limit = checked_by(by), checked_most(limit)
         if id is not None and (wanted != Filter() or limit is not None):
             raise FilterError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")

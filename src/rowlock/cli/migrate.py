@@ -24,11 +24,23 @@ Check = Annotated[
 Accept = Annotated[
     bool, typer.Option("--accept-schedules", help="Accept each changed cron text. It applies from this minute on.")
 ]
+NewId = Annotated[
+    bool, typer.Option("--new-id", help="Give a copy of a database its own id, so that it can't pass for the original.")
+]
+Sql = Annotated[bool, typer.Option("--sql", help="Print the SQL that creates the tables in an empty database.")]
+Only = Annotated[str | None, typer.Option("--database", metavar="NAME", help="Only this database of the application.")]
 
 
 @sentences
 def migrate(
-    app: Application = None, check: Check = False, accept_schedules: Accept = False, json: Json = False
+    app: Application = None,
+    *,
+    check: Check = False,
+    accept_schedules: Accept = False,
+    sql: Sql = False,
+    new_id: NewId = False,
+    database: Only = None,
+    json: Json = False,
 ) -> None:
     """Create, upgrade and repair Rowlock's tables in every database of the application.
 
@@ -41,22 +53,33 @@ def migrate(
       rowlock migrate newsroom.main:app
       rowlock migrate newsroom.main:app --check
       rowlock migrate newsroom.main:app --accept-schedules
+      rowlock migrate newsroom.main:app --new-id
+      rowlock migrate newsroom.main:app --sql
     """
     from rowlock.admin.deploy import standing_still
+    from rowlock.databases import pick
     from rowlock.store import migrations
     from rowlock.store.driver_errors import where
 
-    if check and accept_schedules:
-        raise CommandError("--check changes nothing, and --accept-schedules does; give one of them")
+    _refuse_together(check=check, sql=sql, new_id=new_id, accept_schedules=accept_schedules)
+    _refuse_together(sql=sql, json=json)
+    _refuse_together(database=database is not None, accept_schedules=accept_schedules)
     done: dict[str, list[str]] = {}
     with closing(application(app)) as program:
-        databases = program.databases
+        databases = program.databases if database is None else {database: pick(program.databases, database)}
+        if (new_id or sql) and len(databases) > 1:
+            raise CommandError(f"say which database you mean, with --database: {', '.join(databases)}")
+        if sql:
+            typer.echo("\n\n".join(f"{statement};" for statement in migrations.script(pick(databases, None))))
+            return
         for name, db in databases.items():
             if check:
                 done[name] = db.run(migrations.check) or standing_still(program, db)
                 lines = done[name] or ["nothing is missing"]
             else:
                 done[name] = db.run(migrations.migrate)
+                if new_id:
+                    done[name].append(f"installation id {db.run(migrations.new_id)}")
                 made = "Rowlock's tables" if "rowlock_job" in done[name] else ", ".join(done[name])
                 lines = [f"made {made}" if made else "nothing to do"]
             for line in [] if json else lines:
@@ -71,6 +94,12 @@ def migrate(
         output.line(f"accepted schedules: {', '.join(accepted) or 'none has changed'}")
     if check and any(done.values()):
         raise typer.Exit(1)
+
+
+def _refuse_together(**options: bool) -> None:
+    given = [f"--{name.replace('_', '-')}" for name, is_given in options.items() if is_given]
+    if len(given) > 1:
+        raise CommandError(f"{' and '.join(given)} exclude each other; give one of them")
 
 
 def _accepted(program: App) -> list[str]:

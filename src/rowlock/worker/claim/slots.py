@@ -201,7 +201,8 @@ class Slots:
             attempt.deadline = monotonic() + attempt.record.timeout_ms / 1000
             attempt.watched = True
             self.alarm.set(attempt.deadline)
-            self.resources.threads.submit(run)
+            if not self.resources.threads.submit(run):
+                attempt.postpone()
         self.running[attempt.token] = attempt
 
     def _give_back(self, attempt: Attempt, delay_ms: int | None = None) -> None:
@@ -255,8 +256,8 @@ class Slots:
         if (headers := attempt.record.headers) is not None and HEADER in str(headers):
             self.on_member()
         attempt.series.settled[outcome] += 1
-        if attempt.id in self.db.wakeups.awaited:
-            self.db.wakeups.settled(attempt.id)
+        if attempt.id in self.db.result_poller.awaited:
+            self.db.result_poller.settled(attempt.id)
         if self.resources.tell_settled:
             self._tell("settled", attempt, outcome, state=state)
         if state is State.BLOCKED:

@@ -59,17 +59,20 @@ class ClaimHooks(Dialect):
             run(conn, sql.take(in_ids, self.now(db)), params | {"lease_ms": lease_ms})
         return claimed
 
+    def take_limit_lock(self, conn: Connection, db: DbLike) -> None:
+        # A change, not only a lock: in a cluster, the commit fails if another server has let somebody in.
+        conn.exec_driver_sql(
+            "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
+            " ON DUPLICATE KEY UPDATE value = MOD(value, 1000000) + 1"
+        )
+
     @contextmanager
     def limit_lock(self, conn: Connection, db: DbLike) -> Generator[None]:
         # If this process stands still or loses its network, the server ends the session. Others wait for it.
         conn.exec_driver_sql(f"SET @rowlock_wait = @@SESSION.wait_timeout, SESSION wait_timeout = {LIMIT_LOCK_IDLE_S}")
         try:
             with db.transaction(conn):
-                # A change, not only a lock: in a cluster, the commit fails if another server has let somebody in.
-                conn.exec_driver_sql(
-                    "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
-                    " ON DUPLICATE KEY UPDATE value = MOD(value, 1000000) + 1"
-                )
+                self.take_limit_lock(conn, db)
                 yield
         except Exception:
             self._restore_timeout(conn)

@@ -1,0 +1,118 @@
+"""Change tables while programs enqueue.
+
+DDL that waits for a table's lock makes every later statement wait behind it. So it waits briefly, and is tried again.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, ClassVar
+
+from sqlalchemy import Connection, text
+
+from rowlock.errors import DatabaseUnavailable, NotMigrated
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+MAX_WAIT_S = 60
+"""How long a migration tries to get one lock."""
+
+
+class OnlineDdl:
+    """SQLite's way. It has one writer, so enqueues get their turn only between the steps."""
+
+    no_lock: ClassVar[str] = ""
+    """The end of an ALTER TABLE that makes it fail if it would lock the table while it works."""
+
+    @contextmanager
+    def session(self, conn: Connection, db: DbLike) -> Generator[None]:
+        """Set the connection up for migrations, and keep other processes from running any."""
+        yield
+
+    def back_off(self, conn: Connection) -> None:
+        """Wait before the next try for a lock."""
+
+    def yield_to_writers(self, conn: Connection, db: DbLike) -> None:
+        """Let those write that have waited for the last step."""
+        if not db.in_transaction(conn):
+            time.sleep(0.11)  # SQLite's busy handler polls up to 100 ms apart
+
+    def create_index(self, conn: Connection, statement: str) -> None:
+        """Run a CREATE INDEX."""
+        conn.exec_driver_sql(statement)
+
+    def drop_index(self, conn: Connection, prefix: str, table: str, name: str) -> None:
+        """Drop an index. `prefix` is its quoted schema and a dot, or empty."""
+        conn.exec_driver_sql(f"DROP INDEX {name}")
+
+
+class _ServerOnlineDdl(OnlineDdl):
+    settings: ClassVar[str]
+    try_lock: ClassVar[str]
+    sleep: ClassVar[str]
+    """The server sleeps, so that a coroutine's event loop doesn't."""
+
+    @contextmanager
+    def session(self, conn: Connection, db: DbLike) -> Generator[None]:
+        if db.in_transaction(conn):
+            raise NotMigrated(
+                "Rowlock's tables need an upgrade, which can't run through a pooler or inside a transaction; run "
+                "`rowlock migrate` with the server's own address, and without the setting `pooler`"
+            )
+        try:
+            conn.exec_driver_sql(self.settings)
+            # Poll: CREATE INDEX CONCURRENTLY would deadlock with a statement that waits for the lock.
+            deadline = time.monotonic() + MAX_WAIT_S
+            while not conn.execute(text(self.try_lock), {"schema": db.schema}).scalar_one():
+                if time.monotonic() > deadline:
+                    raise DatabaseUnavailable(
+                        f"another process has been migrating this database for over {MAX_WAIT_S} s; wait for it"
+                    )
+                self.back_off(conn)
+            yield
+        finally:
+            conn.invalidate()  # the lock and the settings end with the session
+
+    def back_off(self, conn: Connection) -> None:
+        conn.exec_driver_sql(self.sleep)
+
+    def yield_to_writers(self, conn: Connection, db: DbLike) -> None:
+        """Do nothing: they write beside the migration."""
+
+
+class PostgreSQLOnlineDdl(_ServerOnlineDdl):
+    """PostgreSQL's way."""
+
+    settings = "SELECT set_config('lock_timeout', '100ms', false), set_config('statement_timeout', '0', false)"
+    try_lock = "SELECT pg_try_advisory_lock(782210346, hashtext(coalesce(CAST(:schema AS text), current_schema())))"
+    sleep = "SELECT pg_sleep(0.3)"
+
+    def create_index(self, conn: Connection, statement: str) -> None:
+        self._concurrently(conn, statement)
+
+    def drop_index(self, conn: Connection, prefix: str, table: str, name: str) -> None:
+        self._concurrently(conn, f"DROP INDEX {prefix}{name}")
+
+    def _concurrently(self, conn: Connection, statement: str) -> None:
+        # This waits for open transactions, but no enqueue waits behind it.
+        conn.exec_driver_sql(f"SET lock_timeout = '{MAX_WAIT_S}s'")
+        conn.exec_driver_sql(statement.replace(" INDEX ", " INDEX CONCURRENTLY ", 1))
+        conn.exec_driver_sql(self.settings)
+
+
+class MySQLOnlineDdl(_ServerOnlineDdl):
+    """MySQL's and MariaDB's way. One second is MySQL's shortest wait for a table's lock."""
+
+    no_lock = ", LOCK=NONE"
+    settings = "SET SESSION lock_wait_timeout = 1"
+    try_lock = "SELECT GET_LOCK(CONCAT('rowlock.upgrade.', LEFT(SHA2(COALESCE(:schema, DATABASE()), 256), 32)), 0)"
+    sleep = "DO SLEEP(1)"
+
+    def create_index(self, conn: Connection, statement: str) -> None:
+        conn.exec_driver_sql(f"{statement} LOCK=NONE")
+
+    def drop_index(self, conn: Connection, prefix: str, table: str, name: str) -> None:
+        conn.exec_driver_sql(f"ALTER TABLE {prefix}{table} DROP INDEX {name}, LOCK=NONE")
