@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rowlock import App, BatchEnded
+from rowlock import App, Batch, BatchEnded
 from rowlock.model.limits import read_limit
 from rowlock.model.outcomes import Result as Returned
 from rowlock.model.progress import Progress
@@ -259,7 +259,7 @@ def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> 
     batch = table.db.run(begin, App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare())
     done, dead = table.add(state="succeeded") + table.dead(headers=f'{{"rowlock-batch":"{batch}"}}')
     [left] = table.add()
-    table.db.run(add, [(batch, record) for record in (done, dead, left)])
+    table.db.run(add, [(Batch(batch), record) for record in (done, dead, left)])
     assert re.search(rf"^batch +{batch}$", cli("records", "show", str(dead)).out, re.MULTILINE)
     shown = cli("batches", "show", str(batch)).out
     assert (

@@ -228,7 +228,7 @@ def test_many_answer_each_item_in_order(case: Case, joined: bool) -> None:
     with case.engine.begin() as connection:
         options = {"connection": connection} if joined else {}
         with pytest.raises(EnqueueValueError, match="item 1000"):
-            case.charge.enqueue_many([*items, case.charge.using(key=" ").prepare()], **options)
+            case.charge.enqueue_many([*items, "unexpected"], **options)
         answers = case.charge.enqueue_many(items, **options)
     assert sum(each.created for each in answers) == 980
     for key, answer in zip(keys, answers, strict=True):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, BatchEnded
+from rowlock import App, Batch, BatchEnded
 from rowlock.store import schema
 from rowlock.store.batches import add, keep_open
 from rowlock.store.jobs.callbacks import begin, end_batches
@@ -33,7 +33,7 @@ def test_a_look_reads_only_what_open_batches_wait_for(table: JobTable, engine: s
             connection.execute(schema.batch.insert(), [ended] * 1_000)
     batch = table.db.run(begin, last)
     records = table.add(MANY)
-    table.db.run(add, [(batch, record) for record in records])
+    table.db.run(add, [(Batch(batch), record) for record in records])
     with engine.begin() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id > records[-20]).values(state="succeeded"))
 

@@ -423,7 +423,7 @@ def test_settings_show_what_holds_where_it_is_from_and_its_bounds(cli: Cli, fold
     assert rows["database.b.url"] == ["env", "B_URL", "settings"]
     found = document.json
     assert found["settings"]["job"]["lease_ms"] == 5000
-    assert found["bounds"]["job.lease_ms"] == {"low": 100, "high": 7_200_000}
+    assert found["bounds"]["job.lease_ms"] == {"low": 100, "high": 172_800_000}
     assert found["bounds"]["runtime.mode"] == {"words": ["api", "worker", "all"]}
     assert "job.lease_ms" in found["given"]
 

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
-from rowlock.store.jobs.known_jobs import Pair, announce, block_unknown, left_behind, runnable_blocked, strangers
+from rowlock.store.jobs.known_jobs import announce, block_unknown, left_behind, runnable_blocked, strangers
+from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import log
@@ -92,7 +93,7 @@ class Announcer(Service):
         db, registry = self.db, self._registry
         blocked = await self.ask(db.aread(runnable_blocked, registry.names))
         # A program with `declare(input=…)` goes on enqueueing, so its jobs shouldn't wait for a later round.
-        unnamed = {Pair(name, job.parameters.unnamed_fingerprint) for name, job in registry.names.items()}
+        unnamed = {JobVersion(name, job.parameters.unnamed_fingerprint) for name, job in registry.names.items()}
         await self._load_schemas({*registry.pairs, *unnamed, *(pair for pair, _ in blocked)})
         own = {job.parameters.fingerprint: job.parameters.schema for job in registry.jobs}
         if not own.keys() <= db.payload_schemas.keys():  # schedules rely on this
@@ -101,12 +102,12 @@ class Announcer(Service):
         await self._learn(unnamed)
         self._say_runnable(sum(count for pair, count in blocked if registry.can_run(pair)))
 
-    async def _load_schemas(self, pairs: Iterable[Pair]) -> None:
+    async def _load_schemas(self, pairs: Iterable[JobVersion]) -> None:
         wanted = {pair.fingerprint for pair in pairs if pair.job in self._registry.names}
         if not wanted <= self.db.payload_schemas.keys():
             await self.ask(self.db.aread(payload_schemas.load, wanted))
 
-    async def _learn(self, pairs: Iterable[Pair]) -> set[Pair]:
+    async def _learn(self, pairs: Iterable[JobVersion]) -> set[JobVersion]:
         if learned := self._registry.learn(pairs):
             self._on_learned()
             await self.ask(self.db.arun(announce, learned))
