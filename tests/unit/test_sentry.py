@@ -55,6 +55,8 @@ def test_each_death_is_one_event_with_its_own_scope(sent: Sent, is_async: bool, 
     # contract: H2
     app = App("sqlite:///unused.db", max_attempts=2, timeout=30)
     instrument(app, every_attempt=every_attempt)
+    # As in a real worker, the loop has a scope already, which every task would share.
+    app.on("claimed")(lambda _: sentry_sdk.set_tag("worker", "one"))
 
     def act(way: str):
         if way in {"heals", "retry"}:
