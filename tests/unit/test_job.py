@@ -248,7 +248,7 @@ def test_a_process_of_its_own_is_for_functions_that_block(jobs: Jobs) -> None:  
         (Dead | None, "1h", "the return annotation names no result"),
         (Secret, "1h", "is a secret"),
         (int, "soon", "keep_result is 'soon'; write a number"),
-        (int, "0s", "keep_result is 0, which is out of bounds"),
+        (int, "0s", "keep_result is '0s', which is out of bounds"),
         (int, 0.5, "keep_result is .* out of bounds"),
         (int, "11y", "keep_result is .* out of bounds"),
         (int, ["1h"], "keep_result is of type list"),
