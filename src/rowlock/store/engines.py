@@ -156,8 +156,13 @@ def _bridged(db: Db, make_source: Callable[[], Engine], pool_options: dict[str, 
     dialect = bridged_dialect(source.dialect)
 
     def connect() -> Any:
-        # An async pool belongs to one event loop, and each bridged connection has its own.
-        return BridgedConnection(make_source() if source.dialect.is_async else source)
+        nonlocal source
+        try:
+            # An async pool belongs to one event loop, and each bridged connection has its own.
+            return BridgedConnection(make_source() if source.dialect.is_async else source)
+        except BaseException:
+            source = make_source()  # a first connection that still hangs holds a lock of its pool
+            raise
 
     options = {name if name == "pool_size" else name.removeprefix("pool_"): v for name, v in pool_options.items()}
     pool_class = AsyncAdaptedQueuePool if dialect.is_async else QueuePool
