@@ -135,8 +135,8 @@ def test_requests_enqueue(app: App, database: Database, engine: sa.Engine, tmp_p
     )
 
 
-@pytest.mark.parametrize("patch", ["gevent.monkey.patch_all()", "eventlet.monkey_patch()"])
-def test_a_worker_refuses_a_monkey_patched_process(tmp_path: Path, patch: str) -> None:
+@pytest.mark.parametrize(("patch", "processes"), [("gevent.monkey.patch_all()", "2"), ("eventlet.monkey_patch()", "1")])
+def test_a_worker_refuses_a_monkey_patched_process(tmp_path: Path, patch: str, processes: str) -> None:
     # contract: E8
     (tmp_path / "shop.py").write_text(
         f"import {patch.rpartition('.')[0]}\n{patch}\n"
@@ -145,7 +145,7 @@ def test_a_worker_refuses_a_monkey_patched_process(tmp_path: Path, patch: str) -
         "@app.job(max_attempts=1, timeout=5)\n"
         "def ping() -> None: ...\n"
     )
-    command = [sys.executable, "-m", "rowlock", "run", "shop:app"]
+    command = [sys.executable, "-m", "rowlock", "run", "shop:app", "--processes", processes]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.returncode == 1
     assert f"{patch.partition('.')[0]} has monkey-patched this process" in done.stderr

@@ -61,6 +61,7 @@ async def run(
     waited for. Otherwise this raises `DatabaseUnavailable` within 5 s. Call it on the main thread. Raises what
     `start.prepare` raises.
     """
+    startup.refuse_green_threads()
     SIGNALS.install()
     live = _Live(asyncio.get_running_loop())
     SIGNALS.attach(live.loop, live.close_gate, live.stop)

@@ -50,7 +50,7 @@ async def prepare(
     records of `dead` workers are freed, so that nobody waits for the end of their leases. Raises `StartRefused`,
     `NotMigrated`, `SchemaTooNew`, and what the application's own validation raises.
     """
-    _refuse_green_threads()
+    refuse_green_threads()
     worker = planned(app, queues=queues)
     databases = list(app.databases.values())
     installations: dict[str, str] = {}
@@ -85,7 +85,8 @@ async def _look_at(app: Program, db: Database, worker: Worker, dead: Collection[
     return await bounded(db, db.aread(paused), TRY_S)
 
 
-def _refuse_green_threads() -> None:
+def refuse_green_threads() -> None:
+    """Raise `StartRefused` in a monkey-patched process. Call it before starting a thread, which would block all."""
     for module, is_patched, threads in (
         ("gevent.monkey", "is_module_patched", "threading"),
         ("eventlet.patcher", "is_monkey_patched", "thread"),
