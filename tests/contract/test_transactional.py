@@ -673,7 +673,8 @@ async def test_an_answer_that_the_network_swallows_does_not_keep_the_slot(
 
         def statement(input: Charge, ctx: Context) -> sa.Insert:
             if not begins and ctx.attempt == 1 and input.what == "one":
-                proxy.after(where.encode(), "blackhole")
+                # Only this transaction's COMMIT: the test's own connections send one, too, and would wait forever.
+                proxy.after(b"RELEASE SAVEPOINT rowlock_", "blackhole", commit=where == "COMMIT")
             # Another row each time: what a server was cut off from keeps its locks until it notices.
             return sa.insert(Receipt).values(what=f"{input.what} {ctx.attempt}")
 
@@ -691,6 +692,7 @@ async def test_an_answer_that_the_network_swallows_does_not_keep_the_slot(
         one, two = charge.enqueue(Charge("one")), charge.enqueue(Charge("two"))
         async with live.worker():
             assert [(await live.ended(each)).state for each in (one, two)] == ["succeeded", "succeeded"]
+        proxy.cut.wait()
         assert [text.split()[0] for text in receipts()] == ["one", "two"]
 
 
