@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 
 import pytest
+import sqlalchemy as sa
 
 from support.databases import Database, SQLite
 from support.waiting import TookTooLong, wait_until
@@ -36,7 +37,10 @@ class LeakWatch:
         found = list(self.tasks)
         found += _that_stays(lambda: [f"thread {thread.name}" for thread in set(threading.enumerate()) - self.threads])
         if self.database:
-            found += _that_stays(self.database.sessions)
+            # SQLAlchemy 2.0 doesn't close aiosqlite's cursor after a failed statement, so the file stays open for as
+            # long as the exception lives.
+            if not (isinstance(self.database, SQLite) and sa.__version__.startswith("2.0.")):
+                found += _that_stays(self.database.sessions)
             if isinstance(self.database, SQLite) and self.database.path.exists() and self.database.locked():
                 found.append("the write lock of the SQLite file")
         return found
