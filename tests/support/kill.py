@@ -177,7 +177,11 @@ class KillKit:
     def module(self) -> ModuleType:
         """The generated module, imported here to enqueue with; its `app` is migrated."""
         if self.name not in sys.modules:
-            ready.migrate(self.database, importlib.import_module(self.name).app.migrate)
+            app = importlib.import_module(self.name).app
+            if self.workers:  # one may be migrating right now, and the shortcut doesn't take the migration lock
+                app.migrate()
+            else:
+                ready.migrate(self.database, app.migrate)
         return sys.modules[self.name]
 
     def start(self, *arguments: str, url: str | None = None) -> Worker:
