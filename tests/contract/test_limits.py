@@ -113,24 +113,15 @@ def test_the_last_job_of_a_batch_has_its_lock_and_limit(case: TestApp, app: App,
 
 def test_the_last_job_of_a_batch_can_have_a_lock_without_a_value(case: TestApp, app: App, jobs: Jobs) -> None:
     # contract: F1, P3
-    @dataclass(frozen=True)
-    class Ended:
-        id: int
-        succeeded: int
-        dead: int
-        cancelled: int
-        purged: int
-        tenant: str | None = None
-
     ran: list[int] = []
     app.limit("report", at_once=1, per="{tenant}")
 
     @jobs.job(**POLICY, lock="{tenant}")
-    def last(ended: Ended) -> None:
+    def last(ended: BatchEnded, tenant: str | None = None) -> None:
         ran.append(ended.id)
 
     @jobs.job(**POLICY, limit="report")
-    def other(ended: Ended) -> None: ...
+    def other(ended: BatchEnded, tenant: str | None = None) -> None: ...
 
     with app.batch(then=last) as batch:
         pass
@@ -325,7 +316,7 @@ def test_an_unknown_limit_is_refused_before_any_record(app: App, jobs: Jobs) -> 
 
     with pytest.raises(DeclarationError, match="no limit 'partners'; did you mean partner"):
         misspelt.enqueue(1)
-    with pytest.raises(StartRefused, match=r"per is '{client}', but the input has only customer"):
+    with pytest.raises(StartRefused, match=r"per is '{client}', but the job has only .*customer"):
         app.validate()
     with pytest.raises(DeclarationError, match="declared already"):
         app.limit("partner", at_once=5)

@@ -346,7 +346,7 @@ def test_a_reservation_lasts_while_its_worker_can_use_it(table: JobTable, worker
     [
         (
             "customer:{client}",
-            r"^job \S+ \([^()]+\): lock is 'customer:{client}', but the input has only customer,",
+            r"^job \S+ \([^()]+\): lock is 'customer:{client}', but the job has only .*customer,",
         ),
         ("customer:{", "write the name of a field in braces"),
         ("{customer.id}", "write the name of a field in braces"),
