@@ -243,7 +243,7 @@ def test_a_database_that_is_read_only_for_a_while(
     held = kit.module.held.enqueue().id
     url = own_database.url
     if dialect in {"mariadb", "mysql"}:  # root may write on a read-only server
-        own_table.write("CREATE OR REPLACE USER app@'127.0.0.1' IDENTIFIED BY 'app'")
+        own_table.write("CREATE USER IF NOT EXISTS app@'127.0.0.1' IDENTIFIED BY 'app'")
         own_table.write(f"GRANT ALL ON {own_database.parsed.database}.* TO app@'127.0.0.1'")
         url = make_url(url).set(username="app", password="app").render_as_string(hide_password=False)
     worker = kit.start(url=url)
