@@ -269,7 +269,7 @@ def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> 
     assert f"all records of batch {batch} have ended" in cli("batches", "show", str(batch)).out
     [then] = table.db.run(end_batches).ended
     shown = cli("batches", "show", str(batch))
-    assert f"batch {batch} has ended, and record {then.id} of job 'last' was enqueued" in shown.out
+    assert f"batch {batch} has ended, and record {then.enqueued.id} of job 'last' was enqueued" in shown.out
     document = cli("batches", "show", str(batch), "--json").json
     assert [document[name] for name in ("succeeded", "dead", "cancelled", "purged")] == [1, 1, 1, 0]
     assert "no batch has the id 99" in cli("batches", "show", "99").err

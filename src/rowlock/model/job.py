@@ -324,8 +324,8 @@ class ConfiguredJob(Generic[P]):
         """Return a prepared call with those of these options that it doesn't have itself."""
         if call.job is not self._job:
             raise EnqueueTypeError(f"job {self._job.name!r}: {call!r} is of another job; use app.enqueue_many")
-        if not self._options:
-            return call
+        if not self._fields:
+            return Call(call.job, call.request, {**self._options, **call.options}, call.needs_batch)
         both = self.using(**call.options)
         return Call(call.job, msgspec.structs.replace(call.request, **both._fields), both._options, call.needs_batch)  # noqa: SLF001
 
