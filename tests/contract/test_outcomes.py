@@ -183,7 +183,9 @@ def test_every_outcome_returned_or_raised_by_either_kind_of_handler(engine: sa.E
     told = {(event.job, event.id): event.outcome for event in program.settled}
     words = {"ack": "ack", "nothing": "ack", "drop": "drop", "snooze": "snooze", "dead": "dead", "own retry": "retry"}
     for (job, name), id_ in enqueued.items():
-        word = words.get(name, {"retry": "retry", "dead": "dead"}.get(name.split()[0], "failed"))
+        word = (words | {"a number": "ack"}).get(
+            name, {"retry": "retry", "dead": "dead"}.get(name.split()[0], "failed")
+        )
         assert told[job, id_] == word, name
     assert all(event.queue == "default" and event.attempt == 1 for event in program.settled)
     assert all(event.seconds is not None and event.seconds >= 0 for event in program.settled)

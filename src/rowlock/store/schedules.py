@@ -75,6 +75,11 @@ class Made(NamedTuple):
     since: datetime
     """The minute at which the cursor stood before this pass."""
 
+    @property
+    def ids(self) -> list[int]:
+        """The ids of the records that it made."""
+        return [each.id for each in self.enqueued]
+
 
 _COLUMNS = tuple(schema.schedule.c[name] for name in Cursor._fields)
 

@@ -138,7 +138,7 @@ class Scheduler(Service):
         if made.skipped:
             log.info("job %r: %d runs since %s are skipped, because the previous one hasn't ended",
                      job.name, made.skipped, since)  # fmt: skip
-        if made.enqueued:
+        if made.ids:
             self._events.enqueued(self._meter, job.name, self.db.name, made.requests, made.enqueued)
             self._on_made({job.queue})
 
