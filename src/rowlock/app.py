@@ -33,10 +33,10 @@ from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError
 from rowlock.model.calls import callback_of, shared_connection
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.group import Jobs, groups
+from rowlock.model.group import JobDecorators, Jobs, groups
 from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
-from rowlock.model.limits import Limit
+from rowlock.model.limits import Limit, read_limit
 from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
@@ -51,7 +51,7 @@ from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here
 from rowlock.worker.lifespan import opener
 from rowlock.worker.monitoring.error_log import log
-from rowlock.worker.monitoring.events import Events
+from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import HealthReport
 from rowlock.worker.monitoring.metrics import Meter, Metric
 from rowlock.worker.process import serve
@@ -79,26 +79,27 @@ class Parts:
     lifespan: Callable[[App], AbstractAsyncContextManager[None]] = _worker_until_the_end
 
 
-class App:
-    """What a program declares and runs.
-
-    Arguments: `url_or_engine` is the database named "default": a URL (sqlite:///file, postgresql://, mysql://,
-    mariadb://), an Engine, an AsyncEngine, or the pair `(engine, async_engine)`. `databases` has others by name.
-    `settings` is the path of the settings file, or its content as a dict. `include` has groups of jobs, or names of
-    modules that contain groups.
-
-    `max_attempts` (1..100) and `timeout` (seconds, a timedelta, or a string such as "30s") hold for every job that
-    doesn't state its own, if its group doesn't either.
-
-    `lifespan` opens what handlers share, such as an HTTP client: a function that returns an async context manager. Each
-    worker enters it before its first claim, and leaves it after its last attempt. Handlers find what it yields at
-    `ctx.state`.
-
-    `errors="full"` keeps the text and the traceback of each failure in the database, up to 8 KB. They can contain
-    secrets. Without it, the database keeps the exception's class and place, and only the text of a `SafeError`.
+class App(JobDecorators, HookDecorators, Retaining):
+    """An application: its jobs, its databases and its workers.
 
     A URL may be given here or in the settings, not in both. Rowlock connects to a database when it is first used.
-    Raises DeclarationError, SettingsError.
+
+    Args:
+        url_or_engine: The database named "default": a URL (sqlite:///file, postgresql://, mysql://, mariadb://), an
+            Engine, an AsyncEngine, or the pair `(engine, async_engine)`.
+        databases: Other databases by name.
+        settings: The path of the settings file, or its content as a dict.
+        include: Groups of jobs, or names of modules that contain groups.
+        max_attempts: 1..100, for every job that states none, if its group doesn't either.
+        timeout: Likewise: seconds, a timedelta or a string such as "5m", at most `job.timeout_max_ms`.
+        errors: "full" stores the text and the traceback of each failure, up to 8 KB. They can contain secrets. "safe",
+            the default, stores the exception's class and location, and only the text of a `SafeError`.
+        lifespan: A function that returns an async context manager, for what handlers share. Each worker enters it
+            before its first claim, and leaves it after its last attempt. Handlers find what it yields at `ctx.state`.
+
+    Raises:
+        DeclarationError: A value has a wrong type or is out of bounds.
+        SettingsError: A setting is unknown or invalid.
     """
 
     def __init__(
@@ -121,44 +122,21 @@ class App:
         self._binding = Binding()
         self.open_state = opener(lifespan)
 
-        # What the application declares. Some of its methods are those of the parts that collect it.
         self.lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names)
         defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "App")
-        declared = self._declared = Declarations(self.lifecycles, defaults, loaded.job)
-        self.queue, self.adopt, self.adopt_subscriptions = declared.queue, declared.adopt, declared.adopt_subscriptions
-        self.limit = declared.limit
-        own = Jobs()
-        self.job, self.declare, self.subscribe = own.job, own.declare, own.subscribe
-        if not TYPE_CHECKING:
-            self.task, self.actor = own.task, own.actor  # names from other libraries; the error names `job`
-        hooks = HookDecorators()
-        self.hooks = hooks.hooks
-        self._events = Events(hooks.hooks)
-        self.on, self.on_failure = hooks.on, hooks.on_failure
-        self.before_enqueue = hooks.before_enqueue
-        self.middleware = hooks.middleware
-        retaining = Retaining(self.lifecycles)
-        self.lifecycle = retaining.lifecycle
-        self.retention_floor, self.retention_guard = retaining.retention_floor, retaining.retention_guard
-
-        # What operators ask.
-        self.records = Records(self)
+        self._declared = Declarations(self.lifecycles, defaults, loaded.job)
+        self._own_group = Jobs()
+        self.hooks = Hooks()
+        self._events = Events(self.hooks)
         self.results = Results(self)
-        self.batches = Batches(self)
-        self.queues = Queues(self)
-        self.limits = Limits(self)
-        self.workers = Workers(self)
-        self.schedules = Schedules(self)
-        self.retention = RetentionView(self)
-        self.audit = Audit(self)
-        self.include(own, *groups_of(include))
+        self.include(self._own_group, *groups_of(include))
 
     def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
         """Return the databases. An integration overrides this if its framework has them."""
         return configured(default, others, settings)
 
     def __repr__(self) -> str:
-        return f"<App ({self._site}), {len({id(job) for job in self.jobs.values()})} jobs>"
+        return f"<App ({self._site}), {len({id(job) for job in self.declared_jobs.values()})} jobs>"
 
     # --- what it has --------------------------------------------------------------------------------------
 
@@ -181,11 +159,6 @@ class App:
     def meter(self) -> Meter:
         """Counts enqueues and attempts, for `metrics()`."""
         return self._parts.meter
-
-    @property
-    def jobs(self) -> Mapping[str, Job[Any, Any]]:
-        """The included jobs, by name and by alias."""
-        return self._declared.jobs
 
     @property
     def declared_jobs(self) -> Mapping[str, Job[..., Any]]:
@@ -215,12 +188,101 @@ class App:
         """The most bytes of an encoded payload."""
         return self._parts.settings.job.payload_max
 
-    def include(self, *jobs: Jobs | str) -> None:
+    # --- operations ---------------------------------------------------------------------------------------
+
+    @property
+    def records(self) -> Records:
+        """The stored jobs: list, explain, replay, purge, release and cancel them."""
+        return Records(self)
+
+    @property
+    def batches(self) -> Batches:
+        """The batches and their progress."""
+        return Batches(self)
+
+    @property
+    def queues(self) -> Queues:
+        """The queues: list, pause and resume them."""
+        return Queues(self)
+
+    @property
+    def limits(self) -> Limits:
+        """The concurrency and rate limits: list and change them."""
+        return Limits(self)
+
+    @property
+    def workers(self) -> Workers:
+        """The worker processes that use the database."""
+        return Workers(self)
+
+    @property
+    def schedules(self) -> Schedules:
+        """The schedules: list, run, pause and resume them."""
+        return Schedules(self)
+
+    @property
+    def retention(self) -> RetentionView:
+        """What retention will delete, and when."""
+        return RetentionView(self)
+
+    @property
+    def audit(self) -> Audit:
+        """The log of what operators did."""
+        return Audit(self)
+
+    # --- declaring ----------------------------------------------------------------------------------------
+
+    @property
+    def _group(self) -> Jobs:
+        return self._own_group
+
+    def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+        self._declared.add_jobs(jobs)
+
+    def adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
+        self._declared.add_subscriptions(subscriptions)
+
+    def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
+        """Declare a queue, and how many of its jobs one process runs at once.
+
+        Args:
+            name: The queue's name, 1..128 bytes.
+            workers: Its slots in each process, 1..256. By default the settings give the number.
+            claim: Must be None. Only queue tables have claim forms; jobs are always held by leases.
+
+        Raises:
+            DeclarationError: A value has a wrong type or is out of bounds.
+        """
+        self._declared.queue(name, workers=workers, claim=claim)
+
+    def limit(
+        self, name: str, *, at_once: int | None = None, rate: int | None = None,
+        every: Duration | None = None, per: str | None = None,
+    ) -> None:  # fmt: skip
+        """Declare a concurrency or rate limit for all jobs with `limit=name`, over all workers of a database.
+
+        Args:
+            name: The name that jobs give as `limit=`.
+            concurrency: The most jobs that run at the same time, 1..10,000.
+            rate: The most jobs that start in any window of the length `every`, 1..1,000,000.
+            every: The window of `rate`: seconds, a timedelta or a string such as "5m".
+            per: A template such as "{customer}", filled from the arguments. Each value is counted separately.
+
+        Raises:
+            DeclarationError: The name is taken, a value is out of bounds, or neither `concurrency` nor `rate` is given.
+        """
+        self._declared.add_limit(read_limit(name, at_once, rate, every, per))
+
+    def include(self, *groups: Jobs | str) -> None:
         """Include groups of jobs, or the groups in modules. Including one again does nothing.
 
-        Raises DeclarationError if another job has the same name or alias.
+        Args:
+            *groups: Groups, or names of modules that contain groups.
+
+        Raises:
+            DeclarationError: Another job has the same name or alias, or a group belongs to another application.
         """
-        for group in groups_of(jobs):
+        for group in groups_of(groups):
             group.include_in(self)
 
     # --- enqueueing ---------------------------------------------------------------------------------------
@@ -228,8 +290,15 @@ class App:
     def bind(self, connection: Sync | Async) -> AbstractContextManager[None]:
         """Let every enqueue in the `with` block join this connection or session. Blocks can be nested.
 
-        Takes every kind of connection that `connection=` takes, sync or async. Raises ConnectionTypeError, and
-        TransactionMisuse in a sync FastAPI dependency, whose binding wouldn't reach the endpoint.
+        Args:
+            connection: A SQLAlchemy Session, scoped_session or Connection, sync or async.
+
+        Returns:
+            A context manager.
+
+        Raises:
+            ConnectionTypeError: The connection is of another kind.
+            TransactionMisuse: It is called in a sync FastAPI dependency, whose binding wouldn't reach the endpoint.
         """
         return self._binding.bind(connection)
 
@@ -396,7 +465,14 @@ class App:
         checks.refuse(checks.findings(self, self._site, queues))
 
     def migrate(self) -> dict[str, list[str]]:
-        """Create, upgrade and repair Rowlock's tables in every database. Returns what was made in each."""
+        """Create, upgrade and repair Rowlock's tables in every database.
+
+        Returns:
+            For the name of each database, a list of what was created there.
+
+        Raises:
+            DatabaseError: A database is unreachable or unsupported, or its tables are too new.
+        """
         return {name: db.run(migrations.migrate) for name, db in self.databases.items()}
 
     async def amigrate(self) -> dict[str, list[str]]:
@@ -414,15 +490,33 @@ class App:
     def worker(self, *, queues: Collection[str] | None = None) -> AbstractAsyncContextManager[object]:
         """Run a worker on the running event loop while the block lasts: `async with app.worker():`.
 
-        `queues` are the queues to serve, None for all. In the mode `api` no worker runs. Handles no signals. Raises
-        StartRefused.
+        In the mode `api` no worker runs. The worker handles no signals.
+
+        Args:
+            queues: The names of the queues to serve, None for all.
+
+        Returns:
+            An async context manager. Leaving it shuts the worker down gracefully.
+
+        Raises:
+            StartRefused: The declarations, the settings or the database don't allow a start.
         """
         if self.settings.runtime.mode == "api":
             return nullcontext()
         return self._parts.worker(self, queues=queues)
 
     def worker_thread(self, *, queues: Collection[str] | None = None) -> AbstractContextManager[None]:
-        """Run a worker on a thread of its own while the block lasts: `with app.worker_thread():`. Else as `worker`."""
+        """Run a worker on a thread of its own while the block lasts: `with app.worker_thread():`. Else as `worker`.
+
+        Args:
+            queues: The names of the queues to serve, None for all.
+
+        Returns:
+            A context manager. Leaving it shuts the worker down gracefully.
+
+        Raises:
+            StartRefused: The declarations, the settings or the database don't allow a start.
+        """
         if self.settings.runtime.mode == "api":
             return nullcontext()
         return self._parts.worker_thread(self, queues=queues)
@@ -431,6 +525,15 @@ class App:
         """Run a worker as long as an ASGI application: `FastAPI(lifespan=app.lifespan)`. Closes connections at the end.
 
         In a test case no worker runs. The test runs what is due with `drain()`.
+
+        Args:
+            _asgi: The ASGI application, which the framework passes. It is ignored.
+
+        Returns:
+            An async context manager.
+
+        Raises:
+            StartRefused: The declarations, the settings or the database don't allow a start.
         """
         return self._parts.lifespan(self)
 
@@ -444,9 +547,12 @@ class App:
     def dashboard(self, *, authorize: Authorize | None = None) -> Callable[..., Awaitable[None]]:
         """Return the dashboard as an ASGI application, to mount it in yours: `api.mount("/jobs", app.dashboard(…))`.
 
-        `authorize` gets each request (`starlette.requests.Request`) and returns an `Access`, or None to refuse it. It
-        can be a coroutine function. Without it, people log in with the password `web.password` of the settings. Raises
-        DeclarationError if there is neither.
+        Args:
+            authorize: A sync or async function that gets each `starlette.requests.Request`, and returns an `Access`, or
+                None to refuse it. Without it, people log in with the password `web.password` of the settings.
+
+        Raises:
+            DeclarationError: There is neither `authorize` nor a password.
         """
         from rowlock.web.dashboard import dashboard
 

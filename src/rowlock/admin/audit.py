@@ -30,10 +30,20 @@ class Audit:
         after: int | None = None,
         database: str | None = None,
     ) -> AuditPage:
-        """Return a page of entries, newest first. `action` and `by` are filters.
+        """Return a page of entries, newest first.
 
-        `limit` is 1..1,000. The page has `.items`, and `.next`, which is the `after` of the next page, or None on the
-        last one. Raises FilterError.
+        Args:
+            action: Only entries of this action.
+            by: Only entries of this person or program.
+            limit: The size of the page, 1..1,000.
+            after: The `next` of the previous page.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Returns:
+            A page with `items`, and `next`, which is None on the last page.
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
         db, action, by = self._home(database), _checked_action(action), checked_by(by)
         return db.run(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))

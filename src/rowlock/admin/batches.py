@@ -10,17 +10,21 @@ from rowlock.worker.application import Program
 
 
 class Batches:
-    """The batches of an application. `app.batch(…)` begins one.
-
-    `database` is the name of a configured database. It can be left out if there is only one, and for the one named
-    "default".
-    """
+    """The batches of an application. `app.batch(…)` begins one."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
 
     def get(self, id: int, *, database: str | None = None) -> BatchStatus:
-        """Return one batch, with the number of its records in each state. Raises NotFound."""
+        """Return one batch, with the number of its records in each state.
+
+        Args:
+            id: The batch's id.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            NotFound: There is no such batch.
+        """
         return pick(self._program.databases, database).run(in_snapshot(get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> BatchStatus:

@@ -21,17 +21,17 @@ _DECLARED = {"set_at_once": None, "set_rate": None}
 
 
 class Limits:
-    """The limits of an application, for operators.
-
-    `ActionOptions` has the options of `set` and `reset`. With `connection`, which can be everything that an enqueue
-    takes, the change is part of that transaction.
-    """
+    """The limits of an application, for operators."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
 
     def list(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
-        """Return the limits of a database, with the numbers that count now. Workers write them there at their start."""
+        """Return the limits of a database, with the numbers that count now. Workers write them there at their start.
+
+        Args:
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+        """
         return pick(self._program.databases, database).run(in_snapshot(limits.list_))
 
     async def alist(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
@@ -44,8 +44,18 @@ class Limits:
     ) -> None:  # fmt: skip
         """Change how many records of a limit can be in work at once, or start in its window. 0 lets none start.
 
-        This counts for all workers from their next claim on, and outlives deploys, until `reset`. Raises NotFound,
-        FilterError.
+        This counts for all workers from their next claim on, and outlives deploys, until `reset`.
+
+        Args:
+            name: The limit's name.
+            concurrency: The most jobs that run at the same time, 0..10,000.
+            rate: The most jobs that start in the declared window, 0..1,000,000.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Raises:
+            NotFound: No worker has declared this limit.
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
         run(*self._set(name, at_once, rate, **options), connection, who="limits.set")
 
@@ -57,7 +67,16 @@ class Limits:
         await arun(*self._set(name, at_once, rate, **options), connection, who="limits.aset")
 
     def reset(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
-        """Let the declared numbers of a limit count again. Raises NotFound."""
+        """Let the declared numbers of a limit count again.
+
+        Args:
+            name: The limit's name.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Raises:
+            NotFound: No worker has declared this limit.
+        """
         run(*self._change(name, _DECLARED, **options), connection, who="limits.reset")
 
     async def areset(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> None:

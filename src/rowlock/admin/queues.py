@@ -37,11 +37,7 @@ class QueueInfo:
 
 
 class Queues:
-    """The queues of an application, for operators.
-
-    `ActionOptions` has the options of `pause` and `resume`. With `connection`, which can be everything that an enqueue
-    takes, the change is part of that transaction.
-    """
+    """The queues of an application, for operators."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
@@ -49,7 +45,16 @@ class Queues:
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Stop all workers from claiming records of a queue, until it is resumed. Attempts in work go on to their end.
 
-        The queue can belong to another program. Returns False if it was paused already. Raises FilterError.
+        Args:
+            name: The queue's name. It can belong to another program.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Returns:
+            False if it was paused already.
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
         return run(*self._change(pause.pause, name, **options), connection, who="queues.pause")
 
@@ -58,7 +63,19 @@ class Queues:
         return await arun(*self._change(pause.pause, name, **options), connection, who="queues.apause")
 
     def resume(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """End a pause. Workers notice it within a poll. Returns False if the queue wasn't paused."""
+        """End a pause. Workers notice it within a poll.
+
+        Args:
+            name: The queue's name. It can belong to another program.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Returns:
+            False if the queue wasn't paused.
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
+        """
         return run(*self._change(pause.resume, name, **options), connection, who="queues.resume")
 
     async def aresume(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
@@ -68,7 +85,9 @@ class Queues:
     def list(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[QueueInfo, ...]:
         """Return the queues that this program serves, that have records or are paused, and its subscriptions.
 
-        Only records in one of these states count.
+        Args:
+            states: The states whose jobs are counted, by default all.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
         """
         return pick(self._program.databases, database).run(self._list, states)
 

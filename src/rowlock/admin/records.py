@@ -44,22 +44,25 @@ from rowlock.worker.registry import KnownPairs
 
 
 class Records:
-    """The records of an application, for operators.
+    """The stored jobs of an application: `app.jobs`.
 
-    `database` is the name of a configured database. It can be left out if there is only one, and for the one named
-    "default".
-
-    `replay`, `purge`, `release` and `cancel` take one record by its `id`, or all that match every given filter, oldest
-    first and 200 in a transaction. `ChangeOptions` has the filters and the other options. With `connection`, which can
-    be everything that an enqueue takes, the change is part of that transaction. They raise FilterError, and for an `id`
-    NotFound and InvalidState.
+    `replay`, `purge`, `release` and `cancel` take one job by its `id`, or all that match every given filter, oldest
+    first and 200 in a transaction.
     """
 
     def __init__(self, program: Program) -> None:
         self._program = program
 
     def get(self, id: int, *, database: str | None = None) -> Record:
-        """Return one record, without its payload. Raises NotFound."""
+        """Return one record, without its payload.
+
+        Args:
+            id: The job's id, as in `Enqueued`.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            NotFound: There is no such job.
+        """
         return self._database(database).run(in_snapshot(records.get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> Record:
@@ -67,7 +70,15 @@ class Records:
         return await self._database(database).aread(in_snapshot(records.get), checked_id(id))
 
     def payload(self, id: int, *, database: str | None = None) -> bytes:
-        """Return one record's payload as it is stored. It may contain secrets. Raises NotFound."""
+        """Return one record's payload as it is stored. It may contain secrets.
+
+        Args:
+            id: The job's id, as in `Enqueued`.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            NotFound: There is no such job.
+        """
         return self._database(database).run(records.payload, checked_id(id))
 
     async def apayload(self, id: int, *, database: str | None = None) -> bytes:
@@ -78,6 +89,13 @@ class Records:
         """Return one record's result as it is stored, None if there is none. It may contain secrets.
 
         `job.result(id)` returns it with its type.
+
+        Args:
+            id: The job's id, as in `Enqueued`.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
         return self._database(database).run(stored, checked_id(id))
 
@@ -90,8 +108,17 @@ class Records:
     ) -> Page:
         """Return a page of the records that match every given filter, newest first.
 
-        `limit` is 1..1,000. The page has `.items`, and `.next`, which is the `after` of the next page, or None on the
-        last one. Raises FilterError.
+        Args:
+            limit: The size of the page, 1..1,000.
+            after: The `next` of the previous page.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+            **filter: See `JobFilter`.
+
+        Returns:
+            A page with `items`, and `next`, which is None on the last page.
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
         wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
         return self._database(database).run(in_snapshot(records.list_), wanted, limit=limit, after=after)
@@ -107,6 +134,10 @@ class Records:
         """Return how many records each queue has in each of these states. Pending ones that are due are counted apart.
 
         More than 10,000 succeeded or cancelled records are estimated. `count.estimated` says so.
+
+        Args:
+            states: The states to count, by default all.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
         """
         return tuple(self._database(database).run(in_snapshot(counts), states))
 
@@ -117,9 +148,12 @@ class Records:
         return tuple(await self._database(database).aread(in_snapshot(counts), states))
 
     def failures(self, *, database: str | None = None) -> tuple[Failure, ...]:
-        """Return dead and blocked records in groups with the same job and error, the last failure first.
+        """Return dead and blocked jobs in groups with the same name and error, the last failure first.
 
-        Of each state, only the newest 10,000 records are looked at.
+        Of each state, only the newest 10,000 jobs are read.
+
+        Args:
+            database: The name of a configured database. Optional if there is only one, or one named "default".
         """
         return tuple(self._database(database).run(failures))
 
@@ -128,9 +162,18 @@ class Records:
         return tuple(await self._database(database).aread(failures))
 
     def explain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
-        """Say why a record isn't running, or how it ended: a fixed word, a sentence, and the facts.
+        """Explain why a job isn't running, or how it ended.
 
-        `error_text=False` hides the text of the last error, which can contain arguments. Raises NotFound.
+        Args:
+            id: The job's id, as in `Enqueued`.
+            error_text: False hides the text of the last error, which can contain arguments.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Returns:
+            A fixed `reason`, a `sentence`, and the facts.
+
+        Raises:
+            NotFound: There is no such job.
         """
         db = self._database(database)
         return db.run(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
@@ -141,7 +184,16 @@ class Records:
         return await db.aread(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
 
     def attempts(self, id: int, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
-        """Return the last attempts of a record that didn't succeed, newest first. `limit` is 1..1,000."""
+        """Return the last attempts of a job that didn't succeed, newest first.
+
+        Args:
+            id: The job's id, as in `Enqueued`.
+            limit: The most attempts to return, 1..1,000.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
+        """
         return tuple(self._database(database).run(last_of, checked_id(id), checked_limit(limit)))
 
     async def aattempts(self, id: int, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
@@ -155,10 +207,21 @@ class Records:
 
         Id, key, queue, priority and headers stay. The last failure stays visible until the record ends again.
 
-        Returns `Done(count, conflicts, unknown)`. `conflicts` is the number of records that stay as they are, because
-        another pending or running record has taken their key. `unknown` is how many of the replayed records wait for a
-        program that knows their job and input. If none comes, they are blocked again. For an `id`, a conflict raises
-        KeyTaken.
+        Args:
+            id: The id of one job. Leave it out to select jobs by filters.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: The filters and other options of `ChangeOptions`.
+
+        Returns:
+            The `count` of replayed jobs. `conflicts` counts those that stay as they are, because another active job has
+            their key. `unknown` counts replayed jobs that wait for a program that knows their name and signature. If
+            none comes, they are blocked again.
+
+        Raises:
+            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            NotFound: There is no job with this `id`.
+            InvalidState: The state of the job with this `id` doesn't allow it.
+            KeyTaken: Another active job has the key of the job with this `id`.
         """
         return run(*self._change(Action.REPLAY, id, **options), connection, who="records.replay")
 
@@ -169,7 +232,21 @@ class Records:
         return await arun(*self._change(Action.REPLAY, id, **options), connection, who="records.areplay")
 
     def purge(self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> Done:
-        """Delete dead and blocked records. Returns `Done(count, 0)`."""
+        """Delete dead and blocked jobs.
+
+        Args:
+            id: The id of one job. Leave it out to select jobs by filters.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: The filters and other options of `ChangeOptions`.
+
+        Returns:
+            The `count` of purged jobs.
+
+        Raises:
+            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            NotFound: There is no job with this `id`.
+            InvalidState: The state of the job with this `id` doesn't allow it.
+        """
         return run(*self._change(Action.PURGE, id, **options), connection, who="records.purge")
 
     async def apurge(
@@ -183,7 +260,19 @@ class Records:
     ) -> Done:
         """Make blocked records pending again that this program can run now. They are due now and lose no attempt.
 
-        Without an `id` or a filter, all of them. Returns what `replay` returns.
+        Args:
+            id: The id of one job. Leave it out to select jobs by filters, or all without any.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: The filters and other options of `ChangeOptions`.
+
+        Returns:
+            What `replay` returns.
+
+        Raises:
+            ArgumentError: An option is invalid, or the selection has both an id and filters.
+            NotFound: There is no job with this `id`.
+            InvalidState: The state of the job with this `id` doesn't allow it.
+            KeyTaken: Another active job has the key of the job with this `id`.
         """
         return run(*self._change(Action.RELEASE, id, **options), connection, who="records.release")
 
@@ -206,8 +295,19 @@ class Records:
         handler. It sees this within one poll: `ctx.stopping` is set, and an async handler is cancelled at its next
         await. The record is then cancelled and never tried again, unless the handler has completed its work.
 
-        For an `id`, returns the state that the record has now: cancelled or running. Otherwise returns
-        `Done(count, 0)`, which counts both. A record whose row is locked at that moment counts as running.
+        Args:
+            id: The id of one job. Leave it out to select jobs by filters.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: The filters and other options of `ChangeOptions`.
+
+        Returns:
+            For an `id`, the job's state now: cancelled or running. Otherwise a `BulkResult` that counts both. A job
+            whose row is locked at that moment counts as running.
+
+        Raises:
+            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            NotFound: There is no job with this `id`.
+            InvalidState: The state of the job with this `id` doesn't allow it.
         """
         return run(*self._change(Action.CANCEL, id, **options), connection, who="records.cancel")
 

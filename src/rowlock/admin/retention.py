@@ -20,7 +20,9 @@ class RetentionView:
     def plan(self, *, dry_run: bool = False, database: str | None = None) -> list[Planned]:
         """Return each declared table with its class, how long its rows are kept, and when the next sweep is due.
 
-        With `dry_run`, also how many rows a sweep would delete now, and when the oldest of the others is due.
+        Args:
+            dry_run: Also count the rows that a sweep would delete now, and find when the oldest of the others is due.
+            database: The name of a configured database, or None for all.
         """
         found: list[Planned] = []
         for db in self._wanted(database):

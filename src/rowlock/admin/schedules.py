@@ -64,11 +64,7 @@ class ScheduleInfo:
 
 
 class Schedules:
-    """The schedules of an application, for operators.
-
-    `by` names the person or program that does it, for the audit. With `connection`, which can be everything that an
-    enqueue takes, the change is part of that transaction.
-    """
+    """The schedules of an application, for operators."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
@@ -86,8 +82,16 @@ class Schedules:
     def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """Accept the changed cron text of a schedule. It applies from this minute on, and earlier minutes are skipped.
 
-        `name` is the job's. Returns False if nothing had changed. Raises NotFound if the application has no such
-        schedule, or if no worker has seen it yet.
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            False if nothing had changed.
+
+        Raises:
+            NotFound: The application has no such schedule, or no worker has seen it yet.
         """
         return run(*self._change(schedules.accept, name, by), connection, who="schedules.accept")
 
@@ -98,7 +102,14 @@ class Schedules:
     def forget(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
         """Delete the cursor of a schedule that the application no longer has. If it comes back, it begins anew.
 
-        Raises NotFound if no cursor has this name, and InvalidState if the application has the schedule.
+        Args:
+            name: The name that the scheduled job had.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Raises:
+            NotFound: No cursor has this name.
+            InvalidState: The application still has the schedule.
         """
         run(*self._forget(name, **options), connection, who="schedules.forget")
 
@@ -107,10 +118,21 @@ class Schedules:
         await arun(*self._forget(name, **options), connection, who="schedules.aforget")
 
     def run(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> int:
-        """Make one extra record of a scheduled job now, and return its id. The schedule goes on as before.
+        """Enqueue one extra run of a scheduled job now. The schedule goes on as before.
 
-        Raises NotFound if the application has no such schedule. With `overlap="skip"`, this run counts like a scheduled
-        one, and the call raises InvalidState while the last run is pending or running.
+        With `overlap="skip"`, this run counts like a scheduled one.
+
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            The id of the new job.
+
+        Raises:
+            NotFound: The application has no such schedule.
+            InvalidState: The schedule has `overlap="skip"`, and its last run is pending or running.
         """
         return run(*self._change(self._run_now, name, by), connection, who="schedules.run")
 
@@ -121,7 +143,16 @@ class Schedules:
     def pause(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """Stop a schedule for all workers, until it is resumed. Records that are there already still run.
 
-        Returns False if it was paused already. Raises NotFound if the application has no such schedule.
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            False if it was paused already.
+
+        Raises:
+            NotFound: The application has no such schedule.
         """
         return run(*self._change(schedules.pause, name, by), connection, who="schedules.pause")
 
@@ -132,7 +163,16 @@ class Schedules:
     def resume(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """End the pause of a schedule. It goes on from this minute, and the minutes of the pause are skipped.
 
-        Returns False if it wasn't paused. Raises NotFound if the application has no such schedule.
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            False if it wasn't paused.
+
+        Raises:
+            NotFound: The application has no such schedule.
         """
         return run(*self._change(schedules.resume, name, by), connection, who="schedules.resume")
 

@@ -15,7 +15,11 @@ class Workers:
         self._program = program
 
     def list(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
-        """Return the workers that are alive, and those that fell silent within the last hour."""
+        """Return the workers that are alive, and those that fell silent within the last hour.
+
+        Args:
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+        """
         return tuple(pick(self._program.databases, database).run(workers.list_))
 
     async def alist(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:

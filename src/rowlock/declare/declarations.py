@@ -43,7 +43,7 @@ class Declarations:
         self.queues: dict[str, int | None] = {}
         """The slots of each declared queue. None: the settings give the number."""
 
-    def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+    def add_jobs(self, jobs: Sequence[Job[Any, Any]]) -> None:
         """Add jobs, all or none. Their group calls this.
 
         Raises DeclarationError for a name or alias that another job has, and for a `dedupe_for` that is longer than
@@ -67,7 +67,7 @@ class Declarations:
                     self._lifecycles.add_floor("rowlock_job", dedupe_floor(job.name, job.dedupe_for))
             self.jobs = MappingProxyType(taken)
 
-    def adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
+    def add_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         """Add subscriptions, all or none. Raises DeclarationError if one has the same table and group as another."""
         with self._lock:
             taken = self.subscriptions
@@ -94,11 +94,7 @@ class Declarations:
                 )
 
     def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
-        """Declare a queue of jobs, and how many `workers` (slots) one process has for it, 1..256.
-
-        Without `workers`, the settings give the number. `claim` is refused: jobs are always held by leases. Raises
-        DeclarationError, or DeclarationTypeError for a value of a wrong type.
-        """
+        """Validate and add a queue. See `App.queue`."""
         name = check_text(name, what="app.queue: name", high=QUEUE_BYTES, refuse=DECLARING)
         if claim is not None:
             raise DeclarationError(
@@ -110,20 +106,11 @@ class Declarations:
             workers = check_int(workers, what=what, low=1, high=256, refuse=DECLARING)
         self.queues[name] = workers
 
-    def limit(
-        self, name: str, *, at_once: int | None = None, rate: int | None = None,
-        every: Duration | None = None, per: str | None = None,
-    ) -> None:  # fmt: skip
-        """Declare a limit for the records of all jobs with `limit=name`, over all workers of a database.
-
-        At most `at_once` (1..10,000) of them are in work at the same time. At most `rate` (1..1,000,000) start in any
-        window of the length `every`, a timedelta, seconds or a text such as "1m". With `per="{customer}"`, each
-        customer is counted separately. Raises DeclarationError.
-        """
-        new = read_limit(name, at_once, rate, every, per)
-        if name in self.limits:
-            raise DeclarationError(f"limit {shown(name)} is declared already; give it another name")
-        self.limits[name] = new
+    def add_limit(self, limit: Limit) -> None:
+        """Add a limit. Raises DeclarationError if its name is taken."""
+        if limit.name in self.limits:
+            raise DeclarationError(f"limit {shown(limit.name)} is declared already; give it another name")
+        self.limits[limit.name] = limit
 
 
 # --- finding groups --------------------------------------------------------------------------------------------

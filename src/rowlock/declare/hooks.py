@@ -20,14 +20,22 @@ M = TypeVar("M", bound=Middleware)
 class HookDecorators:
     """The decorators of an application that declare hooks and middleware."""
 
-    def __init__(self) -> None:
-        self.hooks = Hooks()
+    hooks: Hooks
 
     def on(self, event: str) -> Callable[[F], F]:
         """Call a function at each event: enqueued, claimed, settled, lost, dead, blocked, rescued, swept or outage.
 
         The function gets an `Event`. It must be sync and short, because a worker calls it on its event loop. `enqueued`
-        comes when the record is written, so the caller's transaction may still be rolled back. Raises DeclarationError.
+        comes when the record is written, so the caller's transaction may still be rolled back.
+
+        Args:
+            event: The name of the event.
+
+        Returns:
+            A decorator that registers the function and returns it.
+
+        Raises:
+            DeclarationError: The event is unknown, or the function isn't sync.
         """
         if event not in EVENTS:
             raise DeclarationError(f"app.on({shown(event)}): no such event; the events are {', '.join(EVENTS)}")
@@ -43,6 +51,15 @@ class HookDecorators:
 
         The job finds them in `ctx.headers`. This is how a trace, a tenant or a language travels with a job. For a
         batch's callback, the hook runs in `app.batch(…)`. For a schedule, it runs in the worker.
+
+        Args:
+            hook: A sync function.
+
+        Returns:
+            `hook`, so that this works as a decorator.
+
+        Raises:
+            DeclarationError: It isn't a sync function.
         """
         self.hooks.before_enqueue.append(_sync(hook, "app.before_enqueue"))
         return hook
@@ -81,7 +98,17 @@ class HookDecorators:
         return middleware
 
     def on_failure(self, hook: F) -> F:
-        """Call `hook(exc, ctx)` with the exception of a failed attempt, for example for an error tracker."""
+        """Call `hook(exc, ctx)` with the exception of a failed attempt, for example for an error tracker.
+
+        Args:
+            hook: A sync function.
+
+        Returns:
+            `hook`, so that this works as a decorator.
+
+        Raises:
+            DeclarationError: It isn't a sync function.
+        """
         self.hooks.on_failure.append(_sync(hook, "app.on_failure"))
         return hook
 

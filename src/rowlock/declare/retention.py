@@ -16,18 +16,23 @@ from rowlock.store.retention.lifecycles import Lifecycles
 class Retaining:
     """The methods of an application that declare retention."""
 
-    def __init__(self, lifecycles: Lifecycles) -> None:
-        self._lifecycles = lifecycles
+    lifecycles: Lifecycles
 
     def lifecycle(self, table: Any, lifecycle: Lifecycle, *, database: str = "default") -> None:
         """Declare how long the rows of a table are kept.
 
-        `table` is a SQLAlchemy Table or a mapped class, with a primary key. `database` is the name of its database.
-        Rows are deleted with a plain DELETE, so the ORM's cascades don't run, only the database's. Raises
-        DeclarationError if the table is declared already, lacks a column, or would keep its rows for less time than a
-        `retention_floor` asks for.
+        Rows are deleted with a plain DELETE, so the ORM's cascades don't run, only the database's.
+
+        Args:
+            table: A SQLAlchemy Table or a mapped class, with a primary key.
+            lifecycle: The class of its rows, and when they are deleted.
+            database: The name of the table's database.
+
+        Raises:
+            DeclarationError: The table is declared already, lacks a column, or would keep its rows for less time than a
+                `retention_floor` asks for.
         """
-        self._lifecycles.declare(table, lifecycle, database)
+        self.lifecycles.declare(table, lifecycle, database)
 
     def retention_floor(self, table: Any, at_least: Duration, *, who: str, why: str, remedy: str) -> None:
         """Ask for the rows of a table to be kept `at_least` this long, because some code reads them.
@@ -35,7 +40,7 @@ class Retaining:
         `table` is what `lifecycle` takes, or "rowlock_job". If a shorter time is refused, the message says `who` needs
         the rows, `why`, and the `remedy`. Raises DeclarationError if a shorter time is declared already.
         """
-        self._lifecycles.floor(table, at_least, who=who, why=why, remedy=remedy)
+        self.lifecycles.floor(table, at_least, who=who, why=why, remedy=remedy)
 
     def retention_guard(self, table: Any) -> Callable[[G], G]:
         """Call a function before rows of a declared table are deleted: `@app.retention_guard(Message)`.
@@ -44,13 +49,22 @@ class Retaining:
         Rowlock's and may first clean up outside of the database. It can be called twice for the same row.
 
         With several guards, each gets the rows that the one before has returned. If a guard raises, or returns anything
-        else, the whole batch stays. Raises DeclarationError.
+        else, the whole batch stays.
+
+        Args:
+            table: A table that was given to `lifecycle`.
+
+        Returns:
+            A decorator that registers the function and returns it.
+
+        Raises:
+            DeclarationError: The table or the function is invalid.
         """
 
         def declare(guard: G) -> G:
             if not callable(guard) or inspect.iscoroutinefunction(guard):
                 raise DeclarationTypeError(f"app.retention_guard: {shown(guard)} is not a sync function; give one")
-            self._lifecycles.guard(table, guard)
+            self.lifecycles.guard(table, guard)
             return guard
 
         return declare

@@ -66,60 +66,12 @@ def groups() -> list[Jobs]:
     return sorted(_groups, key=lambda group: group.site)
 
 
-class Jobs:
-    """A group of jobs. It belongs to one application, which includes it with `app.include(jobs)`.
-
-    Args:
-        database: The database that stores its jobs, unless they name another one.
-        max_attempts: For its jobs that state none, 1..100. If not given, the application's.
-        timeout: For its jobs that state none: seconds, a timedelta or a string. If not given, the application's.
-
-    Raises:
-        DeclarationError: A value is out of bounds.
-    """
-
-    def __init__(
-        self,
-        database: str = "default",
-        *,
-        max_attempts: int | EllipsisType = ...,
-        timeout: Duration | EllipsisType = ...,
-    ) -> None:
-        self._defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "Jobs")
-        self.database = database_name(database, who="Jobs")
-        self._jobs: list[Job[Any, Any]] = []
-        self._subscriptions: list[Subscription[Any]] = []
-        self.app: Host | None = None
-        """The application that has included this group."""
-        self.site = site_of(caller())
-        _groups.add(self)
-
-    def __repr__(self) -> str:
-        return f"<Jobs of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"
+class JobDecorators:
+    """The methods that declare jobs and subscriptions, on a group or on an application."""
 
     @property
-    def jobs(self) -> list[Job[Any, Any]]:
-        """The declared jobs, in the order of their declaration."""
-        return list(self._jobs)
-
-    @property
-    def subscriptions(self) -> list[Subscription[Any]]:
-        """The declared subscriptions to queue tables, in the order of their declaration."""
-        return list(self._subscriptions)
-
-    def include_in(self, app: Host) -> None:
-        """Add the group to an application. Raises DeclarationError if it belongs to another one."""
-        if self.app is app:
-            return
-        if self.app is not None:
-            raise DeclarationError(
-                f"{self!r} belongs to another application already; a group belongs to one App. "
-                f"Create the App once, outside of your factory; with Flask, use rowlock.flask.Rowlock and init_app"
-            )
-        app.adopt(self._jobs)
-        if self._subscriptions:
-            app.adopt_subscriptions(self._subscriptions)
-        self.app = app
+    def _group(self) -> Jobs:
+        raise NotImplementedError
 
     @overload
     def job(
@@ -156,8 +108,8 @@ class Jobs:
             DeclarationError: An option is invalid, a parameter's type can't be stored, or the name is taken.
         """
         if function is None:
-            return Declarator(self, options)
-        return self.declare_handler(caller(), function, options)
+            return Declarator(self._group, options)
+        return self._group.declare_handler(caller(), function, options)
 
     if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these words, too
 
@@ -199,7 +151,7 @@ class Jobs:
             parameters = Parameters(read_parameters(signature, job=where, names=names), where=where, names=names)
         else:
             raise DeclarationError(f"{where}: signature and input exclude each other; give one of them")
-        return self._add(where, name, parameters, options, names, None, site)
+        return self._group._add_job(where, name, parameters, options, names, None, site)
 
     @overload
     def subscribe(self, table: QueueTable, *, batch: int, **options: Unpack[SubscribeOptions]) -> BatchSubscriber: ...
@@ -208,13 +160,82 @@ class Jobs:
         self, table: QueueTable, *, batch: None = None, **options: Unpack[SubscribeOptions]
     ) -> Subscriber: ...
     def subscribe(self, table: QueueTable, **options: Any) -> Any:
-        """Let a function work off a queue table of yours: `@jobs.subscribe(table, workers=4)`.
+        """Let a function consume a queue table of yours: `@app.subscribe(table, workers=4)`.
 
-        The function takes a row, a Context, or both, and returns None or an outcome. With `batch`, 1..1,000, it takes a
-        list of up to so many rows, and returns one result for all of them or a list with one for each.
-        `SubscribeOptions` has the other options with their bounds. Raises DeclarationError.
+        The function takes a row, a Context, or both, and returns None or an outcome.
+
+        Args:
+            table: The description of your table.
+            **options: `SubscribeOptions` has them with units and bounds. With `batch_size`, 1..1,000, the function
+                takes a list of up to so many rows, and returns one outcome for all or a list with one for each.
+
+        Returns:
+            A decorator that returns the `Subscription`.
+
+        Raises:
+            DeclarationError: An option is invalid, or the function doesn't fit the table.
         """
-        return self.subscribe_at(caller(), table, options)
+        return self._group.subscribe_at(caller(), table, options)
+
+
+class Jobs(JobDecorators):
+    """A group of jobs. It belongs to one application, which includes it with `app.include(jobs)`.
+
+    Args:
+        database: The database that stores its jobs, unless they name another one.
+        max_attempts: For its jobs that state none, 1..100. If not given, the application's.
+        timeout: For its jobs that state none: seconds, a timedelta or a string. If not given, the application's.
+
+    Raises:
+        DeclarationError: A value is out of bounds.
+    """
+
+    def __init__(
+        self,
+        database: str = "default",
+        *,
+        max_attempts: int | EllipsisType = ...,
+        timeout: Duration | EllipsisType = ...,
+    ) -> None:
+        self._defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "Jobs")
+        self.database = database_name(database, who="Jobs")
+        self._jobs: list[Job[Any, Any]] = []
+        self._subscriptions: list[Subscription[Any]] = []
+        self.app: Host | None = None
+        """The application that has included this group."""
+        self.site = site_of(caller())
+        _groups.add(self)
+
+    def __repr__(self) -> str:
+        return f"<Jobs of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"
+
+    @property
+    def _group(self) -> Jobs:
+        return self
+
+    @property
+    def jobs(self) -> list[Job[Any, Any]]:
+        """The declared jobs, in the order of their declaration."""
+        return list(self._jobs)
+
+    @property
+    def subscriptions(self) -> list[Subscription[Any]]:
+        """The declared subscriptions to queue tables, in the order of their declaration."""
+        return list(self._subscriptions)
+
+    def include_in(self, app: Host) -> None:
+        """Add the group to an application. Raises DeclarationError if it belongs to another one."""
+        if self.app is app:
+            return
+        if self.app is not None:
+            raise DeclarationError(
+                f"{self!r} belongs to another application already; a group belongs to one App. "
+                f"Create the App once, outside of your factory; with Flask, use rowlock.flask.Rowlock and init_app"
+            )
+        app.adopt(self._jobs)
+        if self._subscriptions:
+            app.adopt_subscriptions(self._subscriptions)
+        self.app = app
 
     # --- for the decorator and for App --------------------------------------------------------------------
 
@@ -232,7 +253,7 @@ class Jobs:
         names = names_around(handler, local_names(frame))
         parameters = Parameters(read_parameters(handler, job=where, names=names), where=where, names=names)
         rest = {option: value for option, value in options.items() if option != "name"}
-        return self._add(where, name, parameters, rest, names, handler, site)
+        return self._add_job(where, name, parameters, rest, names, handler, site)
 
     def subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
         """Return the decorator of `subscribe`. `frame` is the place in the user's code that called it."""
@@ -254,7 +275,7 @@ class Jobs:
         self._subscriptions.append(new)
         return new
 
-    def _add(
+    def _add_job(
         self,
         where: str,
         name: str,

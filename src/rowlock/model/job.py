@@ -65,6 +65,10 @@ class Results(Protocol):
         """Wait until the record has ended, then `get`."""
         ...
 
+    def wait_sync(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
+        """`wait` for code without an event loop."""
+        ...
+
 
 class Enqueuer(Protocol):
     """The part of the application that a job uses: it enqueues, and has the results."""
@@ -539,27 +543,54 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     @overload
     def result(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int) -> Out: ...
     def result(self, id: int) -> Any:
-        """Return what the handler returned for a record of this job. `id` is that of `Enqueued`.
+        """Return the result of an enqueued job, without waiting.
 
-        For a job without `keep_result`, this is None if the record has succeeded. Otherwise raises NotFinished,
-        JobFailed, ResultExpired, or NotFound if there is no such record.
+        Args:
+            id: The job's id, as in `Enqueued`.
+
+        Returns:
+            The handler's return value, with its declared type. None for a job without `keep_result`.
+
+        Raises:
+            NotFinished: The job is pending or running.
+            JobFailed: The job is dead, blocked or cancelled.
+            ResultExpired: The job has succeeded, but its result isn't stored any more.
+            NotFound: There is no such job.
         """
         return self._app().results.get(self, id)
 
     @overload
-    async def wait(
+    def wait_result(
         self: Job[Any, Callable[..., Coroutine[Any, Any, Out | AnyOutcome]]], id: int, *, timeout: Duration
     ) -> Out: ...
     @overload
-    async def wait(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: Duration) -> Out: ...
-    async def wait(self, id: int, *, timeout: Duration) -> Any:
-        """Wait until a record of this job has ended, at most `timeout`, and return what `result` returns.
+    def wait_result(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: Duration) -> Out: ...
+    def wait_result(self, id: int, *, timeout: Duration) -> Any:
+        """Wait until an enqueued job has ended, and return its result. Commit the enqueue first.
 
-        The record must be committed. If a worker of this process runs it, this returns at once when it has ended. Else
-        it looks into the database again and again, at first every few milliseconds, later once a second. `timeout` is a
-        timedelta or seconds. When it is over, raises NotFinished with the reason why the record isn't done. Otherwise
-        raises what `result` raises.
+        Args:
+            id: The job's id, as in `Enqueued`.
+            timeout: How long to wait at most: seconds, a timedelta or a string such as "5m".
+
+        Returns:
+            The handler's return value, with its declared type. None for a job without `keep_result`.
+
+        Raises:
+            NotFinished: The timeout is over. The message says why the job hasn't ended.
+            JobFailed: The job is dead, blocked or cancelled.
+            ResultExpired: The job has succeeded, but its result isn't stored any more.
+            NotFound: There is no such job.
         """
+        return self._app().results.wait_sync(self, id, timeout)
+
+    @overload
+    async def await_result(
+        self: Job[Any, Callable[..., Coroutine[Any, Any, Out | AnyOutcome]]], id: int, *, timeout: Duration
+    ) -> Out: ...
+    @overload
+    async def await_result(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: Duration) -> Out: ...
+    async def await_result(self, id: int, *, timeout: Duration) -> Any:
+        """`wait_result` from a coroutine."""
         return await self._app().results.wait(self, id, timeout)
 
     def _app(self) -> Enqueuer:
