@@ -11,8 +11,8 @@ import sqlalchemy as sa
 
 from bench import program
 from bench.places import Place, place, settle_down
-from rowlock.store.jobs.claim import claim, look
-from rowlock.store.types import Branch, Source
+from rowlock.store.jobs.claim import claim, peek
+from rowlock.store.types import Source, VersionSet
 
 HISTORY = {
     "postgresql": "generate_series(1, {n}) AS g(i)",
@@ -56,12 +56,12 @@ class _Side:
 
     def round(self, times: int) -> None:
         db = self.app.databases["default"]
-        source = Source("bench", (Branch("noop", self.job.parameters.fingerprint, 60_000),), "bench")
+        source = Source("bench", VersionSet({("noop", self.job.parameters.fingerprint): 60_000}), "bench")
         self._time("enqueue", times, lambda: self.job.enqueue(program.Input(1)))
         with db.engine().connect() as conn:
             self._time("claim", times, lambda: claim(conn, db, source, 1))
-            assert not look(conn, db, source).due, "not everything was claimed"
-            self._time("look", times, lambda: look(conn, db, source))
+            assert not peek(conn, db, source).due, "not everything was claimed"
+            self._time("look", times, lambda: peek(conn, db, source))
 
     def _time(self, what: str, times: int, act: Callable[[], object]) -> None:
         found: list[float] = []

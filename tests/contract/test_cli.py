@@ -22,6 +22,7 @@ from sqlalchemy.engine import URL, make_url
 from rowlock import App
 from rowlock.store import schema
 from rowlock.store.jobs import known_jobs
+from rowlock.store.types import JobVersion
 from support.cli import Result, commands
 from support.databases import Database
 from support.proxy import Proxy
@@ -391,9 +392,7 @@ def test_what_a_deploy_leaves_behind_is_told_at_once(cli: Cli, folder: Path, dat
     store = before.databases["default"]
     with store.engine().connect() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == dead.id).values(state="dead", attempt=3))
-    store.run(
-        known_jobs.announce, {known_jobs.Pair("news.publish", publish.parameters.fingerprint)}
-    )  # by a worker just now
+    store.run(known_jobs.announce, {JobVersion("news.publish", publish.parameters.fingerprint)})  # by a worker just now
     before.close()
 
     found = cli("migrate", "--check")

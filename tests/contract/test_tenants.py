@@ -149,10 +149,10 @@ def test_two_schemas_share_no_lock_and_no_channel(
     (one, first), (two, second) = (in_schema(app_factory, database, name) for name in ("one", "two"))
     one.migrate()
     db, other = one.databases["default"], two.databases["default"]
-    with db.engine().connect() as conn, db.in_turn(conn):
+    with db.engine().connect() as conn, db.limit_lock(conn):
         db.dialect.lock_migration(conn, db)
         two.migrate()
-        with other.engine().connect() as beside, other.in_turn(beside):
+        with other.engine().connect() as beside, other.limit_lock(beside):
             pass
     pooled = db.engine().raw_connection()
     pooled.detach()

@@ -19,7 +19,7 @@ from rowlock.store import schema
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
 from rowlock.store.db import database_now
-from rowlock.store.jobs.room import in_work, read_numbers
+from rowlock.store.jobs.capacity import in_work, read_numbers
 from rowlock.store.operation import On, Operation, Step
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
             continue
         columns = ", ".join(numbers)
         statement = f"INSERT INTO rowlock_limit (name, {columns}) VALUES (:name, :at_once, :rate, :every_ms)"
-        with db.in_turn(conn):
+        with db.limit_lock(conn):
             if not db.dialect.insert_new(conn, statement, {"name": limit.name, **numbers}):
                 conn.execute(schema.limit.update().where(c.name == limit.name).values(numbers))
             _reopen(conn, db, limit.name)
@@ -70,7 +70,7 @@ def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
 def _reopen(conn: Connection, db: Db, limit: str) -> None:
     """Let workers check the jobs again that wait for a changed limit.
 
-    Call this with the lock of `in_turn`. Otherwise a claim could park them again by the earlier numbers.
+    Call this with the lock of `limit_lock`. Otherwise a claim could park them again by the earlier numbers.
     """
     waiting = _is_of(schema.wait_list.c.limit_name, limit)
     conn.execute(schema.wait_list.update().where(waiting).values(opens_at=database_now(conn, db)))
@@ -127,11 +127,11 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
         audit.note(conn, db, Action.LIMIT, detail={"limit": name, **told}, by=by)
 
     def write_alone(conn: Connection) -> None:
-        with db.in_turn(conn):
+        with db.limit_lock(conn):
             write(conn)
 
     if (yield Step(lambda conn: db.in_transaction(conn) or db.dialect.is_autocommit(conn))):
         yield Step(write_alone, On.OWN)
-    else:  # in the caller's transaction, which `in_turn` would commit
-        yield Step(db.join_turn)
+    else:  # in the caller's transaction, which `limit_lock` would commit
+        yield Step(db.take_limit_lock)
         yield Step(write)
