@@ -36,7 +36,7 @@ def measure(kind: str, finished: int, rounds: int = 5, times: int = 200) -> dict
             side = _Side(label, ending.enter_context(place(kind, f"_{label}")))
             ending.callback(side.app.close)
             if rows:
-                fill(side.place, rows, side.job.parameters.fingerprint)
+                fill(side.place, rows, side.job._parameters.fingerprint)
             settle_down(side.place)
             sides.append(side)
         for number in range(rounds):
@@ -56,7 +56,7 @@ class _Side:
 
     def round(self, times: int) -> None:
         db = self.app.databases["default"]
-        source = Source("bench", VersionSet({("noop", self.job.parameters.fingerprint): 60_000}), "bench")
+        source = Source("bench", VersionSet({("noop", self.job._parameters.fingerprint): 60_000}), "bench")
         self._time("enqueue", times, lambda: self.job.enqueue(program.Input(1)))
         with db.engine().connect() as conn:
             self._time("claim", times, lambda: claim(conn, db, source, 1))

@@ -10,7 +10,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from bench.program import Calls
-from rowlock import AdvisoryLock, App, Jobs, Lease, QueueTable, RowLock
+from rowlock import AdvisoryLock, App, JobGroup, Lease, QueueTable, RowLock
 
 TABLE = sa.Table(
     "bench_rows",
@@ -38,11 +38,11 @@ def description(form: str) -> QueueTable:
 
 
 async def work(url: str, form: str, slots: int, batch: int) -> None:
-    jobs = Jobs()
+    jobs = JobGroup()
     table = description(form)
     if batch > 1:
 
-        @jobs.subscribe(table, workers=slots, batch=batch, timeout=30)
+        @jobs.subscribe(table, workers=slots, batch_size=batch, timeout=30)
         async def consume_many(bodies: list[Body]) -> None:
             for _ in bodies:
                 Calls.one()

@@ -97,7 +97,7 @@ def _drained(place: Place, job: str, records: int) -> float:
     app.queues.pause("default")
     time.sleep(0.5)
     for n in range(0, records, 1_000):
-        app.jobs[job].enqueue_many(range(n, min(n + 1_000, records)))
+        app.declared_jobs[job].enqueue_many(range(n, min(n + 1_000, records)))
     begun = time.monotonic()
     app.queues.resume("default")
     with engine.connect() as conn:

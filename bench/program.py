@@ -56,7 +56,7 @@ LIMITS: dict[str, Any] = {"": {}, "limit": {"limit": "never"}, "locks": {"lock":
 def application(url: str, slots: int = 100, limits: str = "") -> tuple[App, Job[Input, Any]]:
     """An application of its own on this database, and its one job."""
     app = App(settings={"database": {"default": {"url": url}}, "job": {"queues": {"bench": slots}}})
-    app.limit("never", at_once=10_000)
+    app.limit("never", concurrency=10_000)
     return app, app.job(max_attempts=5, timeout=30, name="noop", queue="bench", **LIMITS[limits])(handler)
 
 

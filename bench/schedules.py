@@ -10,7 +10,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from bench.places import Place
-from rowlock import App, Jobs
+from rowlock import App, JobGroup
 from rowlock.worker.maintenance.scheduler import Scheduler
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Beat
@@ -19,7 +19,7 @@ from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
 def measure(place: Place, schedules: int, passes: int = 50) -> dict[str, float]:
     """`ms`, the median of an idle pass over so many schedules, and `statements`, what it sends."""
-    jobs = Jobs()
+    jobs = JobGroup()
     for n in range(schedules):
 
         @jobs.job(name=f"job-{n}", max_attempts=1, timeout=1, schedule=f"{n % 60} {n % 24} 29 2 *")
@@ -30,12 +30,12 @@ def measure(place: Place, schedules: int, passes: int = 50) -> dict[str, float]:
     return asyncio.run(_measured(app, jobs, passes))
 
 
-async def _measured(app: App, jobs: Jobs, passes: int) -> dict[str, float]:
+async def _measured(app: App, jobs: JobGroup, passes: int) -> dict[str, float]:
     db = app.databases["default"]
-    events = Events(app.hooks)
+    events = Events(app._hooks)
     guard = ServiceHealth(Outage(db, events), Beat("scheduler"))
     scheduler = Scheduler(
-        db, guard, events, app.meter, jobs.jobs, on_made=lambda _queues: None, is_draining=lambda: False
+        db, guard, events, app._meter, jobs.jobs, on_made=lambda _queues: None, is_draining=lambda: False
     )
     await scheduler.work()
     sent: list[str] = []

@@ -34,18 +34,18 @@ def measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
 async def _measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
     app, noop = program.application(place.url)
     app.migrate()
-    source = Source("bench", VersionSet({("noop", noop.parameters.fingerprint): 60_000}), "bench")
+    source = Source("bench", VersionSet({("noop", noop._parameters.fingerprint): 60_000}), "bench")
     rates: list[float] = []
     alone: list[float] = []
     beside: list[float] = []
     for _ in range(rounds):
         place.execute("DELETE FROM rowlock_job")
-        _fill(place, backlog, noop.parameters.fingerprint)
+        _fill(place, backlog, noop._parameters.fingerprint)
         settle_down(place)
         begun = time.perf_counter()
         await _sweep(app)
         rates.append(backlog / (time.perf_counter() - begun))
-        _fill(place, backlog, noop.parameters.fingerprint)
+        _fill(place, backlog, noop._parameters.fingerprint)
         await noop.aenqueue_many([program.Input(n) for n in range(20_000)])
         settle_down(place)
         alone.append(await _p99(app, source, asyncio.create_task(asyncio.sleep(2.0))))
@@ -57,7 +57,7 @@ async def _measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
 
 
 async def _sweep(app: App) -> None:
-    events, db = Events(app.hooks), app.databases["default"]
+    events, db = Events(app._hooks), app.databases["default"]
     sweeper = Sweeper(app, db, ServiceHealth(Outage(db, events), Health().beat("sweeper")), events)
     finished = False
     while not finished:

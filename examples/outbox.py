@@ -6,9 +6,9 @@ pays two orders and tells a web hook of each. A small receiver in this program s
 its first answer; HOOK_URL names a real one. The rows are in shop.db, in the folder you are in; DATABASE_URL names
 another database. docs/outbox.md says more, also about brokers.
 
-The message is the record of a job. It is written in the transaction of the order, so it exists exactly if the order is
+The message is the job of a job. It is written in the transaction of the order, so it exists exactly if the order is
 paid. A worker sends it until the receiver has accepted it: at least once, each time with the same Idempotency-Key. What
-the receiver answered is written in the transaction that ends the record: exactly once.
+the receiver answered is written in the transaction that ends the job: exactly once.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def main() -> None:
             session.rollback()  # the next look is to see what has changed
             time.sleep(0.1)
         for delivery in session.query(Delivery).order_by(Delivery.record):
-            print(f"delivery of record {delivery.record}: {delivery.receipt}")
+            print(f"delivery of job {delivery.record}: {delivery.receipt}")
 
 
 if __name__ == "__main__":

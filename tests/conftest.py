@@ -174,9 +174,9 @@ def table(database: Database) -> Iterator[JobTable]:
 @pytest.fixture
 def jobs() -> Any:
     """A group of the test's own."""
-    from rowlock import Jobs
+    from rowlock import JobGroup
 
-    return Jobs()
+    return JobGroup()
 
 
 @pytest.fixture

@@ -3,17 +3,17 @@ groups:
   - name: rowlock
     rules:
       - alert: RowlockJobsFailed
-        expr: max by (queue) (delta(rowlock_records{state=~"dead|blocked"}[10m])) > 0
+        expr: max by (queue) (delta(rowlock_jobs{state=~"dead|blocked"}[10m])) > 0
         annotations:
           summary: "Jobs in queue {{ $labels.queue }} have failed for good"
-          description: "`rowlock records list --state dead` lists them, and the dashboard says why."
+          description: "`rowlock jobs list --state dead` lists them, and the dashboard says why."
 
       - alert: RowlockJobsWait
         expr: max by (queue) (rowlock_oldest_due_seconds) > 300
         for: 5m
         annotations:
           summary: "A job in queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
-          description: "Start more workers. `rowlock records explain ID` says what a job waits for."
+          description: "Start more workers. `rowlock jobs explain ID` says what a job waits for."
 
       - alert: RowlockNobodyWorks
         expr: absent(rowlock_slots)
@@ -32,5 +32,5 @@ groups:
       - alert: RowlockJobsRunTwice
         expr: sum by (job_name) (increase(rowlock_lost_total[15m])) > 0
         annotations:
-          summary: "Attempts of job {{ $labels.job_name }} lost their record to another worker"
+          summary: "Attempts of job {{ $labels.job_name }} lost their lease to another worker"
           description: "A process or the network paused for longer than the lease, so the job runs again."

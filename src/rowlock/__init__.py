@@ -4,6 +4,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from rowlock.public import *  # noqa: F403 - one list of names is enough
+
+    __version__: str
 else:
 
     def __getattr__(name: str) -> object:
@@ -12,6 +14,14 @@ else:
         The command `rowlock` listens for signals and answers `--help` before that, because SQLAlchemy takes half a
         second to import.
         """
+        if name == "__version__":
+            from importlib.metadata import version
+
+            return version("rowlock")
+        if name in {"errors", "types"}:
+            from importlib import import_module
+
+            return import_module(f"{__name__}.{name}")
         if name not in {"__all__", "current_context"} and not name[0].isupper():  # Python imports modules by itself
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from rowlock import public
@@ -23,4 +33,4 @@ else:
         return globals()[name]
 
     def __dir__() -> list[str]:
-        return sorted({*globals(), *__getattr__("__all__")})
+        return sorted({"__version__", *globals(), *__getattr__("__all__")})

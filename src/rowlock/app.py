@@ -16,7 +16,7 @@ from rowlock.admin.audit import Audit
 from rowlock.admin.batches import Batches
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
-from rowlock.admin.records import Records
+from rowlock.admin.records import StoredJobs
 from rowlock.admin.results import Results
 from rowlock.admin.retention import RetentionView
 from rowlock.admin.schedules import Schedules
@@ -33,7 +33,7 @@ from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError
 from rowlock.model.calls import callback_of, shared_connection
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.group import JobDecorators, Jobs, groups
+from rowlock.model.group import JobDecorators, JobGroup, groups
 from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
@@ -72,7 +72,7 @@ class Parts:
 
     settings: Settings
     databases: Databases
-    meter: Meter = field(default_factory=Meter)
+    _meter: Meter = field(default_factory=Meter)
     """Counts enqueues and attempts."""
     worker: Callable[..., AbstractAsyncContextManager[object]] = serve.embedded
     worker_thread: Callable[..., AbstractContextManager[None]] = serve.in_thread
@@ -108,27 +108,27 @@ class App(JobDecorators, HookDecorators, Retaining):
         *,
         databases: Mapping[str, Target] | None = None,
         settings: Settings | Mapping[str, Any] | str | PathLike[str] | None = None,
-        include: Iterable[Jobs | str] = (),
+        include: Iterable[JobGroup | str] = (),
         max_attempts: int | EllipsisType = ...,
         timeout: Duration | EllipsisType = ...,
         errors: Literal["safe", "full"] | None = None,
         lifespan: Callable[[], AbstractAsyncContextManager[Any]] | None = None,
     ) -> None:
         self._site = site_of(caller())
-        self.loaded_from: str | None = None
+        self._loaded_from: str | None = None
         """The APP that the command line loaded, for example "shop:create_app()"."""
         loaded = Settings.load(settings).with_errors(errors)
         self._parts = Parts(loaded, self._configure(url_or_engine, databases, loaded))
         self._binding = Binding()
-        self.open_state = opener(lifespan)
+        self._open_state = opener(lifespan)
 
-        self.lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names)
+        self._lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names)
         defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "App")
-        self._declared = Declarations(self.lifecycles, defaults, loaded.job)
-        self._own_group = Jobs()
-        self.hooks = Hooks()
-        self._events = Events(self.hooks)
-        self.results = Results(self)
+        self._declared = Declarations(self._lifecycles, defaults, loaded.job)
+        self._own_group = JobGroup()
+        self._hooks = Hooks()
+        self._events = Events(self._hooks)
+        self._results = Results(self)
         self.include(self._own_group, *groups_of(include))
 
     def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
@@ -146,9 +146,9 @@ class App(JobDecorators, HookDecorators, Retaining):
         return self._parts.settings
 
     @property
-    def imports(self) -> Sequence[str]:
+    def _imports(self) -> Sequence[str]:
         """The references and modules that a handler process loads, to get this application with its middleware."""
-        return [*filter(None, [self.loaded_from]), self._site.module, *self.hooks.modules]
+        return [*filter(None, [self._loaded_from]), self._site.module, *self._hooks.modules]
 
     @property
     def databases(self) -> Mapping[str, Database]:
@@ -156,7 +156,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         return self._parts.databases.all()
 
     @property
-    def meter(self) -> Meter:
+    def _meter(self) -> Meter:
         """Counts enqueues and attempts, for `metrics()`."""
         return self._parts.meter
 
@@ -184,16 +184,16 @@ class App(JobDecorators, HookDecorators, Retaining):
         return self._declared.limits
 
     @property
-    def payload_max(self) -> int:
+    def _payload_max(self) -> int:
         """The most bytes of an encoded payload."""
         return self._parts.settings.job.payload_max
 
     # --- operations ---------------------------------------------------------------------------------------
 
     @property
-    def records(self) -> Records:
+    def jobs(self) -> StoredJobs:
         """The stored jobs: list, explain, replay, purge, release and cancel them."""
-        return Records(self)
+        return StoredJobs(self)
 
     @property
     def batches(self) -> Batches:
@@ -233,13 +233,13 @@ class App(JobDecorators, HookDecorators, Retaining):
     # --- declaring ----------------------------------------------------------------------------------------
 
     @property
-    def _group(self) -> Jobs:
+    def _group(self) -> JobGroup:
         return self._own_group
 
-    def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+    def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         self._declared.add_jobs(jobs)
 
-    def adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
+    def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         self._declared.add_subscriptions(subscriptions)
 
     def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
@@ -256,7 +256,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         self._declared.queue(name, workers=workers, claim=claim)
 
     def limit(
-        self, name: str, *, at_once: int | None = None, rate: int | None = None,
+        self, name: str, *, concurrency: int | None = None, rate: int | None = None,
         every: Duration | None = None, per: str | None = None,
     ) -> None:  # fmt: skip
         """Declare a concurrency or rate limit for all jobs with `limit=name`, over all workers of a database.
@@ -271,9 +271,9 @@ class App(JobDecorators, HookDecorators, Retaining):
         Raises:
             DeclarationError: The name is taken, a value is out of bounds, or neither `concurrency` nor `rate` is given.
         """
-        self._declared.add_limit(read_limit(name, at_once, rate, every, per))
+        self._declared.add_limit(read_limit(name, concurrency, rate, every, per))
 
-    def include(self, *groups: Jobs | str) -> None:
+    def include(self, *groups: JobGroup | str) -> None:
         """Include groups of jobs, or the groups in modules. Including one again does nothing.
 
         Args:
@@ -283,7 +283,7 @@ class App(JobDecorators, HookDecorators, Retaining):
             DeclarationError: Another job has the same name or alias, or a group belongs to another application.
         """
         for group in groups_of(groups):
-            group.include_in(self)
+            group._include_in(self)
 
     # --- enqueueing ---------------------------------------------------------------------------------------
 
@@ -400,13 +400,13 @@ class App(JobDecorators, HookDecorators, Retaining):
                 raise EnqueueValueError(
                     f"job {job.name!r}: detached=True can't work in a transactional handler on SQLite, where only one "
                     f"transaction writes at a time: it would wait for the handler's own. Leave detached out; then the "
-                    f"record is kept if the handler succeeds"
+                    f"job is kept if the handler succeeds"
                 )
             return None
         if not same:
             raise WrongDatabase(
                 f"job {job.name!r} is on database {job.database!r}, and the transactional handler that enqueues it "
-                f"works in {own.db.name!r}. They can't commit together; with detached=True, the record is written at "
+                f"works in {own.db.name!r}. They can't commit together; with detached=True, the job is written at "
                 f"once, and stays if the handler fails"
             )
         return own.aconnection or own.sync

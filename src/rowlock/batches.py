@@ -1,4 +1,4 @@
-"""The `with app.batch(…)` block: one transaction, in which a batch and its first records are written."""
+"""The `with app.batch(…)` block: one transaction, in which a batch and its first jobs are written."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def _require_transaction(db: Database) -> Operation[None]:
 
 
 def _begin(db: Database, then: Call) -> Operation[Batch]:
-    parameters = then.job.parameters
+    parameters = then.job._parameters
     caller: Connection = yield Step(lambda conn: conn)
     yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
     id: int = yield Step(lambda conn: callbacks.begin(conn, db, then))

@@ -46,11 +46,11 @@ class SettingsError(RowlockError, ValueError):
 
 
 class EncodeError(RowlockError, ValueError):
-    """An input can't be stored as a payload. The message has the path to the field, never the value."""
+    """Arguments can't be stored as a payload. The message has the path to the field, never the value."""
 
 
 class EncodeTypeError(EncodeError, TypeError):
-    """An input, or a field of it, has another type than declared."""
+    """An argument, or a field of it, has another type than declared."""
 
 
 class EnqueueValueError(RowlockError, ValueError):
@@ -121,7 +121,7 @@ class UnsupportedDatabase(DatabaseError):
 
 
 class LeaseLost(RowlockError):
-    """This attempt no longer owns its record. Nothing that it does changes the record any more."""
+    """This attempt no longer owns its job. Nothing that it does changes the job any more."""
 
 
 class TransactionMisuse(RowlockError):
@@ -133,10 +133,18 @@ class CorruptPayload(RowlockError):
 
 
 class SafeError(RowlockError):
-    """A failure whose text is safe to store. The record keeps it as its error summary.
+    """A failure whose text is safe to store. The job keeps it as its error summary.
 
     At most 500 characters are kept. NUL characters and surrogates are escaped.
     """
+
+
+class OutcomeError(RowlockError, ValueError):
+    """A handler made an outcome with a value out of bounds. The attempt fails with this error."""
+
+
+class OutcomeTypeError(OutcomeError, TypeError):
+    """A handler returned something that isn't an outcome, or made one from a value of a wrong type."""
 
 
 class HandlerKilled(SafeError):
@@ -159,7 +167,7 @@ class StartRefused(RowlockError):
 
 
 class JobFailed(RowlockError):
-    """There is no result, because the record is dead, blocked or cancelled. The message says what is known of it."""
+    """There is no result, because the job is dead, blocked or cancelled. The message says what is known of it."""
 
     def __init__(self, id: int, state: str, message: str, *, category: object, error_class: object) -> None:
         super().__init__(message)
@@ -172,38 +180,38 @@ class JobFailed(RowlockError):
 
 
 class NotFinished(RowlockError):
-    """The record is still pending or running, so it has no result yet."""
+    """The job is still pending or running, so it has no result yet."""
 
 
 class ResultExpired(RowlockError, LookupError):
-    """The record has succeeded, but its result isn't there, or isn't there any more."""
+    """The job has succeeded, but its result isn't there, or isn't there any more."""
 
 
 # --- operations --------------------------------------------------------------------------------------------
 
 
-class FilterError(RowlockError, ValueError):
+class ArgumentError(RowlockError, ValueError):
     """An argument of an operation is out of its bounds."""
 
 
-class FilterTypeError(FilterError, TypeError):
+class ArgumentTypeError(ArgumentError, TypeError):
     """An argument of an operation has a wrong type."""
 
 
 class NotFound(RowlockError, LookupError):
-    """There is no record or batch with this id, or no schedule with this name."""
+    """There is no job or batch with this id, or no schedule with this name."""
 
 
 class InvalidState(RowlockError):
-    """The record's state doesn't allow this operation, or a batch has ended and takes no more records."""
+    """The job's state doesn't allow this operation, or a batch has ended and takes no more jobs."""
 
 
 class KeyTaken(RowlockError):
-    """Another active record has the record's key."""
+    """Another active job has the job's key."""
 
     def __init__(self, id: int, holder: int) -> None:
         super().__init__(
-            f"record {id} can't become pending, because the active record {holder} has the same key; wait until that "
+            f"job {id} can't become pending, because the active job {holder} has the same key; wait until that "
             f"one has ended, or cancel it"
         )
         self.id = id

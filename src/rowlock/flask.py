@@ -79,14 +79,14 @@ class Rowlock(App):
 
     @asynccontextmanager
     async def worker(self, *, queues: Collection[str] | None = None) -> AsyncGenerator[object]:
-        """As `App.worker`, for the current Flask application."""
+        """As `App.worker`, for the current Flask application. `queues` is None for all."""
         with self._per_app.serving():
             async with super().worker(queues=queues) as running:
                 yield running
 
     @contextmanager
     def worker_thread(self, *, queues: Collection[str] | None = None) -> Generator[None]:
-        """As `App.worker_thread`, for the current Flask application."""
+        """As `App.worker_thread`, for the current Flask application. `queues` is None for all."""
         with self._per_app.serving(), super().worker_thread(queues=queues):
             yield
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 FAILURES = frozenset({"failed", "timed_out", "dead", "exhausted", "blocked"})
 _RECORDED = frozenset({"rowlock_queue_latency_seconds", "rowlock_handler_seconds"})
 """These are recorded as they happen."""
-_OUTCOMES = {Ack: "ack", Drop: "drop", Retry: "retry", Snooze: "snooze", Dead: "dead", BaseException: "failed"}
+_OUTCOMES = {Ack: "succeeded", Drop: "drop", Retry: "retry", Snooze: "snooze", Dead: "dead", BaseException: "failed"}
 
 
 def instrument(
@@ -67,7 +67,7 @@ class _Spans:
         self._tracer = trace.get_tracer("rowlock", tracer_provider=provider)
         self._one_trace = one_trace
         self._open: dict[tuple[object, ...], tuple[Span, int | None]] = {}
-        """By database, queue, record and attempt: the span, and when the handler ended."""
+        """By database, queue, job and attempt: the span, and when the handler ended."""
 
     def create(self, job: str, headers: dict[str, str]) -> None:
         with self._tracer.start_as_current_span(
@@ -109,7 +109,7 @@ class _Spans:
 
     def _end_in_process(self, ctx: Context, answer: Any) -> None:
         """End the span now, because a handler process doesn't see the settlement."""
-        outcome = next((name for kind, name in _OUTCOMES.items() if isinstance(answer, kind)), "ack")
+        outcome = next((name for kind, name in _OUTCOMES.items() if isinstance(answer, kind)), "succeeded")
         if outcome == "failed":
             self.fail(answer, ctx)
         self._end(_attempt_of(ctx), outcome)
@@ -141,7 +141,7 @@ def _attempt_of(ctx: Context) -> tuple[object, ...]:
 
 
 def _measure(app: App, meter: metrics.Meter) -> None:
-    sent = meter.create_counter("messaging.client.sent.messages", "{message}", "Records written")
+    sent = meter.create_counter("messaging.client.sent.messages", "{message}", "Jobs written")
     consumed = meter.create_counter("messaging.client.consumed.messages", "{message}", "Attempts that ended")
     took = meter.create_histogram("messaging.process.duration", "s", "From a handler's start to its end")
     waited = meter.create_histogram("rowlock.queue.latency", "s", "From due to started")

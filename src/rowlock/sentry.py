@@ -44,8 +44,8 @@ def instrument(app: App, *, every_attempt: bool = False) -> None:
                 raise
 
     # Outermost, so that what other middleware sets in the scope stays in the attempt, too.
-    app.hooks.middleware.insert(0, sentry_scope)
-    app.hooks.modules.append(site_of(caller()).module)
+    app._hooks.middleware.insert(0, sentry_scope)
+    app._hooks.modules.append(site_of(caller()).module)
     app.before_enqueue(_add_trace)
     app.on("dead")(_report)
     app.on("blocked")(_report)

@@ -11,7 +11,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
-from rowlock import App, Archive, DeclarationError, Lifecycle, Retention, Ttl
+from rowlock import App, Archive, Lifecycle, Retention, Ttl
+from rowlock.errors import DeclarationError
 from rowlock.store.retention import archive as moving
 from rowlock.testing import TestApp
 from support.databases import Database, SQLite

@@ -23,7 +23,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from rowlock import App, BatchEnded, Context, Jobs, Retry, Secret, State
+from rowlock import App, BatchEnded, Context, JobGroup, Retry, Secret, State
 from rowlock.errors import EncodeError, EnqueueBusy, EnqueueTypeError, EnqueueValueError, WrongDatabase
 from rowlock.store import schema
 from rowlock.testing import TestApp
@@ -65,8 +65,8 @@ IN_STRINGS = (Iterable, Mapping, Sequence, date, Decimal, IPv4Address, Path, Lit
 
 
 @pytest.fixture
-def jobs() -> Jobs:
-    return Jobs(max_attempts=2, timeout=30)
+def jobs() -> JobGroup:
+    return JobGroup(max_attempts=2, timeout=30)
 
 
 @pytest.fixture
@@ -112,7 +112,7 @@ CALLS = [
 ]
 
 
-def test_a_job_gets_what_a_direct_call_would(case: TestApp, jobs: Jobs) -> None:
+def test_a_job_gets_what_a_direct_call_would(case: TestApp, jobs: JobGroup) -> None:
     # contract: J3 W1 W3
     got: list[list[dict[str, Any]]] = [[] for _ in CALLS]
     for n, (parameters, arguments) in enumerate(CALLS):
@@ -125,7 +125,7 @@ def test_a_job_gets_what_a_direct_call_would(case: TestApp, jobs: Jobs) -> None:
         assert [repr(each) for each in run] == [repr(direct)] * 2  # repr, because 1 == 1.0 == True
 
 
-def test_the_context_can_stand_anywhere(case: TestApp, jobs: Jobs) -> None:
+def test_the_context_can_stand_anywhere(case: TestApp, jobs: JobGroup) -> None:
     # contract: J3 R7
     got: list[dict[str, Any]] = []
     forms = ["c: Context, a, b=2", "a, c: Context, b=2", "a, b=2, *, c: Context", "a, b=2, c: Context | None = None, /"]
@@ -134,7 +134,7 @@ def test_the_context_can_stand_anywhere(case: TestApp, jobs: Jobs) -> None:
     assert sorted((each["c"].id, each["a"], each["b"]) for each in got) == [(id, 1, 2) for id in ids]
 
 
-def test_wrapped_functions_run_with_their_wrappers(case: TestApp, jobs: Jobs) -> None:
+def test_wrapped_functions_run_with_their_wrappers(case: TestApp, jobs: JobGroup) -> None:
     # contract: J2 J3
     got: list[Any] = []
 
@@ -174,7 +174,7 @@ TYPED = INTS | st.text() | st.uuids() | st.binary() | st.dates() | st.builds(Cat
 
 
 @pytest.mark.rest
-def test_arbitrary_arguments_come_through_the_database(case: TestApp, jobs: Jobs) -> None:
+def test_arbitrary_arguments_come_through_the_database(case: TestApp, jobs: JobGroup) -> None:
     # contract: W3
     got: list[dict[str, Any]] = []
     job = jobs.job(function("a, /, *b: int | str | UUID | bytes | date | Cat | dict[int, UUID], **c", got))
@@ -223,7 +223,7 @@ REFUSED = [
 
 
 def test_bad_arguments_name_the_parameter_and_leave_the_transaction_usable(
-    app: App, jobs: Jobs, ping: Any, engine: sa.Engine
+    app: App, jobs: JobGroup, ping: Any, engine: sa.Engine
 ) -> None:
     # contract: E1 W2
     with engine.begin() as conn:
@@ -236,7 +236,7 @@ def test_bad_arguments_name_the_parameter_and_leave_the_transaction_usable(
     assert [row.job for row in rows(engine)] == [ping.name]
 
 
-def test_a_returned_value_is_ignored_unless_it_is_kept(case: TestApp, jobs: Jobs) -> None:
+def test_a_returned_value_is_ignored_unless_it_is_kept(case: TestApp, jobs: JobGroup) -> None:
     # contract: J3 R6 P1
     def mail(value):
         return value
@@ -249,11 +249,11 @@ def test_a_returned_value_is_ignored_unless_it_is_kept(case: TestApp, jobs: Jobs
     kept = jobs.job(mail, name="kept", keep_result="1h")
     ids.append(kept.enqueue({"a": 1}).id)
     case.drain()
-    assert {(case.records.get(id).state, case.records.get(id).attempt) for id in ids} == {(State.SUCCEEDED, 1)}
+    assert {(case.jobs.get(id).state, case.jobs.get(id).attempt) for id in ids} == {(State.SUCCEEDED, 1)}
     assert kept.result(ids[-1]) == {"a": 1}
 
 
-def test_work_that_was_returned_and_not_done_is_a_failure(case: TestApp, jobs: Jobs) -> None:
+def test_work_that_was_returned_and_not_done_is_a_failure(case: TestApp, jobs: JobGroup) -> None:
     # contract: R6
     @jobs.job
     def mistaken(lazy):
@@ -264,7 +264,7 @@ def test_work_that_was_returned_and_not_done_is_a_failure(case: TestApp, jobs: J
     assert len(case.failures) == 2
 
 
-def test_options_stand_apart_from_arguments(app: App, jobs: Jobs, engine: sa.Engine) -> None:
+def test_options_stand_apart_from_arguments(app: App, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: E1 E6 F1
     @jobs.job(name="send", lock="{key}:{region}")
     def send(key: list[int], region: str = "eu") -> None: ...
@@ -286,7 +286,7 @@ def test_options_stand_apart_from_arguments(app: App, jobs: Jobs, engine: sa.Eng
         app.enqueue("send", [1])
 
 
-def test_calls_of_several_jobs_are_written_together(app: App, jobs: Jobs, ping: Any, engine: sa.Engine) -> None:
+def test_calls_of_several_jobs_are_written_together(app: App, jobs: JobGroup, ping: Any, engine: sa.Engine) -> None:
     # contract: E1 E2
     send = jobs.job(name="send")(function("items", []))
     items = [1]
@@ -309,7 +309,9 @@ def test_calls_of_several_jobs_are_written_together(app: App, jobs: Jobs, ping: 
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has one writer")
-def test_if_one_job_is_busy_none_is_written(app_factory: Any, database_url: str, jobs: Jobs, engine: sa.Engine) -> None:
+def test_if_one_job_is_busy_none_is_written(
+    app_factory: Any, database_url: str, jobs: JobGroup, engine: sa.Engine
+) -> None:
     # contract: E1 E4
     a, b = jobs.declare("a"), jobs.declare("b").using(key="k")
     app = app_factory(jobs, settings={"database": {"default": {"url": database_url}}, "job": {"enqueue_wait_ms": 50}})
@@ -322,7 +324,7 @@ def test_if_one_job_is_busy_none_is_written(app_factory: Any, database_url: str,
 
 
 def test_callbacks_and_schedules_get_arguments_hooks_and_events(
-    app: App, jobs: Jobs, ping: Any, engine: sa.Engine
+    app: App, jobs: JobGroup, ping: Any, engine: sa.Engine
 ) -> None:
     # contract: E9 T1
     tenant, got, events = ContextVar("tenant", default="system"), [], []

@@ -241,7 +241,7 @@ async def test_nothing_that_a_handler_raises_ends_the_worker(make: Callable[...,
             assert record.error_summary is None
         assert (await live.ended(behind.enqueue())).state == "succeeded"
         assert live.app.health()["status"] == "ok"
-    assert {event.outcome for event in live.told("settled")} == {"failed", "ack"}
+    assert {event.outcome for event in live.told("settled")} == {"failed", "succeeded"}
 
 
 async def test_a_cancellation_that_the_library_did_not_send_is_a_failure_of_the_job(make: Callable[..., Live]) -> None:

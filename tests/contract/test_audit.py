@@ -12,9 +12,11 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import App, AuditEntry, FilterError, InvalidState, Jobs
+from rowlock import App, JobGroup
+from rowlock.errors import ArgumentError, InvalidState
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action
+from rowlock.types import AuditEntry
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable, failing
 
@@ -37,12 +39,12 @@ def told(app: App, **wanted: Any) -> list[tuple[str, dict[str, Any], int, str | 
 def test_each_deed_is_one_row_with_what_it_was_of(app: App, table: JobTable) -> None:  # contract: O6
     [first, second] = table.dead(2)
     blocked = table.dead(
-        1, state="blocked", error_category="unknown_job", fingerprint=app.jobs["a"].parameters.fingerprint
+        1, state="blocked", error_category="unknown_job", fingerprint=app.declared_jobs["a"]._parameters.fingerprint
     )
     before = table.now()
-    app.records.replay(first, by="Zoë")
-    app.records.purge(second)
-    app.records.release(job="a", category="unknown_job", by="cron")
+    app.jobs.replay(first, by="Zoë")
+    app.jobs.purge(second)
+    app.jobs.release(job="a", category="unknown_job", by="cron")
     assert told(app) == [
         ("release", {"job": "a", "category": "unknown_job"}, 1, "cron"),
         ("purge", {"id": second}, 1, None),
@@ -55,17 +57,17 @@ def test_each_deed_is_one_row_with_what_it_was_of(app: App, table: JobTable) -> 
 
 def test_what_changed_nothing_leaves_nothing(app: App, table: JobTable) -> None:  # contract: O6
     table.dead(3)
-    app.records.replay(state="dead", dry_run=True, by="me")
-    app.records.purge(state="blocked")
+    app.jobs.replay(state="dead", dry_run=True, by="me")
+    app.jobs.purge(state="blocked")
     [running] = [hold.id for hold in table.running()]
     with pytest.raises(InvalidState):
-        app.records.purge(running)
+        app.jobs.purge(running)
     assert told(app) == []
 
 
 def test_a_deed_of_many_transactions_is_one_row(app: App, table: JobTable) -> None:  # contract: O6
     table.dead(450)
-    app.records.replay(state="dead", older_than="1s", queue="default")
+    app.jobs.replay(state="dead", older_than="1s", queue="default")
     assert told(app) == [("replay", {"state": "dead", "queue": "default", "older_than": 1.0}, 450, None)]
 
 
@@ -76,7 +78,7 @@ def test_a_deed_that_is_cut_off_is_done_and_told_as_far_as_it_went(
     app: App, table: JobTable, what: str, state: str
 ) -> None:
     # contract: O2, O3, O4, O6: what is many is done in bounded transactions
-    known = {"fingerprint": app.jobs["a"].parameters.fingerprint, "error_category": "unknown_job"}
+    known = {"fingerprint": app.declared_jobs["a"]._parameters.fingerprint, "error_category": "unknown_job"}
     ids = table.dead(450, state=state, **(known if what == "release" else {}))
     writes: list[str] = []
 
@@ -86,7 +88,7 @@ def test_a_deed_that_is_cut_off_is_done_and_told_as_far_as_it_went(
         return len(writes) == 3
 
     with failing(sa.Engine, third, lambda: RuntimeError("cut off"), 1), pytest.raises(RuntimeError, match="cut off"):
-        getattr(app.records, what)(queue="default")
+        getattr(app.jobs, what)(queue="default")
     assert [row.id for row in table.rows() if row.state == state] == ids[400:]
     assert told(app) == [(what, {"queue": "default"}, 400, None)]
 
@@ -95,12 +97,12 @@ def test_it_commits_and_rolls_back_with_the_deed(app: App, table: JobTable, engi
     # contract: O6, O2
     ids = table.dead(3)
     with Session(engine) as session:
-        app.records.replay(ids[0], connection=session)
+        app.jobs.replay(ids[0], connection=session)
         session.rollback()
     assert told(app) == []
     with Session(engine) as session, session.begin():
-        app.records.purge(ids[0], connection=session)
-        app.records.replay(state="dead", connection=session, by="me")
+        app.jobs.purge(ids[0], connection=session)
+        app.jobs.replay(state="dead", connection=session, by="me")
     assert told(app) == [("replay", {"state": "dead"}, 2, "me"), ("purge", {"id": ids[0]}, 1, None)]
 
 
@@ -113,7 +115,7 @@ def test_texts_stay_whole_in_a_session_of_an_older_character_set(app: App, table
     table.dead(job="?berweisung ??")
     old = sa.create_engine(database.sync_url.update_query_dict({"charset": "latin1"}))
     with Session(old) as session, session.begin():
-        app.records.replay(job="Überweisung 支付", key="ключ", by="Иван", connection=session)
+        app.jobs.replay(job="Überweisung 支付", key="ключ", by="Иван", connection=session)
     old.dispose()
     assert table.row(id_).state == "pending"
     assert told(app) == [("replay", {"job": "Überweisung 支付", "key": "ключ"}, 1, "Иван")]
@@ -121,7 +123,7 @@ def test_texts_stay_whole_in_a_session_of_an_older_character_set(app: App, table
 
 async def test_from_a_coroutine_and_in_pages(app: App, table: JobTable) -> None:  # contract: O6
     for id_ in table.dead(5):
-        await app.records.apurge(id_)
+        await app.jobs.apurge(id_)
     page = await app.audit.alist(limit=2)
     seen = list(page.items)
     while page.next is not None:
@@ -136,7 +138,7 @@ async def test_from_a_coroutine_and_in_pages(app: App, table: JobTable) -> None:
     "wanted", [{"action": "destroy"}, {"by": ""}, {"by": "x" * 256}, {"by": 1}, {"limit": 0}, {"after": -1}], ids=repr
 )
 def test_what_is_no_filter_is_refused(app: App, wanted: dict[str, Any]) -> None:  # contract: O6, Z1
-    with pytest.raises(FilterError, match=next(iter(wanted))):
+    with pytest.raises(ArgumentError, match=next(iter(wanted))):
         app.audit.list(**wanted)
 
 
@@ -156,7 +158,7 @@ async def test_a_telemetry_database_holds_the_entries_of_all(
     app_factory: Callable[..., App], database: Database, tmp_path: Path, async_engine: Any
 ) -> None:
     # contract: O6, N9
-    jobs = Jobs(database="main")
+    jobs = JobGroup(database="main")
 
     @jobs.job(name="a", max_attempts=5, timeout=1)
     def a() -> None:
@@ -167,8 +169,8 @@ async def test_a_telemetry_database_holds_the_entries_of_all(
     app = app_factory(jobs, settings=settings)
     with JobTable(database, real_time=True) as table:
         ids = table.dead(450)
-        app.records.replay(ids[0], database="main", by="me")
-        await app.records.areplay(state="dead", database="main")
+        app.jobs.replay(ids[0], database="main", by="me")
+        await app.jobs.areplay(state="dead", database="main")
         async with async_engine() as engine, engine.begin() as connection:
             await app.queues.apause("q", connection=connection, database="main")
         with table.db.engine().connect() as conn:

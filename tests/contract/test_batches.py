@@ -13,19 +13,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import (
-    App,
-    Batch,
-    BatchEnded,
-    ConnectionTypeError,
-    Context,
-    Dead,
-    EnqueueTypeError,
-    InvalidState,
-    Jobs,
-    NotFound,
-    WrongDatabase,
-)
+from rowlock import App, Batch, BatchEnded, Context, Dead, JobGroup
+from rowlock.errors import ConnectionTypeError, EnqueueTypeError, InvalidState, NotFound, WrongDatabase
 from rowlock.store import schema
 from rowlock.store.batches import Then, keep_open
 from rowlock.store.jobs.callbacks import end_batches
@@ -41,7 +30,7 @@ ONCE: Any = {"max_attempts": 1, "timeout": 30}
 class Work:
     """A job that does what its input says, and a last job that notes what it gets."""
 
-    def __init__(self, jobs: Jobs) -> None:
+    def __init__(self, jobs: JobGroup) -> None:
         self.ends: list[BatchEnded] = []
 
         @jobs.job(**ONCE, name="work")
@@ -61,12 +50,12 @@ class Work:
 
 
 @pytest.fixture
-def work(jobs: Jobs) -> Work:
+def work(jobs: JobGroup) -> Work:
     return Work(jobs)
 
 
 @pytest.fixture
-def case(app_factory: Callable[..., App], jobs: Jobs, work: Work, engine: sa.Engine) -> Iterator[TestApp]:
+def case(app_factory: Callable[..., App], jobs: JobGroup, work: Work, engine: sa.Engine) -> Iterator[TestApp]:
     """The jobs of `jobs` on the test's database, with a clock that the test moves."""
     app = app_factory(jobs)
     with TestApp(app, engine=engine, allow_failures=True) as made:
@@ -88,11 +77,11 @@ def test_the_last_job_runs_once_when_all_have_ended_in_whatever_way(case: TestAp
         work.work.enqueue_many(["ok", "dead", work.work.using(delay=60).prepare("ok")], batch=batch)
         cancelled = work.work.using(delay=3_600, batch=batch).enqueue("ok")
         alone = work.work.enqueue("ok")  # not of the batch, and in the block's transaction all the same
-    assert (case.records.get(first.id).batch, case.records.get(alone.id).batch) == (batch.id, None)
+    assert (case.jobs.get(first.id).batch, case.jobs.get(alone.id).batch) == (batch.id, None)
     case.drain()
     status = case.app.batches.get(batch.id)
     assert (status.succeeded, status.dead, status.waiting, status.ended_at) == (3, 2, 2, None)
-    case.records.cancel(cancelled.id)
+    case.jobs.cancel(cancelled.id)
     assert work.ends == []
 
     case.advance(minutes=1)
@@ -101,7 +90,7 @@ def test_the_last_job_runs_once_when_all_have_ended_in_whatever_way(case: TestAp
     [last] = case.assert_enqueued(work.last)
     assert (last.record.queue, last.record.priority, last.record.max_attempts) == ("reports", 7, 1)
     status = case.app.batches.get(batch.id)
-    assert (status.succeeded, status.dead, status.cancelled, status.record) == (4, 2, 1, last.record.id)
+    assert (status.succeeded, status.dead, status.cancelled, status.callback_id) == (4, 2, 1, last.record.id)
     case.drain()
     case.advance(hours=9)
     case.drain()
@@ -162,12 +151,12 @@ def test_a_blocked_record_keeps_its_batch_open_and_says_so(case: TestApp, work: 
         connection.execute(schema.job.update().where(schema.job.c.id == record).values(payload="{"))
     case.drain()
     assert work.ends == []
-    why = case.records.explain(record)
+    why = case.jobs.explain(record)
     assert why.sentence.endswith(f"until it is released, replayed or purged, it keeps batch {batch.id} open")
     assert why.facts["keeps_open"] == [batch.id]
     status = case.app.batches.get(batch.id)
     assert (status.blocked, status.waits_for) == (1, record)
-    case.records.purge(record)
+    case.jobs.purge(record)
     case.drain()
     assert work.ends == [BatchEnded(batch.id, succeeded=1, dead=0, cancelled=0, purged=1)]
 
@@ -181,13 +170,13 @@ def test_a_replay_is_waited_for_while_the_batch_is_open_and_changes_nothing_late
     case.drain()
     with case.engine().begin() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == dead).values(payload='{"what":"ok"}'))
-    case.records.replay(dead)
+    case.jobs.replay(dead)
     case.advance(minutes=1)
     case.drain()
     assert work.ends == [BatchEnded(batch.id, succeeded=2, dead=1, cancelled=0, purged=0)]
-    case.records.replay(last)
+    case.jobs.replay(last)
     case.drain()
-    case.records.purge(last)
+    case.jobs.purge(last)
     case.drain()
     assert len(work.ends) == 1
 
@@ -197,12 +186,12 @@ def test_records_that_are_swept_meanwhile_still_count(case: TestApp, work: Work)
     with case.app.batch(then=work.last) as batch:
         done, cancelled = work.work.enqueue_many(["ok", work.work.using(delay=60).prepare("ok")], batch=batch)
         work.work.using(delay=30 * 86_400, batch=batch).enqueue("ok")
-    case.records.cancel(cancelled.id)
+    case.jobs.cancel(cancelled.id)
     case.drain()
     case.advance(days=29)
     assert case.sweep().swept == 2
     with pytest.raises(NotFound):
-        case.records.get(done.id)
+        case.jobs.get(done.id)
     case.advance(days=1)
     case.drain()
     assert work.ends == [BatchEnded(batch.id, succeeded=2, dead=0, cancelled=1, purged=0)]
@@ -251,7 +240,7 @@ def test_a_batch_that_has_ended_takes_no_more_records(case: TestApp, work: Work)
     assert len(rows(case, schema.job)) == 2
 
 
-def test_headers_that_a_handler_passes_on_add_nothing_to_its_batch(case: TestApp, jobs: Jobs, work: Work) -> None:
+def test_headers_that_a_handler_passes_on_add_nothing_to_its_batch(case: TestApp, jobs: JobGroup, work: Work) -> None:
     # contract: P3
     seen: list[Batch | None] = []
 
@@ -277,7 +266,7 @@ def test_two_workers_that_look_at_once_end_each_batch_once(case: TestApp, work: 
         with case.app.batch(then=work.last) as batch:
             record = work.work.using(batch=batch).enqueue("ok").id
         batches.append(batch)
-        case.records.cancel(record)
+        case.jobs.cancel(record)
     db = case.databases["default"]
     looks = in_threads(*[lambda: [then.batch for then in db.run(end_batches).ended]] * 3)
     rest = [then.batch for then in db.run(end_batches).ended]
@@ -289,7 +278,7 @@ def test_a_crash_at_any_statement_neither_loses_nor_doubles_the_end(case: TestAp
     # contract: P3
     with case.app.batch(then=work.last) as batch:
         record = work.work.using(batch=batch).enqueue("ok").id
-    case.records.cancel(record)
+    case.jobs.cancel(record)
     db, number, ended = case.databases["default"], 0, list[Then]()
     for number in count():
         passed = count()
@@ -358,7 +347,7 @@ def test_nobody_ends_a_batch_between_the_look_and_the_record(case: TestApp, work
 
 
 def test_in_a_case_of_one_connection(
-    app_factory: Callable[..., App], jobs: Jobs, work: Work, engine: sa.Engine
+    app_factory: Callable[..., App], jobs: JobGroup, work: Work, engine: sa.Engine
 ) -> None:
     # contract: P3, X1
     app = app_factory(jobs)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Jobs
+from rowlock import App, Context, JobGroup
 from rowlock.store import schema
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.known_jobs import block_unknown, strangers
@@ -46,7 +46,7 @@ class Post:
 
     def __init__(self, engine: sa.Engine, **options: Any) -> None:
         self.engine = engine
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.app = App("sqlite:////nowhere/at/all.db", include=[self.jobs])
         self.got: list[tuple[int, Letter]] = []
         self.blocked: list[Event] = []
@@ -84,7 +84,7 @@ CORRUPT = {
     "a wrong type": '{"input":{"to": 5, "copies": 1}}',
     "a missing field": '{"copies": 1}',
     "an unknown field": '{"input":{"to": "a", "copies": 1, "bcc": "b"}}',
-    "no record": "[]",
+    "no job": "[]",
     "null": "null",
     "absurd nesting": "[" * 100_000,
     "text behind it": '{"input":{"to": "a", "copies": 1}} x',
@@ -247,7 +247,7 @@ async def test_a_worker_sets_records_aside_whose_names_are_no_text(
     database: Database, app_factory: Callable[..., App]
 ) -> None:
     # contract: W5, C5
-    jobs, blocked = Jobs(), list[Event]()
+    jobs, blocked = JobGroup(), list[Event]()
 
     @jobs.job(max_attempts=3, timeout=1, name="a")
     async def a() -> None:
@@ -262,6 +262,6 @@ async def test_a_worker_sets_records_aside_whose_names_are_no_text(
         for id_, kind in zip(ids, ("TEXT", "BLOB"), strict=False):
             connection.exec_driver_sql(f"UPDATE rowlock_job SET job = CAST(? AS {kind}) WHERE id = ?", (b"\xff", id_))
     async with app.worker():
-        await wait_until_async(lambda: len(blocked) == 2 and app.records.get(ids[2]).state == "succeeded")
+        await wait_until_async(lambda: len(blocked) == 2 and app.jobs.get(ids[2]).state == "succeeded")
         assert app.health()["status"] == "ok"
-    assert [app.records.get(id_).error_category for id_ in ids[:2]] == ["unknown_job"] * 2
+    assert [app.jobs.get(id_).error_category for id_ in ids[:2]] == ["unknown_job"] * 2

@@ -13,7 +13,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from rowlock import App, ConnectionTypeError, Jobs, RowlockError, State, TransactionConflict
+from rowlock import App, JobGroup, RowlockError, State
+from rowlock.errors import ConnectionTypeError, TransactionConflict
 from support.databases import Database
 from support.waiting import wait_until
 
@@ -29,7 +30,7 @@ class Order:
 
 
 @pytest.fixture
-def app(app_factory: AppFactory, jobs: Jobs, ping: Any, engine: sa.Engine) -> App:
+def app(app_factory: AppFactory, jobs: JobGroup, ping: Any, engine: sa.Engine) -> App:
     with engine.begin() as conn:
         conn.execute(sa.text("CREATE TABLE business (n integer PRIMARY KEY, pid integer)"))
     return app_factory(jobs)
@@ -135,7 +136,7 @@ def test_a_handler_always_finds_what_was_committed_with_its_record(
     # case: C18 (its wake-up half belongs to K4)
     with engine.begin() as conn:
         conn.execute(sa.text("CREATE TABLE orders (n integer PRIMARY KEY)"))
-    jobs, found, readers = Jobs(), dict[int, int](), sa.create_engine(database.sync_url)
+    jobs, found, readers = JobGroup(), dict[int, int](), sa.create_engine(database.sync_url)
 
     @jobs.job(max_attempts=1, timeout=30, name="ship")
     def ship(input: Order) -> None:
@@ -152,7 +153,7 @@ def test_a_handler_always_finds_what_was_committed_with_its_record(
         return app.health()["loops"]["claim:default"]["beat"]
 
     def settled() -> bool:
-        return not any(app.records.list(state=state).items for state in ("pending", "running"))
+        return not any(app.jobs.list(state=state).items for state in ("pending", "running"))
 
     with app.worker_thread():
         wait_until(polled)
@@ -167,13 +168,11 @@ def test_a_handler_always_finds_what_was_committed_with_its_record(
                     before = polled()
                     wait_until(lambda before=before: polled() != before)
                 conn.commit() if number in committed else conn.rollback()
-        wait_until(
-            lambda: app.records.list(state="pending").items == [] and not app.records.list(state="running").items
-        )
+        wait_until(lambda: app.jobs.list(state="pending").items == [] and not app.jobs.list(state="running").items)
         wait_until(lambda: len(found) >= len(committed))
     readers.dispose()
     assert found == dict.fromkeys(committed, 1)  # starts are commits, and each start found its order
-    assert {record.state for record in app.records.list(limit=500).items} == {State.SUCCEEDED}
+    assert {record.state for record in app.jobs.list(limit=500).items} == {State.SUCCEEDED}
 
 
 # --- C19: works, or is refused by one sentence ------------------------------------------------------------------------

@@ -13,7 +13,8 @@ from fastapi.testclient import TestClient
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, registry
 
-from rowlock import App, BatchEnded, Context, Jobs, Lease, QueueTable, TransactionMisuse
+from rowlock import App, BatchEnded, Context, JobGroup, Lease, QueueTable
+from rowlock.errors import TransactionMisuse
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.testing import TestApp
@@ -28,7 +29,7 @@ OWN = sa.Table(
 class Shop:
     """An application in which each call has something to change."""
 
-    def __init__(self, app: App, jobs: Jobs, ping: Any, engine: sa.Engine) -> None:
+    def __init__(self, app: App, jobs: JobGroup, ping: Any, engine: sa.Engine) -> None:
         @jobs.job(**ONCE)
         def then(batch: BatchEnded) -> None: ...
 
@@ -44,7 +45,7 @@ class Shop:
         OWN.create(engine)
         for name in ("daily", "paused", "changed", "removed"):
             jobs.job(**ONCE, name=name, schedule="0 0 * * *", overlap="skip")(nothing)
-        app.limit("api", at_once=5)
+        app.limit("api", concurrency=5)
         app.databases["default"].run(declare, app.declared_limits.values())
         app.queues.pause("paused")
         app.schedules.pause("paused")
@@ -64,14 +65,14 @@ class Shop:
             "app.enqueue_many": given([ping.prepare(), app.declared_jobs["daily"].prepare()]),
             "job.enqueue_many": given([None] * 2),
             "subscription.insert": given("7"),
-            "app.limits.set": given("api", at_once=1),
+            "app.limits.set": given("api", concurrency=1),
             "app.limits.reset": given("api"),
             "app.queues.pause": given("default"),
             "app.queues.resume": given("paused"),
-            "app.records.cancel": given(pending),
-            "app.records.replay": given(dead),
-            "app.records.purge": given(dead),
-            "app.records.release": given(blocked),
+            "app.jobs.cancel": given(pending),
+            "app.jobs.replay": given(dead),
+            "app.jobs.purge": given(dead),
+            "app.jobs.release": given(blocked),
             "app.schedules.accept": given("changed"),
             "app.schedules.forget": given("gone"),
             "app.schedules.run": given("daily"),
@@ -98,14 +99,14 @@ def async_twin(name: str) -> str:
 
 
 @pytest.fixture
-def shop(app: App, jobs: Jobs, ping: Any, engine: sa.Engine) -> Shop:
+def shop(app: App, jobs: JobGroup, ping: Any, engine: sa.Engine) -> Shop:
     return Shop(app, jobs, ping, engine)
 
 
 @pytest.mark.databases("sqlite", reason="E2: only signatures are read")
 def test_every_call_that_takes_a_connection_is_covered_here(shop: Shop) -> None:
     # contract: E2
-    owners = ["app", "job", "subscription", *(f"app.{name}" for name in vars(shop.app) if name[0] != "_")]
+    owners = ["app", "job", "subscription", *(f"app.{name}" for name in dir(shop.app) if name[0] != "_")]
     found = {
         f"{owner}.{name}"
         for owner in owners
@@ -159,7 +160,7 @@ def test_a_batch_block_is_a_savepoint(shop: Shop, connect: Any) -> None:
     assert shop.committed() == before | {"own": {(1, None, None, None)}}
 
 
-def test_a_failed_batch_block_keeps_what_its_handler_added_before(shop: Shop, jobs: Jobs) -> None:
+def test_a_failed_batch_block_keeps_what_its_handler_added_before(shop: Shop, jobs: JobGroup) -> None:
     # contract: P3 E7
     class Own: ...
 
@@ -244,4 +245,4 @@ def test_a_binding_reaches_a_fastapi_endpoint_or_is_refused(app: App, ping: Any,
         with pytest.raises(TransactionMisuse, match="`async def` dependency"):
             post(order, dependency)
     assert post(order, coroutine) == post(binds_itself, unbound) == 422
-    assert not app.records.list().items
+    assert not app.jobs.list().items

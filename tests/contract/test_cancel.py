@@ -81,12 +81,12 @@ async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
     async with live.worker():
         done = job.using(key="k").enqueue()
         await signals["runs"].wait_async()
-        assert await live.app.records.acancel(done.id) is State.RUNNING
+        assert await live.app.jobs.acancel(done.id) is State.RUNNING
         assert await signals["told"].wait_async() == (True, StopReason.CANCELLED)
         await live.ended(done)
         other = job.using(key="k").enqueue()  # the key is free, and the worker serves on
         assert other.created
-        await live.app.records.acancel(other.id)
+        await live.app.jobs.acancel(other.id)
         await live.ended(other)
     assert end(live, done) == CANCELLED
     assert live.row(done).attempt == 1
@@ -120,7 +120,7 @@ async def test_work_that_completed_all_the_same_is_what_it_says(
     async with live.worker():
         done = job.enqueue()
         await signals["runs"].wait_async()
-        await live.app.records.acancel(done.id)
+        await live.app.jobs.acancel(done.id)
         await live.ended(done)
     state, category, _, summary = end(live, done)
     assert (state, category, summary) == (
@@ -145,7 +145,7 @@ async def test_a_sync_handler_sees_it_on_its_context(make: Callable[..., Live], 
     async with live.worker():
         done = job.enqueue()
         await signals["runs"].wait_async()
-        await live.app.records.acancel(done.id)
+        await live.app.jobs.acancel(done.id)
         await live.ended(done)
     assert signals["told"].value is StopReason.CANCELLED
     assert live.row(done).state == ("succeeded" if way == "ignores it" else "cancelled")
@@ -174,7 +174,7 @@ async def test_a_handler_that_goes_on_past_its_time_is_cancelled_not_timed_out(
     async with live.worker():
         done = job.enqueue()
         await signals["runs"].wait_async()
-        await live.app.records.acancel(done.id)
+        await live.app.jobs.acancel(done.id)
         await live.ended(done)
         assert end(live, done) == CANCELLED
         signals["end"].set()
@@ -200,7 +200,7 @@ async def test_a_cancelled_record_is_not_handed_back_at_a_shutdown(make: Callabl
     async with live.worker():
         done = job.enqueue()
         await signals["runs"].wait_async()
-        await live.app.records.acancel(done.id)
+        await live.app.jobs.acancel(done.id)
         await signals["again"].wait_async()
     assert signals["told"].value is StopReason.CANCELLED  # the first reason stays
     assert end(live, done) == CANCELLED
@@ -219,7 +219,7 @@ async def test_it_can_be_cancelled_during_a_drain_too(make: Callable[..., Live])
 
     async def cancels() -> None:
         await signals["drains"].wait_async()
-        await live.app.records.acancel(done.id)
+        await live.app.jobs.acancel(done.id)
 
     async with live.worker():
         done = job.enqueue()
@@ -243,7 +243,7 @@ async def test_a_cancel_between_the_handlers_end_and_its_settlement(make: Callab
     @live.app.middleware
     @middleware.after
     def cancel(ctx: Context) -> None:
-        live.app.records.cancel(ctx.id)
+        live.app.jobs.cancel(ctx.id)
 
     async with live.worker():
         done = job.enqueue()
@@ -326,7 +326,7 @@ async def test_a_cancel_of_an_earlier_life_does_not_hit_the_next(make: Callable[
         with live.store.engine().connect() as connection:  # it came too late
             live.store.dialect.note_cancels(connection, live.store, [done.id], None)
         fails = False
-        live.app.records.replay(done.id)
+        live.app.jobs.replay(done.id)
         assert (await live.ended(done)).state is State.SUCCEEDED
 
 
@@ -371,7 +371,7 @@ async def test_a_failing_look_is_tried_again(make: Callable[..., Live]) -> None:
         with failing(sa.Engine, is_look, lambda: sa.exc.OperationalError("", {}, OSError("gone")), 2) as failed:
             done = job.enqueue()
             await signals["runs"].wait_async()
-            await live.app.records.acancel(done.id)
+            await live.app.jobs.acancel(done.id)
             await live.ended(done)
     assert len(failed) == 2
     assert end(live, done) == CANCELLED

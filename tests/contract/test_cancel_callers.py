@@ -1,4 +1,4 @@
-"""`app.records.cancel`: one or many, in the caller's transaction, in the audit table, from the command (O4, O6)."""
+"""`app.jobs.cancel`: one or many, in the caller's transaction, in the audit table, from the command (O4, O6)."""
 
 from __future__ import annotations
 
@@ -11,28 +11,26 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import (
-    App,
+from rowlock import App, JobGroup, State
+from rowlock.errors import (
+    ArgumentError,
+    ArgumentTypeError,
     ConnectionTypeError,
-    Done,
     EnqueueBusy,
-    FilterError,
-    FilterTypeError,
     InvalidState,
-    Jobs,
     NotFound,
     NotMigrated,
-    State,
     WrongDatabase,
 )
 from rowlock.store import schema
 from rowlock.store.jobs.cancel_requests import apply_cancels
+from rowlock.types import BulkResult
 from support.cli import Result, commands
 from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker
 
-jobs = Jobs()
+jobs = JobGroup()
 
 
 @jobs.job(name="post", max_attempts=3, timeout=5)
@@ -49,14 +47,14 @@ def test_one_or_many(app: App, table: JobTable) -> None:  # contract: O4
     first, second, third = table.add(3, queue="a", key=None)
     other = post.using(key="k").enqueue()
     [hold] = table.running(queue="a")
-    assert app.records.cancel(first) is State.CANCELLED
-    assert app.records.cancel(hold.id, by="ada") is State.RUNNING
-    assert app.records.cancel(queue="a", dry_run=True) == Done(3, 0)
-    assert app.records.cancel(queue="a", limit=1) == Done(1, 0)
+    assert app.jobs.cancel(first) is State.CANCELLED
+    assert app.jobs.cancel(hold.id, by="ada") is State.RUNNING
+    assert app.jobs.cancel(queue="a", dry_run=True) == BulkResult(3, 0)
+    assert app.jobs.cancel(queue="a", limit=1) == BulkResult(1, 0)
     assert table.states([first, second, third]) == ["cancelled", "cancelled", "pending"]
-    assert app.records.cancel(state="pending") == Done(2, 0)
+    assert app.jobs.cancel(state="pending") == BulkResult(2, 0)
     assert table.states([third, other.id]) == ["cancelled"] * 2
-    assert app.records.cancel(older_than=timedelta(seconds=0), state=State.RUNNING) == Done(1, 0)
+    assert app.jobs.cancel(older_than=timedelta(seconds=0), state=State.RUNNING) == BulkResult(1, 0)
     assert table.cancels() == {hold.id: "ada"}
     assert post.using(key="k").enqueue().created
 
@@ -64,21 +62,21 @@ def test_one_or_many(app: App, table: JobTable) -> None:  # contract: O4
 def test_what_is_wrong_is_refused_before_anything_is_done(app: App, table: JobTable) -> None:  # contract: O4
     [id_] = table.add()
     given: list[tuple[type[Exception], dict[str, Any]]] = [
-        (FilterError, {}),
-        (FilterError, {"id": id_, "queue": "a"}),
-        (FilterError, {"id": id_, "limit": 1}),
-        (FilterError, {"queue": "a", "limit": 0}),
-        (FilterError, {"id": id_, "by": "x" * 256}),
-        (FilterTypeError, {"id": "1"}),
-        (FilterTypeError, {"id": True}),
+        (ArgumentError, {}),
+        (ArgumentError, {"id": id_, "queue": "a"}),
+        (ArgumentError, {"id": id_, "limit": 1}),
+        (ArgumentError, {"queue": "a", "limit": 0}),
+        (ArgumentError, {"id": id_, "by": "x" * 256}),
+        (ArgumentTypeError, {"id": "1"}),
+        (ArgumentTypeError, {"id": True}),
         (InvalidState, {"state": "dead"}),
-        (FilterError, {"state": "lost"}),
+        (ArgumentError, {"state": "lost"}),
         (NotFound, {"id": id_ + 1}),
         (ConnectionTypeError, {"id": id_, "connection": "here"}),
     ]
     for error, arguments in given:
         with pytest.raises(error):
-            app.records.cancel(**arguments)
+            app.jobs.cancel(**arguments)
     assert table.states([id_]) == ["pending"]
     assert app.audit.list().items == []
 
@@ -86,20 +84,20 @@ def test_what_is_wrong_is_refused_before_anything_is_done(app: App, table: JobTa
 def test_in_the_callers_transaction(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O4, E2
     ids, [hold] = table.add(3), table.running()
     with Session(engine) as session:
-        assert app.records.cancel(state="pending", connection=session) == Done(3, 0)
-        assert app.records.cancel(hold.id, connection=session, by="ada") is State.RUNNING
+        assert app.jobs.cancel(state="pending", connection=session) == BulkResult(3, 0)
+        assert app.jobs.cancel(hold.id, connection=session, by="ada") is State.RUNNING
         with pytest.raises(InvalidState, match="cancelled"):
-            app.records.cancel(ids[0], connection=session)
+            app.jobs.cancel(ids[0], connection=session)
         session.rollback()
     assert (table.states(ids), table.cancels(), app.audit.list().items) == (["pending"] * 3, {}, [])
     with Session(engine) as session, session.begin():
         own = post.using(session, key="k").enqueue()
-        assert app.records.cancel(own.id, connection=session) is State.CANCELLED
-        assert app.records.cancel(hold.id, connection=session, by="bjørn 漢") is State.RUNNING
+        assert app.jobs.cancel(own.id, connection=session) is State.CANCELLED
+        assert app.jobs.cancel(hold.id, connection=session, by="bjørn 漢") is State.RUNNING
         with session.begin_nested() as inner:
-            assert app.records.cancel(ids[0], connection=session) is State.CANCELLED
+            assert app.jobs.cancel(ids[0], connection=session) is State.CANCELLED
             inner.rollback()
-        assert app.records.cancel(ids[1], connection=session) is State.CANCELLED
+        assert app.jobs.cancel(ids[1], connection=session) is State.CANCELLED
     assert table.states([own.id, *ids]) == ["cancelled", "pending", "cancelled", "pending"]
     assert table.cancels() == {hold.id: "bjørn 漢"}
     finished = table.row(ids[1]).finished_at
@@ -113,7 +111,7 @@ def test_a_key_that_it_frees_is_free_in_the_same_transaction(
         old = post.using(key=how).enqueue()
         with Session(engine) as session, session.begin() as transaction:
             savepoint = session.begin_nested() if how == "takes it back" else None
-            app.records.cancel(old.id, connection=session)
+            app.jobs.cancel(old.id, connection=session)
             if savepoint is not None:
                 savepoint.rollback()
             new = post.using(session, key=how).enqueue()
@@ -130,7 +128,7 @@ async def test_a_key_that_it_frees_in_an_async_transaction(app: App, table: JobT
     try:
         old = await post.using(key="k").aenqueue()
         async with async_engine() as engine, engine.begin() as connection:
-            await app.records.acancel(old.id, connection=connection)
+            await app.jobs.acancel(old.id, connection=connection)
             new = await post.using(connection, key="k").aenqueue()
             assert new.created
     finally:
@@ -150,17 +148,17 @@ def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable,
         table.change(ended, state="succeeded", finished_at=now)
         table.change(replayed, state="pending")
         table.change(gone, state="running", lease_expires_at=now + timedelta(minutes=1), token="t")
-        assert app.records.cancel(claimed, connection=session) is State.RUNNING
-        assert app.records.cancel(replayed, connection=session) is State.CANCELLED
+        assert app.jobs.cancel(claimed, connection=session) is State.RUNNING
+        assert app.jobs.cancel(replayed, connection=session) is State.CANCELLED
         with pytest.raises(InvalidState, match="succeeded"):
-            app.records.cancel(ended, connection=session)
+            app.jobs.cancel(ended, connection=session)
         with table.db.engine().connect() as other:  # what is in work is not locked
             other.exec_driver_sql("SET innodb_lock_wait_timeout = 1")
             other.execute(schema.job.update().where(schema.job.c.id == claimed).values(headers="{}"))
             for _ in range(2):  # nor do cancels of others wait
-                assert app.records.cancel(gone) is State.RUNNING
+                assert app.jobs.cancel(gone) is State.RUNNING
         late = post.using(detached=True).enqueue()
-        assert app.records.cancel(late.id, connection=session) is State.CANCELLED
+        assert app.jobs.cancel(late.id, connection=session) is State.CANCELLED
     assert table.states([claimed, ended, replayed, late.id]) == ["running", "succeeded", "cancelled", "cancelled"]
 
 
@@ -171,23 +169,23 @@ def test_a_replay_takes_a_cancel_back_that_its_snapshot_does_not_show(
     # contract: O4, O2
     [hold] = table.running()
     with Session(engine) as other_session, Session(engine) as session, session.begin():
-        app.records.cancel(hold.id, connection=other_session)
+        app.jobs.cancel(hold.id, connection=other_session)
         table.change(hold.id, state="dead", lease_expires_at=None)
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         other_session.commit()
-        assert app.records.replay(state="dead", connection=session, dry_run=True) == Done(1, 0, unknown=1)
+        assert app.jobs.replay(state="dead", connection=session, dry_run=True) == BulkResult(1, 0, unknown=1)
         assert table.cancels() == {hold.id: None}
-        assert app.records.replay(hold.id, connection=session) == Done(1, 0, unknown=1)
+        assert app.jobs.replay(hold.id, connection=session) == BulkResult(1, 0, unknown=1)
         [other] = table.running()
-        assert app.records.cancel(other.id) is State.RUNNING  # it keeps others' cancels from nothing
+        assert app.jobs.cancel(other.id) is State.RUNNING  # it keeps others' cancels from nothing
     assert (table.states([hold.id]), table.cancels()) == (["pending"], {other.id: None})
 
 
 def test_on_a_connection_in_autocommit_mode(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O4, E2
     [id_], [hold] = table.add(), table.running()
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        assert app.records.cancel(id_, connection=connection) is State.CANCELLED
-        assert app.records.cancel(hold.id, connection=connection) is State.RUNNING
+        assert app.jobs.cancel(id_, connection=connection) is State.CANCELLED
+        assert app.jobs.cancel(hold.id, connection=connection) is State.RUNNING
     assert (table.states([id_]), table.cancels()) == (["cancelled"], {hold.id: None})
 
 
@@ -196,15 +194,15 @@ async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) ->
     try:
         async with async_engine() as engine:
             async with engine.connect() as connection:
-                assert await app.records.acancel(state="pending", connection=connection) == Done(3, 0)
-                assert await app.records.acancel(hold.id, connection=connection) is State.RUNNING
+                assert await app.jobs.acancel(state="pending", connection=connection) == BulkResult(3, 0)
+                assert await app.jobs.acancel(hold.id, connection=connection) is State.RUNNING
                 await connection.rollback()
             async with engine.begin() as connection:
-                assert await app.records.acancel(ids[0], connection=connection) is State.CANCELLED
-        assert await app.records.acancel(ids[1]) is State.CANCELLED
-        assert await app.records.acancel(state="running", dry_run=True) == Done(1, 0)
+                assert await app.jobs.acancel(ids[0], connection=connection) is State.CANCELLED
+        assert await app.jobs.acancel(ids[1]) is State.CANCELLED
+        assert await app.jobs.acancel(state="running", dry_run=True) == BulkResult(1, 0)
         with pytest.raises(NotFound):
-            await app.records.acancel(10_000)
+            await app.jobs.acancel(10_000)
     finally:
         await app.aclose()
     assert (table.states(ids), table.cancels()) == (["cancelled", "cancelled", "pending"], {})
@@ -214,7 +212,7 @@ def test_another_database_is_refused(app: App, table: JobTable) -> None:  # cont
     [id_] = table.add()
     other = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
     with other.connect() as connection, pytest.raises((WrongDatabase, NotMigrated)):
-        app.records.cancel(id_, connection=connection)
+        app.jobs.cancel(id_, connection=connection)
     other.dispose()
     assert table.states([id_]) == ["pending"]
 
@@ -228,10 +226,10 @@ def test_it_waits_for_another_cancel_of_the_same_record_only_and_not_for_ever(
     app.close()  # connections with the shorter bound
     first, second = table.running(2)
     with Session(engine) as session, session.begin():
-        app.records.cancel(first.id, connection=session)
+        app.jobs.cancel(first.id, connection=session)
         with pytest.raises(EnqueueBusy, match="another transaction"):
-            app.records.cancel(first.id)
-        assert app.records.cancel(second.id) is State.RUNNING
+            app.jobs.cancel(first.id)
+        assert app.jobs.cancel(second.id) is State.RUNNING
     assert list(table.cancels()) == [first.id, second.id]
 
 
@@ -244,17 +242,17 @@ def test_a_file_that_somebody_writes_to_is_busy_and_said_to_be(app: App, table: 
     with Blocker(database) as blocker:
         blocker.begin()
         with pytest.raises(EnqueueBusy, match="another transaction"):
-            app.records.cancel(hold.id)
-    assert app.records.cancel(hold.id) is State.RUNNING
+            app.jobs.cancel(hold.id)
+    assert app.jobs.cancel(hold.id) is State.RUNNING
 
 
 def test_the_audit_table_tells_of_it_once_a_deed(app: App, table: JobTable) -> None:  # contract: O4, O6
     table.add(250, queue="a")
     [hold] = table.running()
-    app.records.cancel(hold.id, by="ada")
-    app.records.cancel(queue="a")
+    app.jobs.cancel(hold.id, by="ada")
+    app.jobs.cancel(queue="a")
     with pytest.raises(NotFound):
-        app.records.cancel(10_000)
+        app.jobs.cancel(10_000)
     told = [(item.action, dict(item.detail), item.count, item.by) for item in app.audit.list().items]
     assert told == [("cancel", {"queue": "a"}, 250, None), ("cancel", {"id": hold.id}, 1, "ada")]
 
@@ -266,10 +264,10 @@ def test_explain_tells_who_asked_and_when(app: App, table: JobTable) -> None:  #
     [hold], [lost] = table.running(), table.running(lease=timedelta(seconds=-1))
     [back] = table.add()
     for id_ in (hold.id, lost.id):
-        app.records.cancel(id_, by="ada")
+        app.jobs.cancel(id_, by="ada")
     with table.db.engine().connect() as connection:
         table.db.dialect.note_cancels(connection, table.db, [back], None)
-    found = {id_: app.records.explain(id_) for id_ in (hold.id, lost.id, back)}
+    found = {id_: app.jobs.explain(id_) for id_ in (hold.id, lost.id, back)}
     assert [one.reason for one in found.values()] == ["held", "lease_expired", "cancel_asked"]
     for one in found.values():
         assert abs(table.now() - one.facts["cancel_asked_at"]) < timedelta(minutes=1)  # pyright: ignore[reportOperatorIssue]
@@ -278,13 +276,13 @@ def test_explain_tells_who_asked_and_when(app: App, table: JobTable) -> None:  #
     assert found[lost.id].facts["next"] == "cancelled"
     assert "somebody asked at 20" in found[back].sentence
     table.db.run(apply_cancels)
-    assert app.records.explain(back).reason == "cancelled"
+    assert app.jobs.explain(back).reason == "cancelled"
 
 
 PROGRAM = """
 import os
-from rowlock import App, Jobs
-jobs = Jobs()
+from rowlock import App, JobGroup
+jobs = JobGroup()
 @jobs.job(name="post", max_attempts=3, timeout=5)
 def post() -> None: ...
 app = App(os.environ["ROWLOCK_TEST_URL"], include=[jobs])
@@ -300,25 +298,25 @@ def cli(
     (tmp_path / "program.py").write_text(PROGRAM)
     monkeypatch.setenv("ROWLOCK_APP", "program:app")
     with commands(capsys, tmp_path) as run:
-        yield lambda *arguments: run("records", "cancel", *arguments)
+        yield lambda *arguments: run("jobs", "cancel", *arguments)
 
 
 def test_the_command(cli: Callable[..., Result], table: JobTable) -> None:  # contract: O4
     ids, [hold], [ended] = table.add(4, queue="a"), table.running(), table.add(state="dead", finished_at=table.now())
-    assert cli(str(ids[0]), "--dry-run").out == f"record {ids[0]} would be cancelled\n"
-    assert cli(str(ids[0])).out == f"record {ids[0]} is cancelled\n"
+    assert cli(str(ids[0]), "--dry-run").out == f"job {ids[0]} would be cancelled\n"
+    assert cli(str(ids[0])).out == f"job {ids[0]} is cancelled\n"
     assert "worker is asked to stop it" in cli(str(hold.id), "--by", "ada").out
     assert cli(str(hold.id), "--json").json == {"id": hold.id, "state": "running", "dry_run": False}
     assert "it is dead" in cli(str(ended)).sentence
     assert "neither an ID nor a filter" in cli("--yes").sentence
     assert "an ID and filters" in cli(str(hold.id), "--queue", "a").sentence
-    assert "3 records would be cancelled" in cli("--queue", "a", "--dry-run").out
+    assert "3 jobs would be cancelled" in cli("--queue", "a", "--dry-run").out
     assert "give --yes" in cli("--queue", "a").sentence
     assert cli("--queue", "a", "--limit", "1", "--yes", "--json").json == {
         "count": 1,
         "conflicts": 0,
         "dry_run": False,
     }
-    assert "2 records cancelled" in cli("--state", "pending", "--queue", "a", "--yes").out
+    assert "2 jobs cancelled" in cli("--state", "pending", "--queue", "a", "--yes").out
     assert table.states(ids) == ["cancelled"] * 4
     assert table.cancels() == {hold.id: "ada"}

@@ -44,7 +44,7 @@ def test_a_record_that_is_cancelled_while_it_runs(opened: Opened, is_async: bool
     seen: list[tuple[bool, StopReason | None]] = []
 
     async def task(ctx: Context) -> None:
-        t.records.cancel(ctx.id)
+        t.jobs.cancel(ctx.id)
         t.advance(seconds=1)
         try:
             await asyncio.sleep(0)
@@ -54,7 +54,7 @@ def test_a_record_that_is_cancelled_while_it_runs(opened: Opened, is_async: bool
                 raise
 
     def thread(ctx: Context) -> None:
-        t.records.cancel(ctx.id)
+        t.jobs.cancel(ctx.id)
         assert not ctx.stopping
         t.advance(seconds=1)
         seen.append((ctx.stopping, ctx.stop_reason))
@@ -65,10 +65,10 @@ def test_a_record_that_is_cancelled_while_it_runs(opened: Opened, is_async: bool
     with opened(app) as t:
         done = job.using(key="k").enqueue()
         assert t.drain() == 1
-        record = t.records.get(done.id)
+        record = t.jobs.get(done.id)
         assert t.failures == []
         other = job.using(key="k", delay=60).enqueue()
-        assert t.records.cancel(other.id) == "cancelled"
+        assert t.jobs.cancel(other.id) == "cancelled"
         t.advance(minutes=2)
         assert t.drain() == 0
     assert seen == [(True, StopReason.CANCELLED)]
@@ -81,12 +81,12 @@ def test_a_handler_that_cancels_its_own_record_and_fails_is_not_tried_again(open
 
     @app.job(max_attempts=3, timeout=60, name="job")
     def job(ctx: Context) -> None:
-        t.records.cancel(ctx.id)
+        t.jobs.cancel(ctx.id)
         raise ValueError
 
     with opened(app) as t:
         done = job.enqueue()
         assert t.drain() == 1
-        assert t.records.get(done.id).state == "cancelled"
+        assert t.jobs.get(done.id).state == "cancelled"
         t.advance(hours=1)
         assert t.drain() == 0

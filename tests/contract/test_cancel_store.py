@@ -9,31 +9,33 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Done, InvalidState, NotFound, State
-from rowlock.model.settlement import Category, Settlement
+from rowlock import State
+from rowlock.errors import InvalidState, NotFound
+from rowlock.model.settlement import ErrorCategory, Settlement
 from rowlock.store import operation, schema
 from rowlock.store.admin.cancel import cancel_all, cancel_one
 from rowlock.store.admin.records import Filter
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import SettleResult
+from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import LEASE_MS, JobTable
 
 LEASE = timedelta(milliseconds=LEASE_MS)
 UNFINISHED = [
     pytest.param(State.PENDING, "retry", {"delay_ms": 0}, id="retry"),
-    pytest.param(State.PENDING, "failed", {"delay_ms": 5_000, "category": Category.FAILED}, id="failed"),
+    pytest.param(State.PENDING, "failed", {"delay_ms": 5_000, "category": ErrorCategory.FAILED}, id="failed"),
     pytest.param(State.PENDING, "snooze", {"delay_ms": 5_000, "refund": True}, id="snooze"),
-    pytest.param(State.PENDING, "returned", {"refund": True, "handed_back": True}, id="handed back"),
-    pytest.param(State.DEAD, "failed", {"category": Category.FAILED}, id="the last failure"),
-    pytest.param(State.DEAD, "timed_out", {"category": Category.TIMED_OUT}, id="the last timeout"),
-    pytest.param(State.BLOCKED, "blocked", {"category": Category.CORRUPT_PAYLOAD, "refund": True}, id="blocked"),
+    pytest.param(State.PENDING, "interrupted", {"refund": True, "handed_back": True}, id="handed back"),
+    pytest.param(State.DEAD, "failed", {"category": ErrorCategory.FAILED}, id="the last failure"),
+    pytest.param(State.DEAD, "timed_out", {"category": ErrorCategory.TIMED_OUT}, id="the last timeout"),
+    pytest.param(State.BLOCKED, "blocked", {"category": ErrorCategory.CORRUPT_PAYLOAD, "refund": True}, id="blocked"),
 ]
 COMPLETE = [
-    pytest.param(State.SUCCEEDED, "ack", {}, id="ack"),
+    pytest.param(State.SUCCEEDED, "succeeded", {}, id="succeeded"),
     pytest.param(State.SUCCEEDED, "drop", {}, id="drop"),
-    pytest.param(State.DEAD, "dead", {"category": Category.REJECTED, "summary": "no"}, id="dead"),
+    pytest.param(State.DEAD, "dead", {"category": ErrorCategory.REJECTED, "summary": "no"}, id="dead"),
 ]
 
 
@@ -83,7 +85,7 @@ def test_what_ended_can_not_be_cancelled(jobs: JobTable, state: str) -> None:
     [id_] = jobs.add(state=state, finished_at=jobs.now())
     before = jobs.row(id_)
     for dry_run in (False, True):
-        with pytest.raises(InvalidState, match=f"record {id_} .* it is {state}"):
+        with pytest.raises(InvalidState, match=f"job {id_} .* it is {state}"):
             cancel(jobs, id_, dry_run=dry_run)
     assert (jobs.row(id_), jobs.cancels()) == (before, {})
 
@@ -101,7 +103,7 @@ def test_a_dry_run_changes_nothing(jobs: JobTable) -> None:
     before = jobs.rows()
     assert cancel(jobs, id_, dry_run=True) is State.CANCELLED
     assert cancel(jobs, hold.id, dry_run=True) is State.RUNNING
-    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(), dry_run=True)) == Done(2, 0)
+    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(), dry_run=True)) == BulkResult(2, 0)
     assert (jobs.rows(), jobs.cancels()) == (before, {})
 
 
@@ -110,11 +112,11 @@ def test_by_filter_all_that_wait_or_run(jobs: JobTable) -> None:
     ids = jobs.add(450, queue="a")
     holds = jobs.running(3, queue="a")
     left = [*jobs.add(queue="b"), *jobs.add(queue="a", state="succeeded", finished_at=jobs.now())]
-    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(queue="a"))) == Done(453, 0)
+    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(queue="a"))) == BulkResult(453, 0)
     assert {row.state for row in jobs.rows(ids)} == {"cancelled"}
     assert list(jobs.cancels()) == [hold.id for hold in holds]
     assert [row.state for row in jobs.rows(left)] == ["pending", "succeeded"]
-    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(queue="a", state=State.PENDING))) == Done(0, 0)
+    assert operation.run(jobs.db, cancel_all(jobs.db, Filter(queue="a", state=State.PENDING))) == BulkResult(0, 0)
 
 
 # --- settling ---------------------------------------------------------------------------------------------------------
@@ -164,7 +166,7 @@ def test_an_attempt_without_its_hold_cancels_nothing(jobs: JobTable) -> None:
     # contract: L1, O4; case: C03
     [hold] = jobs.running(lease=LEASE)
     cancel(jobs, hold.id)
-    late = Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=Category.CANCELLED)
+    late = Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
     failed = Settlement(hold.id, "another", State.PENDING, "failed", delay_ms=0)
     assert jobs.db.run(settle, [failed]) == [SettleResult.LOST]
     jobs.clock.move(milliseconds=LEASE_MS)
@@ -188,7 +190,7 @@ def test_a_record_whose_worker_died_becomes_cancelled(jobs: JobTable) -> None:
     assert row.finished_at == jobs.now()
     assert [record.id for record in jobs.rescue()] == [other.id]
     assert jobs.cancels() == {}
-    mine = Settlement(hold.id, hold.token, State.SUCCEEDED, "ack")
+    mine = Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded")
     assert jobs.db.run(settle, [mine], repeated=True) == [SettleResult.LOST]
 
 
@@ -220,7 +222,7 @@ def test_cancels_are_carried_out_in_bounded_pages_that_nothing_hides(jobs: JobTa
     # contract: O4, L7
     held = [hold.id for hold in jobs.running(250)]
     lost = [hold.id for hold in jobs.running(250, lease=timedelta(seconds=1))]
-    assert operation.run(jobs.db, cancel_all(jobs.db, Filter())) == Done(500, 0)
+    assert operation.run(jobs.db, cancel_all(jobs.db, Filter())) == BulkResult(500, 0)
     jobs.clock.move(seconds=1)
     found: list[int] = []
     after: int | None = 0

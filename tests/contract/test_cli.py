@@ -34,7 +34,7 @@ Cli = Callable[..., Result]
 PROGRAM = """
 import os
 from dataclasses import dataclass
-from rowlock import App, Dead, Jobs, SafeError
+from rowlock import App, Dead, JobGroup, SafeError
 
 app = App(os.environ["NEWS_URL"])
 
@@ -161,7 +161,7 @@ def test_records_are_listed_by_every_filter_newest_first_and_paged(cli: Cli, new
     other = news.mail.enqueue(news.Publish(4)).id
 
     def ids(*arguments: str) -> list[int]:
-        listed = cli("records", "list", "--json", *arguments)
+        listed = cli("jobs", "list", "--json", *arguments)
         assert listed.code == 0, listed
         return [record["id"] for record in listed.json["items"]]
 
@@ -172,20 +172,20 @@ def test_records_are_listed_by_every_filter_newest_first_and_paged(cli: Cli, new
     assert ids("--older-than", "1h") == []
     assert ids("--older-than", "0s") == [other, future, first]
     assert ids("--category", "failed") == []
-    page = cli("records", "list", "--json", "--limit", "2").json
+    page = cli("jobs", "list", "--json", "--limit", "2").json
     assert page["next"] == future
     assert ids("--after", str(page["next"])) == [first]
 
-    text = cli("records", "list", "--limit", "2")
+    text = cli("jobs", "list", "--limit", "2")
     assert [line.split()[0] for line in text.out.splitlines()] == ["id", str(other), str(future)]
     assert f"--after {future}" in text.err
-    assert "\x1b" not in cli("records", "list").out
+    assert "\x1b" not in cli("jobs", "list").out
 
 
 def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: Any, engine: sa.Engine) -> None:
     # contract: O1, S6
     id = str(news.publish.using(key="k", headers={"trace": "1"}).enqueue(news.Publish(2)).id)
-    shown = cli("records", "show", id, "--json").json
+    shown = cli("jobs", "show", id, "--json").json
     assert shown["job"] == "news.publish"
     assert shown["headers"] == {"trace": "1"}
     assert (shown["state"], shown["attempt"], shown["max_attempts"], shown["timeout_ms"]) == ("pending", 0, 3, 5000)
@@ -193,14 +193,14 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
     assert "payload" not in shown
     assert "token" not in shown
     for arguments in ([], ["--json"]):
-        assert "S3CR3T" not in cli("records", "show", id, *arguments).out
-        assert "S3CR3T" in cli("records", "show", id, "--payload", *arguments).out
-    assert json.loads(cli("records", "show", id, "--payload", "--json").json["payload"])["input"]["article"] == 2
-    assert "no record has the id 999" in cli("records", "show", "999").sentence
+        assert "S3CR3T" not in cli("jobs", "show", id, *arguments).out
+        assert "S3CR3T" in cli("jobs", "show", id, "--payload", *arguments).out
+    assert json.loads(cli("jobs", "show", id, "--payload", "--json").json["payload"])["input"]["article"] == 2
+    assert "no job has the id 999" in cli("jobs", "show", "999").sentence
 
     with engine.begin() as connection:
         connection.execute(sa.text("UPDATE rowlock_job SET payload = '{\"x' , headers = '{'"))
-    damaged = cli("records", "show", id, "--payload", "--json").json
+    damaged = cli("jobs", "show", id, "--payload", "--json").json
     assert (damaged["payload"], damaged["headers"]) == ('{"x', "{")
 
 
@@ -209,13 +209,13 @@ def test_counts_keep_due_and_future_apart(cli: Cli, news: Any) -> None:
     news.publish.enqueue_many([news.Publish(n) for n in range(3)])
     news.publish.using(delay=timedelta(days=1)).enqueue(news.Publish(3))
     news.mail.enqueue(news.Publish(4))
-    found = cli("records", "counts", "--json").json
+    found = cli("jobs", "counts", "--json").json
     assert all(count.pop("oldest").endswith("Z") for count in found)
     assert found == [
         {"queue": "default", "state": "pending", "count": 4, "future": 1, "estimated": False, "due": 3},
         {"queue": "mail", "state": "pending", "count": 1, "future": 0, "estimated": False, "due": 1},
     ]
-    assert [line.split() for line in cli("records", "counts").out.splitlines()[1:]] == [
+    assert [line.split() for line in cli("jobs", "counts").out.splitlines()[1:]] == [
         ["default", "pending", "4", "3", "1"],
         ["mail", "pending", "1", "1", "0"],
     ]
@@ -226,7 +226,7 @@ def test_counts_keep_due_and_future_apart(cli: Cli, news: Any) -> None:
     [(["list", "--older-than", "soon"], "--older-than is 'soon'"), (["list", "--database", "x"], "no database 'x' is")],
 )
 def test_a_wrong_filter_is_one_sentence(cli: Cli, news: Any, arguments: list[str], says: str) -> None:
-    assert says in cli("records", *arguments).sentence
+    assert says in cli("jobs", *arguments).sentence
 
 
 # --- running -------------------------------------------------------------------------------------------------
@@ -241,17 +241,17 @@ def test_run_works_and_drains_and_shows_no_secret(
     worker.wait_for("ready: queues=default,mail\n")
 
     def states() -> list[str]:
-        return [str(news.app.records.get(id).state) for id in ids]
+        return [str(news.app.jobs.get(id).state) for id in ids]
 
     wait_until(lambda: states() == ["succeeded", "pending", "succeeded", "dead"], BOUND, lambda: f"{states()}")
     assert worker.end() == 0
     assert "S3CR3T" not in worker.said
-    assert f"record {ids[1]}" in worker.said
+    assert f"job {ids[1]}" in worker.said
     for line in worker.said.splitlines():
         traceback = line.startswith(("Traceback ", "  ")) or line == "ValueError: no such article"
         assert traceback or re.match(r"ready: |\d{4}-\d\d-\d\dT\S+Z [A-Z]+ \S+: ", line), line
     assert "\nValueError: no such article\n" in worker.said
-    dead = cli("records", "list", "--state", "dead", "--json").json["items"]
+    dead = cli("jobs", "list", "--state", "dead", "--json").json["items"]
     assert [(record["id"], record["error_category"], record["error_summary"]) for record in dead] == [
         (ids[3], "rejected", "no such article")
     ]
@@ -262,9 +262,9 @@ def test_run_serves_the_queues_that_it_is_told_to(news: Any, run: Callable[..., 
     left, done = news.publish.enqueue(news.Publish(2)).id, news.mail.enqueue(news.Publish(2)).id
     worker = run(database.url, "--queue", "mail", "--no-uvloop")
     worker.wait_for("ready: queues=mail\n")
-    wait_until(lambda: news.app.records.get(done).state == "succeeded")
+    wait_until(lambda: news.app.jobs.get(done).state == "succeeded")
     assert worker.end() == 0
-    assert news.app.records.get(left).state == "pending"
+    assert news.app.jobs.get(left).state == "pending"
 
 
 # --- no database, or not as it should be ---------------------------------------------------------------------
@@ -278,7 +278,7 @@ def nowhere(database: Database, folder: Path) -> str:
     return plain(url)
 
 
-EVERY = [["migrate"], ["migrate", "--check"], ["records", "list"], ["records", "show", "1"], ["records", "counts"]]
+EVERY = [["migrate"], ["migrate", "--check"], ["jobs", "list"], ["jobs", "show", "1"], ["jobs", "counts"]]
 
 
 @pytest.mark.parametrize("command", EVERY, ids=" ".join)
@@ -359,7 +359,7 @@ def test_a_wrong_login_is_refused_at_once_although_run_may_wait(
     assert failed.said.count("\n") == 1
     assert "S3CR3T" not in failed.said
     monkeypatch.setenv("NEWS_URL", url)
-    assert "look" in cli("records", "counts").sentence
+    assert "look" in cli("jobs", "counts").sentence
 
 
 def test_run_refuses_tables_that_it_may_not_make_or_use(
@@ -392,14 +392,16 @@ def test_what_a_deploy_leaves_behind_is_told_at_once(cli: Cli, folder: Path, dat
     store = before.databases["default"]
     with store.engine().connect() as connection:
         connection.execute(schema.job.update().where(schema.job.c.id == dead.id).values(state="dead", attempt=3))
-    store.run(known_jobs.announce, {JobVersion("news.publish", publish.parameters.fingerprint)})  # by a worker just now
+    store.run(
+        known_jobs.announce, {JobVersion("news.publish", publish._parameters.fingerprint)}
+    )  # by a worker just now
     before.close()
 
     found = cli("migrate", "--check")
     assert found.code == 1
-    assert "2 pending records of job 'news.publish' can't run here" in found.out
+    assert "2 pending jobs named 'news.publish' can't run here" in found.out
     assert "accepts=" in found.out
-    assert cli("records", "explain", str(waiting.id), "--json").json["reason"] == "no_program"
-    assert "with another input" in cli("records", "explain", str(later.id)).out
-    assert cli("records", "replay", "--state", "dead", "--dry-run", "--json").json["unknown"] == 1
-    assert "doesn't know the job or the input of 1 of them" in cli("records", "replay", str(dead.id)).out
+    assert cli("jobs", "explain", str(waiting.id), "--json").json["reason"] == "no_program"
+    assert "with another signature" in cli("jobs", "explain", str(later.id)).out
+    assert cli("jobs", "replay", "--state", "dead", "--dry-run", "--json").json["unknown"] == 1
+    assert "doesn't know the name or signature of 1 of them" in cli("jobs", "replay", str(dead.id)).out

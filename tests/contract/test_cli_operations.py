@@ -13,7 +13,7 @@ from rowlock import App, Batch, BatchEnded
 from rowlock.model.limits import read_limit
 from rowlock.model.outcomes import Result as Returned
 from rowlock.model.progress import Progress
-from rowlock.model.settlement import Category, Settlement, State
+from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.admin.limits import declare
 from rowlock.store.batches import add
 from rowlock.store.jobs.callbacks import begin, end_batches
@@ -73,7 +73,7 @@ def test_a_confirmation_covers_only_the_jobs_that_it_counted(
     table.add(3)
     monkeypatch.setattr("sys.stdin", Terminal())
     monkeypatch.setattr("typer.confirm", lambda *_, **__: table.add(2))
-    cli("records", "cancel", "--state", "pending")
+    cli("jobs", "cancel", "--state", "pending")
     assert table.states() == ["cancelled"] * 3 + ["pending"] * 2
 
 
@@ -87,21 +87,21 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
         rows = table.rows(ids)
         return rows == [] or {row.state for row in rows} == {"pending"}
 
-    records = ("records", command)
-    assert cli(*records, "--queue", "a", "--dry-run").out == f"3 records would be {done}\n"
+    records = ("jobs", command)
+    assert cli(*records, "--queue", "a", "--dry-run").out == f"3 jobs would be {done}\n"
     assert not gone(first)
     assert "give --yes, or --dry-run" in cli(*records, "--queue", "a").sentence
     assert not gone(first)
-    assert cli(*records, "--queue", "a", "--limit", "1", "--yes").out == f"1 record {done}\n"
+    assert cli(*records, "--queue", "a", "--limit", "1", "--yes").out == f"1 job {done}\n"
     assert gone(first[:1])
     assert not gone(first[1:])
     result = cli(*records, "--state", "dead", "--job", "a", "--older-than", "0s", "--queue", "a", "-y", "--by", "ann",
                  "--json")  # fmt: skip
     assert result.json == {"count": 2, "conflicts": 0, "dry_run": False}
     assert gone(first)
-    assert cli(*records, str(rest[0])).out == f"1 record {done}\n"  # one that is named is not asked about
+    assert cli(*records, str(rest[0])).out == f"1 job {done}\n"  # one that is named is not asked about
     assert "it is running, not dead or blocked" in cli(*records, str(running)).sentence
-    assert "no record has the id 9999" in cli(*records, "9999").sentence
+    assert "no job has the id 9999" in cli(*records, "9999").sentence
     for wrong in ((), ("1", "--queue", "a"), ("1", "--limit", "3"), ("--older-than", "soon", "-y")):
         assert cli(*records, *wrong).sentence
     assert "only dead or blocked ones" in cli(*records, "--state", "pending").sentence
@@ -114,28 +114,28 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
 
 @pytest.mark.parametrize("command", ["replay", "purge", "release", "cancel"])
 def test_nothing_to_do_is_no_question(cli: Cli, table: JobTable, command: str) -> None:  # contract: O2, O3, O4
-    said = cli("records", command, "--job", "a")
+    said = cli("jobs", command, "--job", "a")
     assert said.code == 0
-    assert said.out.startswith("0 records ")
-    assert cli("records", command, "--job", "a", "--json").json == {"count": 0, "conflicts": 0, "dry_run": False}
+    assert said.out.startswith("0 jobs ")
+    assert cli("jobs", command, "--job", "a", "--json").json == {"count": 0, "conflicts": 0, "dry_run": False}
 
 
 @pytest.mark.parametrize("command", ["replay", "purge", "release", "cancel"])
 def test_the_id_and_the_application_stand_side_by_side(
     cli: Cli, table: JobTable, folder_without: None, command: str
 ) -> None:  # contract: O2, Z1
-    assert cli("records", command, "news:app", "--job", "a").out.startswith("0 records ")
-    assert "no record has the id 77" in cli("records", command, "77", "news:app").sentence
+    assert cli("jobs", command, "news:app", "--job", "a").out.startswith("0 jobs ")
+    assert "no job has the id 77" in cli("jobs", command, "77", "news:app").sentence
     for wrong in ("0", "-", "news", "9" * 30):
-        assert "neither a record's ID" in cli("records", command, wrong, "news:app").sentence
+        assert "neither a job's ID" in cli("jobs", command, wrong, "news:app").sentence
 
 
 def test_what_is_named_stands_before_the_application(
     cli: Cli, table: JobTable, folder_without: None
 ) -> None:  # contract: H4, O5
     [id_] = table.dead(job="a")
-    assert cli("records", "show", str(id_), "news:app").code == 0
-    assert "is dead" in cli("records", "explain", str(id_), "news:app").out
+    assert cli("jobs", "show", str(id_), "news:app").code == 0
+    assert "is dead" in cli("jobs", "explain", str(id_), "news:app").out
     assert cli("queues", "pause", "mail", "news:app").out == "queue 'mail' is paused\n"
     assert cli("queues", "resume", "mail", "news:app").out == (
         "queue 'mail' is resumed, and workers claim from it again\n"
@@ -147,20 +147,20 @@ def test_what_is_named_stands_before_the_application(
 def test_a_conflict_is_told(cli: Cli, table: JobTable) -> None:  # contract: O2
     [old] = table.dead(key="k")
     [holder] = table.add(key="k")
-    assert cli("records", "replay", "--state", "dead", "--yes").out == (
-        "0 records replayed; 1 stay as they are, because other records that are pending or running have their keys\n"
+    assert cli("jobs", "replay", "--state", "dead", "--yes").out == (
+        "0 jobs replayed; 1 stay as they are, because other jobs that are pending or running have their keys\n"
     )
-    assert f"record {holder}" in cli("records", "replay", str(old)).sentence
+    assert f"job {holder}" in cli("jobs", "replay", str(old)).sentence
 
 
 def test_who_sits_before_a_terminal_is_asked(cli: Cli, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: O2
     table.dead(2)
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
-    assert cli("records", "purge", "--state", "dead").code == 1
+    assert cli("jobs", "purge", "--state", "dead").code == 1
     assert len(table.rows()) == 2
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
-    assert "2 records purged" in cli("records", "purge", "--state", "dead").out
+    assert "2 jobs purged" in cli("jobs", "purge", "--state", "dead").out
     assert table.rows() == []
 
 
@@ -204,14 +204,14 @@ def test_the_pause_of_a_name_that_no_queue_has_is_done_and_doubted(cli: Cli, tab
 def test_a_filter_with_the_name_of_no_job_is_doubted(cli: Cli, table: JobTable) -> None:  # contract: O2, Z1
     table.dead(job="theirs")
     for command in (("list",), ("replay", "--state", "dead"), ("cancel",)):
-        assert "this application has no job 'mial'; did you mean mail?" in cli("records", *command, "--job", "mial").err
-        assert cli("records", *command, "--job", "mail").err == ""
-    assert cli("records", "list", "--job", "theirs").err == ""
+        assert "this application has no job 'mial'; did you mean mail?" in cli("jobs", *command, "--job", "mial").err
+        assert cli("jobs", *command, "--job", "mail").err == ""
+    assert cli("jobs", "list", "--job", "theirs").err == ""
 
 
 def test_the_audit_is_filtered_and_paged(cli: Cli, table: JobTable) -> None:  # contract: O6
     for id_ in table.dead(3):
-        cli("records", "purge", str(id_), "--by", "ann")
+        cli("jobs", "purge", str(id_), "--by", "ann")
     cli("queues", "pause", "mail", "--by", "bob")
     page = cli("audit", "--action", "purge", "--limit", "2")
     assert len(page.out.splitlines()) == 3
@@ -225,17 +225,17 @@ def test_show_answers_why_it_failed(cli: Cli, table: JobTable) -> None:
     # contract: S6, S8, H4; case: U9, U12
     [hold] = table.running(claimed_by="host:1", max_attempts=1)
     failure = {
-        "category": Category.FAILED,
+        "category": ErrorCategory.FAILED,
         "error_class": "shop.NoPrice",
         "place": "shop/pay.py:7 price <- shop/job.py:3 pay",
     }
     table.db.run(settle, [Settlement(hold.id, hold.token, State.DEAD, "failed", **failure)])  # type: ignore[arg-type]
-    assert "shop.NoPrice at shop/pay.py:7 price\n" in cli("records", "list").out
-    shown = cli("records", "show", str(hold.id))
-    assert shown.out.startswith(f"record {hold.id} is dead: it died at ")
+    assert "shop.NoPrice at shop/pay.py:7 price\n" in cli("jobs", "list").out
+    shown = cli("jobs", "show", str(hold.id))
+    assert shown.out.startswith(f"job {hold.id} is dead: it died at ")
     assert 'App(errors="full")' in shown.out.splitlines()[0]
     assert "  host:1  failed   shop.NoPrice at shop/pay.py:7 price <- " in shown.out.splitlines()[-1]
-    document = cli("records", "show", str(hold.id), "--json").json
+    document = cli("jobs", "show", str(hold.id), "--json").json
     assert document["explanation"]["reason"] == "dead"
     assert [attempt["worker"] for attempt in document["attempts"]] == ["host:1"]
 
@@ -245,12 +245,12 @@ def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
     [hold] = table.running()
     table.db.run(write, [Report(hold.id, hold.token, Progress(3, 10, "page 3"))])
     result = Returned('{"total": 5}', 60_000_000_000)
-    table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "ack", result=result)])
-    shown = cli("records", "show", str(hold.id)).out
+    table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", result=result)])
+    shown = cli("jobs", "show", str(hold.id)).out
     assert re.search(r"^progress +3 of 10: page 3$", shown, re.MULTILINE)
     assert "total" not in shown  # it can be a secret, like the payload
-    assert '{"total": 5}' in cli("records", "show", str(hold.id), "--payload").out
-    document = cli("records", "show", str(hold.id), "--payload", "--json").json
+    assert '{"total": 5}' in cli("jobs", "show", str(hold.id), "--payload").out
+    document = cli("jobs", "show", str(hold.id), "--payload", "--json").json
     assert (document["result"], document["progress"]["done"]) == ('{"total": 5}', 3)
 
 
@@ -260,16 +260,14 @@ def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> 
     done, dead = table.add(state="succeeded") + table.dead(headers=f'{{"rowlock-batch":"{batch}"}}')
     [left] = table.add()
     table.db.run(add, [(Batch(batch), record) for record in (done, dead, left)])
-    assert re.search(rf"^batch +{batch}$", cli("records", "show", str(dead)).out, re.MULTILINE)
+    assert re.search(rf"^batch +{batch}$", cli("jobs", "show", str(dead)).out, re.MULTILINE)
     shown = cli("batches", "show", str(batch)).out
-    assert (
-        f"batch {batch} is open: 1 record hasn't ended, for example {left}; `rowlock records explain {left}`" in shown
-    )
+    assert f"batch {batch} is open: 1 job hasn't ended, for example {left}; `rowlock jobs explain {left}`" in shown
     table.change(left, state="cancelled")
-    assert f"all records of batch {batch} have ended" in cli("batches", "show", str(batch)).out
+    assert f"all jobs of batch {batch} have ended" in cli("batches", "show", str(batch)).out
     [then] = table.db.run(end_batches).ended
     shown = cli("batches", "show", str(batch))
-    assert f"batch {batch} has ended, and record {then.id} of job 'last' was enqueued" in shown.out
+    assert f"batch {batch} has ended, and job {then.id} ('last') was enqueued" in shown.out
     document = cli("batches", "show", str(batch), "--json").json
     assert [document[name] for name in ("succeeded", "dead", "cancelled", "purged")] == [1, 1, 1, 0]
     assert "no batch has the id 99" in cli("batches", "show", "99").err
@@ -285,18 +283,18 @@ def test_limits(cli: Cli, table: JobTable) -> None:  # contract: F4, O6
         return [re.split(r"  +", line.strip()) for line in cli("limits").out.splitlines()[1:]]
 
     assert shown() == [["mail", "60", "60 s", "the program", "0"], ["partner", "5", "the program", "1"]]
-    assert cli("limits", "set", "partner", "--at-once", "0", "--by", "ann").out == (
+    assert cli("limits", "set", "partner", "--concurrency", "0", "--by", "ann").out == (
         "limit 'partner' is changed, until you reset it\n"
     )
     table.db.run(declare, limits)  # the next deploy
     assert shown()[1] == ["partner", "0", "an operator", "1"]
     assert cli("limits", "reset", "partner", "--json").json == {"limit": "partner", "changed": True}
-    assert [limit["at_once"] for limit in cli("limits", "list", "--json").json] == [None, 5]
-    assert "did you mean partner" in cli("limits", "set", "partners", "--at-once", "1").sentence
+    assert [limit["concurrency"] for limit in cli("limits", "list", "--json").json] == [None, 5]
+    assert "did you mean partner" in cli("limits", "set", "partners", "--concurrency", "1").sentence
     assert "nothing to set" in cli("limits", "set", "partner").sentence
     assert [entry["action"] for entry in cli("audit", "--json").json["items"]] == ["limit", "limit"]
-    assert "partner:7" in cli("records", "show", str(held.id)).out
-    assert cli("records", "show", str(waiting), "--json").json["lock_name"] == "a"
+    assert "partner:7" in cli("jobs", "show", str(held.id)).out
+    assert cli("jobs", "show", str(waiting), "--json").json["lock_name"] == "a"
 
 
 def test_workers(cli: Cli, table: JobTable) -> None:  # contract: H7

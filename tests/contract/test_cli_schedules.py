@@ -24,7 +24,7 @@ app = App(os.environ["NEWS_URL"])
 @app.job(name="hourly", max_attempts=3, timeout=5, schedule="0 * * * *")
 def hourly() -> None: ...
 
-@app.job(name="fresh", max_attempts=3, timeout=5, schedule=Cron("30 4 * * 1-5", zone="Europe/Berlin"))
+@app.job(name="fresh", max_attempts=3, timeout=5, schedule=Cron("30 4 * * 1-5", timezone="Europe/Berlin"))
 def fresh() -> None: ...
 """
 
@@ -107,7 +107,7 @@ def test_accept_and_forget_say_what_they_did(cli: Cli, seen: datetime, engine: s
 def test_run_pause_and_resume_say_what_they_did(cli: Cli, seen: datetime) -> None:
     # contract: T9
     id = cli("schedules", "run", "hourly", "--json").json["id"]
-    assert cli("schedules", "run", "hourly", "--by", "ann").out == f"hourly: record {id + 1} is due now\n"
+    assert cli("schedules", "run", "hourly", "--by", "ann").out == f"hourly: job {id + 1} is due now\n"
     assert cli("schedules", "pause", "hourly").out == "hourly: paused\n"
     assert cli("schedules", "pause", "hourly").out == "hourly: was paused already\n"
     assert {each["name"]: each["state"] for each in cli("schedules", "list", "--json").json}["hourly"] == "paused"
@@ -127,20 +127,22 @@ def test_explain_says_it_in_words_and_dates(cli: Cli) -> None:
     document = cli("schedules", "explain", "0 0 29 2 *", "--from", "2027-01-01", "--count", "1", "--json").json
     assert document == {
         "cron": "0 0 29 2 *",
-        "zone": "UTC",
+        "timezone": "UTC",
         "words": "at 00:00 on day 29 of the month in February (UTC)",
         "next": ["2028-02-29T00:00:00Z"],
     }
     zoned = cli("schedules", "explain", "0 9 * * *", "--from", "2027-03-01T10:30+02:00", "-n", "1", "--json").json
     assert zoned["next"] == ["2027-03-01T09:00:00Z"]
-    berlin = ("schedules", "explain", "30 2 * * *", "--zone", "Europe/Berlin", "--from", "2027-03-28", "-n", "2")
+    berlin = ("schedules", "explain", "30 2 * * *", "--timezone", "Europe/Berlin", "--from", "2027-03-28", "-n", "2")
     assert cli(*berlin).out.splitlines() == [
         "at 02:30 (Europe/Berlin)",
         "Sun 2027-03-28 03:00 CEST  2027-03-28 01:00:00Z",
         "Mon 2027-03-29 02:30 CEST  2027-03-29 00:30:00Z",
     ]
     assert cli(*berlin, "--json").json["next"] == ["2027-03-28T01:00:00Z", "2027-03-29T00:30:00Z"]
-    assert "did you mean Europe/Berlin" in cli("schedules", "explain", "0 9 * * *", "--zone", "Europe/Berln").sentence
+    assert (
+        "did you mean Europe/Berlin" in cli("schedules", "explain", "0 9 * * *", "--timezone", "Europe/Berln").sentence
+    )
     assert "Sunday is 0" in cli("schedules", "explain", "0 9 * * 7").sentence
     assert "--from 'soon'" in cli("schedules", "explain", "0 9 * * *", "--from", "soon").sentence
 

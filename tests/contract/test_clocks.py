@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import App, Backoff, Context, Dead, Jobs, Retry, Snooze, State
+from rowlock import App, Backoff, Context, Dead, JobGroup, Retry, Snooze, State
 from rowlock.store import schema
 from rowlock.store.types import Clock
 from rowlock.testing import TestApp
@@ -32,7 +32,7 @@ class Case:
     """A case on the test's engine, its jobs, and the ids of what ran, in order."""
 
     def __init__(self, engine: sa.Engine, **options: Any) -> None:
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.ran: list[int] = []
         app = App("sqlite:////nowhere/at/all.db", include=[self.jobs])
         self.kit = TestApp(app, engine=engine, now=NOON, allow_failures=True, **options)
@@ -64,10 +64,10 @@ def test_an_attempt_number_beyond_every_limit_runs_nothing_and_fails_nothing(
         for id_, number in ((spent, attempt), (last, 99)):
             connection.execute(schema.job.update().where(schema.job.c.id == id_).values(attempt=number))
     case.kit.drain()
-    found = case.kit.records.get(spent)
+    found = case.kit.jobs.get(spent)
     assert (found.state, found.attempt, found.error_category) == (State.DEAD, attempt, "attempts_exhausted")
-    assert (case.kit.records.get(last).state, case.kit.records.get(last).attempt) == (State.DEAD, 100)
-    assert case.kit.records.get(behind).run_at <= NOON + timedelta(seconds=300)
+    assert (case.kit.jobs.get(last).state, case.kit.jobs.get(last).attempt) == (State.DEAD, 100)
+    assert case.kit.jobs.get(behind).run_at <= NOON + timedelta(seconds=300)
     assert case.ran == [last, behind]
 
 
@@ -89,7 +89,7 @@ def test_a_retry_is_due_its_delay_after_the_end_of_a_long_run_and_jumps_no_queue
     earlier = [made.id for made in other.enqueue_many([other.using(delay=4 + n / 100).prepare() for n in range(100)])]
     later = other.using(delay=5.5).enqueue().id
     assert case.kit.drain() == 1
-    found = case.kit.records.get(failing)
+    found = case.kit.jobs.get(failing)
     assert (found.state, found.run_at) == (State.PENDING, NOON + timedelta(seconds=3 + 2))  # not 0 + 2, already past
     assert case.kit.drain() == 0
     case.kit.advance(seconds=10)
@@ -109,9 +109,9 @@ async def test_by_the_databases_clock_the_gap_is_the_delay(app_factory: AppFacto
     made = fails.enqueue()
     async with live.worker():
         await live.until(made, lambda record: record.state == "pending" and record.attempt == 1)
-        before = await live.app.records.aget(made.id)
+        before = await live.app.jobs.aget(made.id)
         await live.ended(made)
-        after = await live.app.records.aget(made.id)
+        after = await live.app.jobs.aget(made.id)
     assert before.claimed_at
     assert after.claimed_at
     # Its settlement is after its claim, and its next claim is not before it is due.
@@ -145,7 +145,7 @@ def test_one_attempt_that_times_out_is_one_start(engine: sa.Engine, dialect: str
     with case.kit:
         made = (slow if kind == "sync" else aslow).enqueue()
         assert case.kit.drain() == 1
-        found = case.kit.records.get(made.id)
+        found = case.kit.jobs.get(made.id)
         assert (found.state, found.attempt, found.error_category) == (State.DEAD, 1, "timed_out")
         for _ in range(3):
             case.kit.advance(hours=1)
@@ -175,7 +175,7 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
 ) -> None:
     # contract: L2, E6
     # case: C73, C74
-    jobs, seen = Jobs(), dict[int, float]()
+    jobs, seen = JobGroup(), dict[int, float]()
 
     @jobs.job(max_attempts=1, timeout=30, name="run")
     def run(ctx: Context) -> None:
@@ -210,12 +210,10 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
     after = server()
     with app.worker_thread():  # whose clock is as wrong
         wait_until(lambda: len(seen) == len(answers))
-        wait_until(
-            lambda: app.records.list(state="succeeded").items[-1:] and not app.records.list(state="running").items
-        )
+        wait_until(lambda: app.jobs.list(state="succeeded").items[-1:] and not app.jobs.list(state="running").items)
     waits = [0.0, 0.3, None, 0.0, 0.3, None]
     for answer, wait in zip(answers, waits, strict=True):
-        found = app.records.get(answer.id)
+        found = app.jobs.get(answer.id)
         assert before <= found.created_at <= after
         assert found.run_at == (at if wait is None else found.created_at + timedelta(seconds=wait))
         assert found.claimed_at is not None
@@ -226,24 +224,24 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
 
 
 def test_in_a_long_transaction_now_is_the_enqueue(
-    app_factory: AppFactory, engine: sa.Engine, jobs: Jobs, ping: Any
+    app_factory: AppFactory, engine: sa.Engine, jobs: JobGroup, ping: Any
 ) -> None:
     # contract: E6, C2
     # case: C74 (the order: by the moment of the enqueue, whenever its transaction began or commits)
     app = app_factory(jobs)
     with engine.connect() as conn:
         conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).all()  # the transaction has begun
-        begun = app.records.get(ping.enqueue().id).created_at
+        begun = app.jobs.get(ping.enqueue().id).created_at
         conn.rollback() if engine.name == "sqlite" else None  # whose snapshot would be too old to write in
         inside = ping.using(conn).enqueue()
         if engine.name != "sqlite":  # one writer: nobody enqueues in between there
             between = ping.enqueue()
         conn.commit()
-    found = app.records.get(inside.id)
+    found = app.jobs.get(inside.id)
     assert found.created_at > begun
     assert found.run_at == found.created_at
     if engine.name != "sqlite":
-        assert app.records.get(between.id).run_at >= found.run_at
+        assert app.jobs.get(between.id).run_at >= found.run_at
 
 
 # --- C75: times as text -----------------------------------------------------------------------------------------------
@@ -294,7 +292,7 @@ async def test_every_path_writes_texts_of_one_width(app_factory: AppFactory, dat
         for each in [*made, corrupt, stranger, exhausted, expired]:
             await live.ended(each)
         live.change(stranger, job=ends.name)
-        assert live.app.records.release(stranger.id).count == 1
+        assert live.app.jobs.release(stranger.id).count == 1
         await live.ended(stranger)
     wide = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{6}")
     engine, seen = sa.create_engine(database.sync_url), 0

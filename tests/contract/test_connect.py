@@ -240,7 +240,7 @@ async def test_all_connections_of_a_worker_get_the_connect_args(dialect: str, dr
         async with app.worker():
             await wait_until_async(lambda: len(seen) == 3)
         assert seen == {"sync 🔒": True, "async 🔒": True, "row": True}
-        assert [app.records.get(id_).state for id_ in ids] == ["succeeded"] * 2
+        assert [app.jobs.get(id_).state for id_ in ids] == ["succeeded"] * 2
 
         with TestApp(app, engine=engine) as case, case.engine().connect() as conn:
             assert is_encrypted(conn)

@@ -54,14 +54,14 @@ def test_each_state_has_whole_pages_in_order(
         for queue in (None, "mail"):
             wanted = [row["id"] for row in rows if row["state"] == state and queue in {None, row["queue"]}]
             found: list[int] = []
-            page = app.records.list(state=state, queue=queue, limit=7)
+            page = app.jobs.list(state=state, queue=queue, limit=7)
             while True:
                 assert [record.state for record in page.items] == [state] * len(page.items)
                 found += [record.id for record in page.items]
                 if page.next is None:
                     break
                 assert len(page.items) == 7
-                page = app.records.list(state=state, queue=queue, limit=7, after=page.next)
+                page = app.jobs.list(state=state, queue=queue, limit=7, after=page.next)
             assert found == wanted[::-1]
             for size in (40, 300):
                 after, oldest = 0, []
@@ -77,7 +77,7 @@ def _oldest(conn: Any, db: Any, state: State, after: int, limit: int) -> list[in
 
 def test_few_ended_records_are_counted(app: App, table: JobTable) -> None:  # contract: O1
     history(table, 400, pending=1, running=1, succeeded=20, dead=3, blocked=1, cancelled=4)
-    found = app.records.counts()
+    found = app.jobs.counts()
     assert sum(count.count for count in found) == 400
     assert not any(count.estimated for count in found)
 
@@ -96,14 +96,14 @@ def test_many_ended_records_are_estimated_and_say_so(
         for queue in ("mail", "web")
         for state in STATES
     }
-    found = {(count.queue, count.state): count for count in app.records.counts()}
+    found = {(count.queue, count.state): count for count in app.jobs.counts()}
     for (queue, state), count in exact.items():
         if state in {"succeeded", "cancelled"}:
             assert found[queue, State(state)].estimated
             assert count * 0.7 < found[queue, State(state)].count < count * 1.3
         elif count:
             assert (found[queue, State(state)].count, found[queue, State(state)].estimated) == (count, False)
-    assert app.records.counts() == tuple(sorted(found.values(), key=lambda count: (count.queue, count.state)))
+    assert app.jobs.counts() == tuple(sorted(found.values(), key=lambda count: (count.queue, count.state)))
 
 
 def test_those_that_lie_scattered_are_estimated_too(app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,7 +117,7 @@ def test_those_that_lie_scattered_are_estimated_too(app: App, table: JobTable, m
         "timeout_ms": 1_000, "created_at": now, "handed_back": 0, "run_at": now, "state": "succeeded", "queue": "b",
     }  # fmt: skip
     table.add_rows([{**row, "id": far + n} for n in range(60)])
-    found = app.records.counts()
+    found = app.jobs.counts()
     assert all(count.estimated for count in found)
     assert sum(count.count for count in found) >= 100
     assert {count.queue for count in found} == {"a", "b"}
@@ -129,7 +129,7 @@ def test_chosen_states_and_since_when_the_oldest_waits(app: App, table: JobTable
     table.add(run_at=now - timedelta(minutes=5))
     table.add(queue="later", run_at=now + timedelta(minutes=5))
     table.dead()
-    found = app.records.counts(states=(State.PENDING, State.RUNNING))
+    found = app.jobs.counts(states=(State.PENDING, State.RUNNING))
     assert [(count.queue, count.count, count.future, count.oldest) for count in found] == [
         ("default", 2, 0, now - timedelta(minutes=9)),
         ("later", 1, 1, None),
@@ -144,7 +144,7 @@ def test_failures_are_grouped_by_job_and_error(app: App, table: JobTable) -> Non
     table.dead(job="film", error_class="Refused", finished_at=now - timedelta(hours=3))
     table.dead(job="film", state="blocked", error_category="unknown_job", finished_at=now - timedelta(hours=4))
     table.add(job="mail", error_class="Refused")
-    found = app.records.failures()
+    found = app.jobs.failures()
     assert [(each.job, each.state, each.category, each.error, each.count) for each in found] == [
         ("mail", "dead", "failed", "Bounced", 1),
         ("mail", "dead", "failed", "Refused", 3),

@@ -13,7 +13,8 @@ import pytest
 from sqlalchemy import func, select
 from starlette.exceptions import HTTPException
 
-from rowlock import App, Backoff, BatchEnded, Context, DeclarationError, Jobs
+from rowlock import App, Backoff, BatchEnded, Context, JobGroup
+from rowlock.errors import DeclarationError
 from rowlock.model.limits import read_limit
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
@@ -33,7 +34,7 @@ PASSWORD = "a long enough password"
 
 
 @pytest.fixture
-def shop(jobs: Jobs, app_factory: Callable[..., App]) -> App:
+def shop(jobs: JobGroup, app_factory: Callable[..., App]) -> App:
     @jobs.job(max_attempts=3, timeout=30, name="post")
     def post(letter: str) -> None: ...
 
@@ -58,7 +59,7 @@ def nothing() -> None: ...
 
 def letters(shop: App, table: JobTable, number: int = 1, **columns: Any) -> list[int]:
     """Dead records of a job that the shop knows."""
-    fingerprint = shop.jobs["post"].parameters.fingerprint
+    fingerprint = shop.declared_jobs["post"]._parameters.fingerprint
     error = {"error_class": "mail.Refused", "job": "post", "fingerprint": fingerprint, "payload": '"hello"'}
     return table.dead(number, **{**error, "attempt": 3, "max_attempts": 3, **columns})
 
@@ -69,8 +70,8 @@ def letters(shop: App, table: JobTable, number: int = 1, **columns: Any) -> list
 def test_every_page_opens_without_a_record(ada: Visitor) -> None:  # contract: D1
     said = {path: ada.text(path) for path in PAGES}
     assert "All is quiet" in said["/"]
-    assert "There are no records yet" in said["/jobs"]
-    assert "Nothing has failed for good" in said["/failures"]
+    assert "There are no jobs yet" in said["/jobs"]
+    assert "No job is dead or blocked" in said["/failures"]
     assert "At 02:30 (UTC)" in said["/schedules"]
 
 
@@ -81,14 +82,14 @@ def test_the_overview_says_what_needs_somebody(shop: App, ada: Visitor, table: J
     table.running()
     table.db.run(write_alive, "host:7", "1.0", {"default": 3})
     said = ada.text("/")
-    assert "2 records failed for good" in said
-    assert "Waiting 3 the oldest for 5 min" in said
+    assert "2 jobs are dead or blocked" in said
+    assert "Due 3 the oldest for 5 min" in said
     assert "Running 1" in said
     assert "Later 4" in said
     assert re.search(r"post Refused .* 2 Look Replay all…", said)
 
 
-def test_the_overview_has_a_history(jobs: Jobs, shop: App, ada: Visitor) -> None:  # contract: D1
+def test_the_overview_has_a_history(jobs: JobGroup, shop: App, ada: Visitor) -> None:  # contract: D1
     @jobs.job(max_attempts=2, timeout=30, name="divide", backoff=Backoff(0.01, 0.01))
     def divide(by: int) -> None:
         _ = 1 / by
@@ -98,7 +99,7 @@ def test_the_overview_has_a_history(jobs: Jobs, shop: App, ada: Visitor) -> None
     assert "The last 24 hours" not in ada.text("/")
     for _ in range(2):  # each worker writes for itself
         with shop.worker_thread():
-            wait_until(lambda: not shop.records.list(state="pending").items + shop.records.list(state="running").items)
+            wait_until(lambda: not shop.jobs.list(state="pending").items + shop.jobs.list(state="running").items)
         divide.enqueue(3)
     assert "The last 24 hours 3 attempts succeeded, 2 failed" in ada.text("/")
 
@@ -118,10 +119,10 @@ def test_records_by_state_filter_and_page(shop: App, ada: Visitor, table: JobTab
     letters(shop, table, 55, key=None)
     [id] = table.add(key="order:7", queue="billing")
     table.add(queue="billing")
-    assert "Waiting 2 Running Succeeded Failed 55" in ada.text("/jobs")
-    assert f"a {id} waiting order:7" in ada.text("/jobs?state=pending&key=order:7&queue=billing")
-    assert "No record matches" in ada.text("/jobs?key=order:8")
-    assert "No record is running" in ada.text("/jobs?state=running")
+    assert "Pending 2 Running Succeeded Dead 55" in ada.text("/jobs")
+    assert f"a {id} pending order:7" in ada.text("/jobs?state=pending&key=order:7&queue=billing")
+    assert "No job matches" in ada.text("/jobs?key=order:8")
+    assert "No job is running" in ada.text("/jobs?state=running")
     first = ada.get("/jobs?state=dead&error=mail.Refused").text
     [older] = re.findall(r'href="([^"]*after=[^"]*)" rel="next"', first)
     second = ada.get(older.replace("&amp;", "&")).text
@@ -138,14 +139,14 @@ def test_a_filter_looks_at_the_newest_records_first(
     table.add(5)
     for path in ("/jobs?key=order:7", "/jobs?key=order:7&state=succeeded"):
         said = ada.get(path).text
-        assert "No record matches" in said
-        assert "Only the newest 3 records were searched" in said
+        assert "No job matches" in said
+        assert "Only the newest 3 jobs were searched" in said
         [everything] = re.findall(r'href="([^"]*all=yes[^"]*)"', said)
         assert f'id="record-{old}"' in ada.get(everything.replace("&amp;", "&")).text
     assert "were searched" not in ada.text("/jobs")
 
 
-def test_one_record_with_its_attempts(ada: Visitor, jobs: Jobs, shop: App) -> None:  # contract: D1, S8
+def test_one_record_with_its_attempts(ada: Visitor, jobs: JobGroup, shop: App) -> None:  # contract: D1, S8
     @jobs.job(max_attempts=1, timeout=30, name="broken", keep_result="1h")
     def broken(_order: int) -> int:
         raise KeyError("hush")
@@ -154,18 +155,18 @@ def test_one_record_with_its_attempts(ada: Visitor, jobs: Jobs, shop: App) -> No
     id = broken.enqueue(4711).id
     assert "It hasn't been tried yet" in ada.text(f"/jobs/{id}")
     with shop.worker_thread():
-        wait_until(lambda: shop.records.get(id).state == "dead")
+        wait_until(lambda: shop.jobs.get(id).state == "dead")
     said = ada.text(f"/jobs/{id}")
     assert "It failed, and won't run again by itself." in said
     assert re.search(r"1 KeyError .*test_dashboard.py:\d+ broken", said)
     assert "hush" not in said
     assert 'App(errors="full") keeps it next time' in said
     assert "4711" not in said
-    assert "4711" in ada.text(f"/jobs/{id}?show=input")
+    assert "4711" in ada.text(f"/jobs/{id}?show=arguments")
 
 
 def test_a_record_says_why_it_does_not_run(ada: Visitor, shop: App, table: JobTable) -> None:  # contract: D1, H4
-    id = shop.jobs["post"].enqueue("a").id
+    id = shop.declared_jobs["post"].enqueue("a").id
     assert "It is due, but no worker has said in the last 30 days that it knows job 'post'" in ada.text(f"/jobs/{id}")
     shop.queues.pause("default")
     said = ada.text(f"/jobs/{id}")
@@ -175,28 +176,28 @@ def test_a_record_says_why_it_does_not_run(ada: Visitor, shop: App, table: JobTa
     assert "Worker web-1:7 works on it, attempt 1 of 3. " in ada.text(f"/jobs/{held.id}")
 
 
-def test_a_batch_says_what_it_waits_for(ada: Visitor, jobs: Jobs, shop: App) -> None:  # contract: D1, P3
+def test_a_batch_says_what_it_waits_for(ada: Visitor, jobs: JobGroup, shop: App) -> None:  # contract: D1, P3
     @jobs.job(max_attempts=1, timeout=30, name="summary")
     def summary(_ended: BatchEnded) -> None: ...
 
     shop.include(jobs)
     with shop.batch(then=summary) as batch:
-        first, second = (each.id for each in shop.jobs["post"].enqueue_many(["a", "b"], batch=batch))
+        first, second = (each.id for each in shop.declared_jobs["post"].enqueue_many(["a", "b"], batch=batch))
     assert f"{batch.id} then summary open" in ada.text("/batches")
     said = ada.get(f"/batches/{batch.id}").text
-    assert "2 records haven't ended yet." in said
+    assert "2 jobs haven't ended yet." in said
     assert f'href="/jobs/{second}"' in said
     assert f"Batch {batch.id} " in ada.text(f"/jobs/{first}")
     ada.post("/change", action="cancel", id=[first, second])
     with shop.worker_thread():
         wait_until(lambda: shop.batches.get(batch.id).ended_at)
-    assert "All of its records have ended, and summary was enqueued." in ada.text(f"/batches/{batch.id}")
+    assert "All of its jobs have ended, and summary was enqueued." in ada.text(f"/batches/{batch.id}")
     assert re.search(rf"{batch.id} then summary ended .* 0 0 2 0 ", ada.text("/batches"))
 
 
 def test_what_is_missing_or_wrong_is_said_in_a_sentence(ada: Visitor) -> None:  # contract: Z1
     for path, status, says in (
-        ("/jobs/7", 404, "No record has the id 7"),
+        ("/jobs/7", 404, "No job has the id 7"),
         ("/jobs?state=late", 400, "State is &#39;late&#39;; the states are"),
         ("/jobs?after=x", 400, "isn&#39;t a whole number"),
         ("/change?action=burn", 400, "There is no such action"),
@@ -219,10 +220,10 @@ def test_hostile_texts_stay_texts(ada: Visitor, shop: App, table: JobTable) -> N
         row = {"job_id": dead, "attempt": 1, "worker": HOSTILE, "ended_at": now, "outcome": "failed"}
         conn.execute(schema.attempt.insert().values(**row, error_location=HOSTILE, error_text=f"{HOSTILE}\n{HOSTILE}"))
         conn.execute(schema.batch.insert().values(job=HOSTILE, request="{}", created_at=now))
-        conn.execute(schema.limit.insert().values(name=HOSTILE, at_once=1))
+        conn.execute(schema.limit.insert().values(name=HOSTILE, concurrency=1))
     table.db.run(write_alive, HOSTILE, HOSTILE[:60], {HOSTILE: 1})
     shop.queues.pause(HOSTILE[:100], by=HOSTILE)
-    for path in (*PAGES, f"/jobs/{dead}", f"/jobs/{dead}?show=input", f"/change?action=replay&job={HOSTILE}"):
+    for path in (*PAGES, f"/jobs/{dead}", f"/jobs/{dead}?show=arguments", f"/change?action=replay&job={HOSTILE}"):
         text = ada.get(path).text
         assert "<script>alert" not in text, path
         assert "<img" not in text, path
@@ -255,7 +256,7 @@ def test_strangers_see_nothing(shop: App, table: JobTable) -> None:  # contract:
     assert table.states() == ["dead"]
 
 
-@pytest.mark.databases("sqlite", reason="D3: about requests, not records")
+@pytest.mark.databases("sqlite", reason="D3: about requests, not jobs")
 def test_a_program_can_send_strangers_to_its_own_login(shop: App) -> None:  # contract: D3
     async def authorize(_request: Any) -> None:
         raise HTTPException(303, headers={"location": "/own/login"})
@@ -270,7 +271,7 @@ def test_readers_change_nothing_and_see_no_input(shop: App, eve: Visitor, table:
     assert "<form" not in page
     assert "not for you to see" in page
     refused = [
-        eve.get(f"/jobs/{dead}?show=input"),
+        eve.get(f"/jobs/{dead}?show=arguments"),
         eve.get("/change?action=replay&state=dead"),
         eve.post("/change", action="replay", id=dead),
         eve.post("/queues", action="pause", name="default"),
@@ -329,7 +330,7 @@ def test_anything_but_an_access_refuses(shop: App) -> None:  # contract: D3
 def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..., App]) -> None:  # contract: D3
     app, marker, release = app_factory(errors="full"), "ann-4111", threading.Event()
     app.queue("default", workers=4)
-    app.limit("cards", at_once=1, per="{card}")
+    app.limit("cards", concurrency=1, per="{card}")
 
     @app.job(max_attempts=1, timeout=30, name="dies")
     def dies(card: str) -> None:
@@ -351,8 +352,8 @@ def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..
     reasons = ["dead", "not_due", "held", "held", "locked", "limited"]
     with app.worker_thread():
         try:
-            wait_until(lambda: [app.records.explain(id).reason for id in ids] == reasons)
-            wait_until(lambda: app.records.get(ids[2]).progress)
+            wait_until(lambda: [app.jobs.explain(id).reason for id in ids] == reasons)
+            wait_until(lambda: app.jobs.get(ids[2]).progress)
             paths = ["/", "/failures", *(f"/jobs/{id}" for id in ids)]
             assert [path for path in paths if marker not in ada.text(path)] == []
             for path in {*paths, *PAGES}:
@@ -367,7 +368,7 @@ def locked(app_factory: Callable[..., App], database_url: str, password: str = P
     return Visitor(app_factory(settings=settings).dashboard(), None)
 
 
-@pytest.mark.databases("sqlite", reason="D3: about cookies, not records")
+@pytest.mark.databases("sqlite", reason="D3: about cookies, not jobs")
 def test_a_password_opens_it(app_factory: Callable[..., App], database_url: str) -> None:  # contract: D3, O6
     visitor = locked(app_factory, database_url)
     refused = visitor.get("/jobs?state=dead")
@@ -392,7 +393,7 @@ def test_a_password_opens_it(app_factory: Callable[..., App], database_url: str)
     assert visitor.get("/", cookie=f"rowlock_login={cookie}").status_code == 200
 
 
-@pytest.mark.databases("sqlite", reason="D3: about cookies, not records")
+@pytest.mark.databases("sqlite", reason="D3: about cookies, not jobs")
 def test_a_login_leads_to_no_other_host_and_can_not_be_guessed(
     app_factory: Callable[..., App], database_url: str
 ) -> None:  # contract: D3
@@ -411,12 +412,12 @@ def test_a_login_leads_to_no_other_host_and_can_not_be_guessed(
 def test_a_record_is_replayed_deleted_and_cancelled(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2, O2, O4, O6
     first, second = letters(shop, table, 2)
-    assert "1 record will run again." in ada.told(ada.post("/change", action="replay", id=first))
-    assert "1 record deleted." in ada.told(ada.post("/change", action="purge", id=second))
-    assert "1 record cancelled" in ada.told(ada.post("/change", action="cancel", id=first))
+    assert "1 job replayed." in ada.told(ada.post("/change", action="replay", id=first))
+    assert "1 job purged." in ada.told(ada.post("/change", action="purge", id=second))
+    assert "1 job cancelled" in ada.told(ada.post("/change", action="cancel", id=first))
     assert table.states() == ["cancelled"]
     said = ada.told(ada.post("/change", action="replay", id=first))
-    assert f"0 records will run again. record {first} can't be replayed: it is cancelled" in said
+    assert f"0 jobs replayed. job {first} can't be replayed: it is cancelled" in said
     done = [(entry.action, entry.detail, entry.by) for entry in shop.audit.list().items]
     assert done == [("cancel", {"id": first}, ADA), ("purge", {"id": second}, ADA), ("replay", {"id": first}, ADA)]
 
@@ -427,10 +428,10 @@ def test_all_that_match_are_counted_before_they_change(shop: App, ada: Visitor, 
     letters(shop, table, 2, error_class="mail.Bounced")
     [same] = re.findall(r'href="(/change\?action=replay[^"]*Refused)"', ada.get("/failures").text)
     path = same.replace("&amp;", "&")
-    assert "Replay 3 records?" in ada.text(path)
+    assert "Replay 3 jobs?" in ada.text(path)
     assert table.states() == ["dead"] * 5
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
-    assert "3 records will run again." in ada.told(ada.post("/change", **fields))
+    assert "3 jobs replayed." in ada.told(ada.post("/change", **fields))
     assert table.states() == ["pending"] * 3 + ["dead"] * 2
     [entry] = shop.audit.list().items
     assert (entry.action, entry.count, entry.by) == ("replay", 3, ADA)
@@ -448,7 +449,7 @@ def test_an_action_touches_only_what_matched_at_its_preview_and_still_does(
     table.change(no_longer_matches, queue="other")
     newer = add(2, queue="mail")
     fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', preview))
-    assert "1 record had changed since the preview" in ada.told(ada.post("/change", **fields))
+    assert "1 job had changed since the preview" in ada.told(ada.post("/change", **fields))
     assert [row.id for row in table.rows() if row.state == state] == [matches_later, no_longer_matches, *newer]
 
 
@@ -457,23 +458,23 @@ def test_a_preview_of_many_records_counts_those_that_match(
 ) -> None:  # contract: D2, D4
     taken, *_ = letters(shop, table, 5)
     table.change(taken, key="one")
-    shop.jobs["post"].using(key="one").enqueue("b")
+    shop.declared_jobs["post"].using(key="one").enqueue("b")
     path = "/change?action=replay&state=dead&error=mail.Refused"
-    assert "Replay 4 records?" in ada.text(path)
+    assert "Replay 4 jobs?" in ada.text(path)
     monkeypatch.setattr(pages, "TRIED", 3)
-    assert "Replay 5 records?" in ada.text(path)  # to look at each key would take too long
+    assert "Replay 5 jobs?" in ada.text(path)  # to look at each key would take too long
     monkeypatch.setattr(pages, "MOST", 4)
-    assert "Replay the oldest 4 records?" in ada.text("/change?action=replay&state=dead")
+    assert "Replay the oldest 4 jobs?" in ada.text("/change?action=replay&state=dead")
 
 
 def test_chosen_records_change_and_the_rest_says_why_not(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2
     taken, free, other = letters(shop, table, 3)
     table.change(taken, key="one")
-    shop.jobs["post"].using(key="one").enqueue("b")
-    assert "Replay 2 records?" in ada.text(f"/change?action=replay&id={taken}&id={free}")
+    shop.declared_jobs["post"].using(key="one").enqueue("b")
+    assert "Replay 2 jobs?" in ada.text(f"/change?action=replay&id={taken}&id={free}")
     said = ada.told(ada.post("/change", action="replay", id=[taken, free]))
-    assert "1 record will run again. 1 record stayed, because newer ones have taken their keys." in said
+    assert "1 job replayed. 1 job stayed, because newer ones have taken their keys." in said
     assert table.states([taken, free, other]) == ["dead", "pending", "dead"]
 
 
@@ -491,7 +492,7 @@ def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2,
     assert [queue.name for queue in shop.queues.list() if queue.paused_at] == ["default"]
     assert "1 queue paused" in ada.text("/")
     assert "Queue default goes on" in ada.told(ada.post("/queues", action="resume", name="default"))
-    assert "This extra record runs as soon" in ada.told(ada.post("/schedules", action="run", name="nightly"))
+    assert "This extra job runs as soon" in ada.told(ada.post("/schedules", action="run", name="nightly"))
     assert "nightly is paused" in ada.told(ada.post("/schedules", action="pause", name="nightly"))
     assert "nightly goes on" in ada.told(ada.post("/schedules", action="resume", name="nightly"))
     said = ada.text("/audit")
@@ -501,16 +502,16 @@ def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2,
 def test_limits(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:  # contract: D2, F4
     table.db.run(declare, [read_limit("partner", 5, None, None, None), read_limit("mail", None, 60, "1m", None)])
     assert "Change" not in eve.text("/limits")
-    said = ada.told(ada.post("/limits", action="set", name="partner", at_once="2"))
+    said = ada.told(ada.post("/limits", action="set", name="partner", concurrency="2"))
     assert "Limit partner is changed." in said
     assert "partner changed by an operator 2" in said
     assert "partner 5" in ada.told(ada.post("/limits", action="reset", name="partner"))
-    assert ada.post("/limits", action="set", name="partner", at_once="-1").status_code == 400
+    assert ada.post("/limits", action="set", name="partner", concurrency="-1").status_code == 400
 
 
 def test_the_overview_says_that_nobody_works(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1, H7
     table.add(run_at=table.now() - timedelta(minutes=1))
-    assert "No worker is running, and 1 record waits" in ada.text("/")
+    assert "No worker is running, and 1 job waits" in ada.text("/")
     assert "No worker is running." in ada.text("/workers")
     table.db.run(write_alive, "host:7", "1.0", {"reports": 3})
     table.running(claimed_by="host:7", job="export")
@@ -522,7 +523,7 @@ def test_a_changed_schedule_is_accepted(shop: App, ada: Visitor, app_factory: Ca
     # contract: D2, T7
     with shop.worker_thread():
         wait_until(lambda: shop.schedules.list()[0].state == "ok")
-    later = Jobs()
+    later = JobGroup()
     later.job(max_attempts=1, timeout=30, name="nightly", schedule="0 4 * * *")(nothing)
     changed = app_factory(later)
     ada = Visitor(changed.dashboard(authorize=by_name))
@@ -533,11 +534,11 @@ def test_a_changed_schedule_is_accepted(shop: App, ada: Visitor, app_factory: Ca
 
 def test_each_database_has_its_pages(app_factory: Callable[..., App], database_url: str, tmp_path: Any) -> None:
     # contract: D1
-    other = Jobs(database="other")
+    other = JobGroup(database="other")
     other.job(max_attempts=1, timeout=30, name="elsewhere")(nothing)
     app = app_factory(other, url=database_url, databases={"other": f"sqlite:///{tmp_path}/other.db"})
-    id = app.jobs["elsewhere"].enqueue().id
+    id = app.declared_jobs["elsewhere"].enqueue().id
     ada = Visitor(app.dashboard(authorize=by_name))
     assert "elsewhere" not in ada.text("/jobs")
     assert f"elsewhere {id}" in ada.text("/in/other/jobs")
-    assert "1 record cancelled" in ada.told(ada.post("/in/other/change", action="cancel", id=id))
+    assert "1 job cancelled" in ada.told(ada.post("/in/other/change", action="cancel", id=id))

@@ -64,7 +64,7 @@ async def test_no_job_dies_quietly(
     async with live.worker():
         await wait_until_async(lambda: len(events) >= len(WAYS))
     lines = [line for line in caplog.records if line.levelno >= logging.ERROR]
-    assert sorted(line.rowlock_record for line in lines) == sorted(each.id for each in events) == sorted(ids.values())
+    assert sorted(line.rowlock_job_id for line in lines) == sorted(each.id for each in events) == sorted(ids.values())
     by_way = {way: event for way, id in ids.items() for event in events if event.id == id}
     assert {way: (each.name, each.outcome, live.row(each.id).attempt) for way, each in by_way.items()} == WAYS
     assert isinstance(by_way["not retried"].error, KeyError)

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, DeclarationError, Enqueued, EnqueueValueError, Jobs, State
+from rowlock import App, Context, Enqueued, JobGroup, State
+from rowlock.errors import DeclarationError, EnqueueValueError
 from rowlock.store import schema
 from rowlock.store.types import Clock
 from rowlock.testing import TestApp
@@ -27,7 +28,7 @@ class Case:
     """A case on the test's engine, with a job that has a window and one that has none."""
 
     def __init__(self, engine: sa.Engine) -> None:
-        jobs = Jobs()
+        jobs = JobGroup()
         self.engine = engine
         self.ran: list[int] = []
 
@@ -47,7 +48,7 @@ class Case:
     def add(self, **columns: Any) -> int:
         """A record as it may stand in the table."""
         row = {
-            "job": "charge", "fingerprint": self.charge.parameters.fingerprint, "payload": "{}", "queue": "default",
+            "job": "charge", "fingerprint": self.charge._parameters.fingerprint, "payload": "{}", "queue": "default",
             "priority": 100, "run_at": NOON, "attempt": 1, "max_attempts": 2, "timeout_ms": 30_000, "handed_back": 0,
             "created_at": NOON, "key": "k", "state": "succeeded",
         }  # fmt: skip
@@ -73,7 +74,7 @@ def case(engine: sa.Engine) -> Iterator[Case]:
 def documented() -> Iterator[tuple[str, str, str]]:
     """The cells of the table in docs/jobs.md: a state, a column's title, and the answer."""
     text = (Path(__file__).parents[2] / "docs" / "jobs.md").read_text()
-    table = text.partition("| the earlier record is |")[2].partition("\n\n")[0]
+    table = text.partition("| the earlier job is |")[2].partition("\n\n")[0]
     titles, _, *lines = [[cell.strip() for cell in line.strip("| ").split("|")] for line in table.splitlines()]
     for state, *answers in lines:
         for title, answer in zip(titles, answers, strict=True):
@@ -180,7 +181,7 @@ def test_failed_and_blocked_records_free_the_key_at_once(case: Case) -> None:
     assert case.charge.using(key="k").enqueue() == Enqueued(dead.id, False, State.PENDING)  # it is tried again
     case.kit.advance(minutes=1)
     case.kit.drain()
-    assert case.kit.records.get(dead.id).state is State.DEAD
+    assert case.kit.jobs.get(dead.id).state is State.DEAD
     assert case.charge.using(key="k").enqueue().created
 
 
@@ -197,7 +198,7 @@ def test_a_succeeded_record_answers_though_a_later_one_died(case: Case) -> None:
 def test_aliases_share_the_window(engine: sa.Engine, case: Case) -> None:
     # contract: E5, J4
     id_ = case.add(job="old.name")
-    renamed = Jobs()
+    renamed = JobGroup()
     charge = renamed.declare("new.name", aliases=("older", "old.name"), max_attempts=2, timeout=30, dedupe_for=HOUR)
     case.kit.app.include(renamed)
     assert charge.using(key="k").enqueue() == Enqueued(id_, False, State.SUCCEEDED)
@@ -283,7 +284,7 @@ def test_a_window_that_outlasts_the_records_is_refused(app_factory: AppFactory, 
         (timedelta(days=8), "8 d"),
         (timedelta(days=3_650), "3,650 d"),
     ):
-        jobs = Jobs()
+        jobs = JobGroup()
         jobs.declare("charge", max_attempts=1, timeout=1, dedupe_for=window)
         with pytest.raises(DeclarationError, match=f"7 d, but dedupe_for of job 'charge' needs them for {shown}:"):
             app_factory(jobs, migrate=False)
@@ -312,7 +313,7 @@ def test_an_override_below_a_window_is_rejected(app_factory: AppFactory, databas
 def test_retention_leaves_the_records_that_still_answer(engine: sa.Engine) -> None:
     # contract: E5, N2, N4, N5
     # case: C55
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30, name="charge", dedupe_for=timedelta(hours=24))
     def charge() -> None: ...
@@ -330,7 +331,7 @@ def test_retention_leaves_the_records_that_still_answer(engine: sa.Engine) -> No
         kit.drain()
         kit.advance(days=7, hours=1)
         kit.sweep()  # and nothing of a key outlasts its records
-        assert kit.records.list().items == []
+        assert kit.jobs.list().items == []
 
 
 # --- live ------------------------------------------------------------------------------------------------------------
@@ -340,7 +341,7 @@ def test_what_a_worker_finishes_is_a_duplicate_for_all_who_ask(
     app_factory: AppFactory, database: Database, engine: sa.Engine
 ) -> None:
     # contract: E5
-    jobs, ran = Jobs(), list[int]()
+    jobs, ran = JobGroup(), list[int]()
 
     @jobs.job(max_attempts=1, timeout=30, name="charge", dedupe_for=HOUR)
     def charge(ctx: Context) -> None:
@@ -349,7 +350,7 @@ def test_what_a_worker_finishes_is_a_duplicate_for_all_who_ask(
     app = app_factory(jobs, settings={"database": {"default": {"url": database.url}}, "job": {"poll_ms": 1}})
     with app.worker_thread():
         first = charge.using(key="k").enqueue()
-        wait_until(lambda: app.records.get(first.id).state is State.SUCCEEDED)
+        wait_until(lambda: app.jobs.get(first.id).state is State.SUCCEEDED)
         again = [
             charge.using(key="k").enqueue(),
             *charge.enqueue_many([charge.using(key="k").prepare(), charge.using(key="k").prepare()]),
@@ -364,7 +365,7 @@ def test_a_handlers_own_transaction_joins_it_too(
     app_factory: AppFactory, database: Database, engine: sa.Engine
 ) -> None:
     # contract: E5, L8, E2
-    jobs, answers = Jobs(), list[Enqueued]()
+    jobs, answers = JobGroup(), list[Enqueued]()
     charge = jobs.declare("charge", max_attempts=1, timeout=30, dedupe_for=HOUR)
 
     @jobs.job(max_attempts=1, timeout=30, name="order", transactional=True)
@@ -378,7 +379,7 @@ def test_a_handlers_own_transaction_joins_it_too(
         connection.execute(schema.job.update().values(state="succeeded"))
     made = order.enqueue()
     with app.worker_thread():
-        wait_until(lambda: app.records.get(made.id).state is State.SUCCEEDED)
+        wait_until(lambda: app.jobs.get(made.id).state is State.SUCCEEDED)
     assert answers[0] == Enqueued(first.id, False, State.SUCCEEDED)
     assert answers[1].created
-    assert app.records.get(answers[1].id).state is State.PENDING
+    assert app.jobs.get(answers[1].id).state is State.PENDING

@@ -15,7 +15,8 @@ import pytest
 import sqlalchemy as sa
 
 import rowlock
-from rowlock import App, Context, EncodeError, EnqueueValueError, Jobs, NotMigrated, State
+from rowlock import App, Context, JobGroup, State
+from rowlock.errors import EncodeError, EnqueueValueError, NotMigrated
 from support.waiting import wait_until
 
 pytestmark = pytest.mark.core
@@ -28,12 +29,12 @@ class Text:
 
 
 @pytest.fixture
-def jobs() -> Jobs:
-    return Jobs()
+def jobs() -> JobGroup:
+    return JobGroup()
 
 
 @pytest.fixture
-def send(jobs: Jobs) -> Any:
+def send(jobs: JobGroup) -> Any:
     @jobs.job(max_attempts=3, timeout=30, name="send", queue="mail", priority=7)
     def send(input: Text) -> None: ...
 
@@ -41,7 +42,7 @@ def send(jobs: Jobs) -> Any:
 
 
 @pytest.fixture
-def app(app_factory: AppFactory, jobs: Jobs, send: Any) -> App:
+def app(app_factory: AppFactory, jobs: JobGroup, send: Any) -> App:
     return app_factory(jobs)
 
 
@@ -191,7 +192,7 @@ def test_a_key_survives_a_rename_by_its_alias(app_factory: AppFactory, app: App,
 
 
 def due_in(app: App, id_: int) -> timedelta:
-    record = app.records.get(id_)
+    record = app.jobs.get(id_)
     return record.run_at - record.created_at
 
 
@@ -221,7 +222,7 @@ def test_an_instant_comes_back_as_it_was_given(app: App, send: Any) -> None:
             send.using(run_at=run_at).enqueue(Text()),
             *send.enqueue_many([send.using(run_at=run_at).prepare(Text())] * 2),
         ):
-            assert app.records.get(answer.id).run_at == run_at
+            assert app.jobs.get(answer.id).run_at == run_at
 
 
 @pytest.mark.parametrize(
@@ -275,7 +276,7 @@ def test_text_that_databases_dislike_comes_back_equal(app: App, send: Any) -> No
     for text in ["a\x00b", "\u2028", "\U0001f600", "%s %(x)s :name {x} \\", "'\"`", "\r\n\t\x1f", "e\u0301"]:
         for answer in (send.enqueue(Text(text)), *send.enqueue_many([Text(text)] * 2)):
             stored = app.databases["default"].run(records.payload, answer.id)
-            assert send.parameters.decode(stored)["input"] == Text(text)
+            assert send._parameters.decode(stored)["input"] == Text(text)
 
 
 def test_without_tables_it_says_so_and_creates_nothing(app_factory: AppFactory, engine: sa.Engine) -> None:
@@ -294,7 +295,7 @@ def test_without_tables_it_says_so_and_creates_nothing(app_factory: AppFactory, 
     assert sa.inspect(engine).get_table_names() == []
 
 
-def test_a_job_may_enqueue_itself_and_inherits_nothing(app: App, jobs: Jobs, engine: sa.Engine) -> None:
+def test_a_job_may_enqueue_itself_and_inherits_nothing(app: App, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: E7
     @jobs.job(max_attempts=3, timeout=30, name="again")
     def again(input: Text, ctx: Context) -> None:
@@ -305,7 +306,7 @@ def test_a_job_may_enqueue_itself_and_inherits_nothing(app: App, jobs: Jobs, eng
     app.queue("other")
     with app.worker_thread():
         wait_until(lambda: [row[0] for row in rows(engine, "state")] == ["succeeded"] * 2)
-    child = app.records.list().items[0]
+    child = app.jobs.list().items[0]
     assert child.id > parent.id
     assert (child.queue, child.priority, child.headers, child.key) == ("default", 100, None, None)
 
@@ -319,9 +320,9 @@ def test_a_payload_and_a_name_are_data(app: App, send: Any, engine: sa.Engine) -
         conn.execute(change, {"payload": payload, "job": "send", "id": ids[0]})
         conn.execute(change, {"payload": payload, "job": f"{target}.geohash", "id": ids[1]})
     with app.worker_thread():
-        wait_until(lambda: app.records.get(ids[0]).state == "blocked")
-    assert app.records.get(ids[0]).error_category == "corrupt_payload"
-    assert app.records.get(ids[1]).state == "pending"  # nobody knows such a job, and nobody looks for a module
+        wait_until(lambda: app.jobs.get(ids[0]).state == "blocked")
+    assert app.jobs.get(ids[0]).error_category == "corrupt_payload"
+    assert app.jobs.get(ids[1]).state == "pending"  # nobody knows such a job, and nobody looks for a module
     assert target not in sys.modules
 
 

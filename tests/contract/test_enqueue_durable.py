@@ -74,7 +74,7 @@ def test_a_file_without_write_ahead_logging_is_refused_by_name(database: Databas
     class Connection:
         cursor = Cursor
 
-    from rowlock import UnsupportedDatabase
+    from rowlock.errors import UnsupportedDatabase
     from rowlock.store.db import Db
 
     with pytest.raises(UnsupportedDatabase, match=r"'/mnt/share/jobs\.db' can't use write-ahead logging .*'delete'"):

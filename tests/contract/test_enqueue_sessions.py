@@ -11,7 +11,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from rowlock import App, EnqueueValueError, Jobs, TransactionConflict, UnsupportedDatabase
+from rowlock import App, JobGroup
+from rowlock.errors import EnqueueValueError, TransactionConflict, UnsupportedDatabase
 from rowlock.store.admin import records
 from rowlock.store.dialects.mysql import server
 from rowlock.store.types import Clock, Row
@@ -34,12 +35,12 @@ class Text:
 
 
 @pytest.fixture
-def jobs() -> Jobs:
-    return Jobs()
+def jobs() -> JobGroup:
+    return JobGroup()
 
 
 @pytest.fixture
-def send(jobs: Jobs) -> Any:
+def send(jobs: JobGroup) -> Any:
     @jobs.job(max_attempts=3, timeout=30, name="send")
     def send(input: Text) -> None: ...
 
@@ -47,7 +48,7 @@ def send(jobs: Jobs) -> Any:
 
 
 @pytest.fixture
-def app(app_factory: AppFactory, jobs: Jobs, send: Any) -> App:
+def app(app_factory: AppFactory, jobs: JobGroup, send: Any) -> App:
     return app_factory(jobs)
 
 
@@ -75,16 +76,16 @@ def test_whatever_the_callers_sql_mode_is(app: App, send: Any, engine: sa.Engine
         assert {payload(app, answer.id) for answer in (one, *many)} == {
             send.prepare(Text(text)).request.payload.encode()
         }
-        found = app.records.get(one.id)
+        found = app.jobs.get(one.id)
         assert (found.key, found.headers, found.run_at - found.created_at) == (key, '{"a":"\\\\\'"}', timedelta(0, 5))
-        assert [app.records.get(answer.id).queue for answer in many] == ["q'\\0", "q'\\1", "q'\\2"]
+        assert [app.jobs.get(answer.id).queue for answer in many] == ["q'\\0", "q'\\1", "q'\\2"]
 
 
 @SERVERS
 def test_whatever_the_callers_time_zone_is(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E6, S5, L2
     at = datetime(2031, 2, 3, 4, 5, 6, 789_012, tzinfo=UTC)
-    before = app.records.get(send.enqueue(Text()).id)
+    before = app.jobs.get(send.enqueue(Text()).id)
     for zone in ("+13:00", "-12:00", "+05:30"):
         with engine.begin() as conn:
             name = "time_zone" if engine.name != "postgresql" else "timezone"
@@ -94,12 +95,12 @@ def test_whatever_the_callers_time_zone_is(app: App, send: Any, engine: sa.Engin
             then = send.enqueue_many(
                 [send.using(run_at=at).prepare(Text()), send.using(run_at=at).prepare(Text())], connection=conn
             )
-        found = app.records.get(now.id)
+        found = app.jobs.get(now.id)
         assert timedelta(0) <= found.created_at - before.created_at < timedelta(minutes=10)
         assert found.run_at == found.created_at
-        found = app.records.get(later.id)
+        found = app.jobs.get(later.id)
         assert found.run_at - found.created_at == timedelta(hours=1)
-        assert [app.records.get(answer.id).run_at for answer in then] == [at, at]
+        assert [app.jobs.get(answer.id).run_at for answer in then] == [at, at]
 
 
 @SERVERS
@@ -119,7 +120,7 @@ def test_the_clients_clock_is_never_asked(
         with engine.begin() as conn:
             answers += [send.using(conn, **options).enqueue(Text())]
         for answer in answers:
-            found = app.records.get(answer.id)
+            found = app.jobs.get(answer.id)
             assert found.run_at - found.created_at == timedelta(seconds=options.get("delay", 0))
 
 
@@ -130,7 +131,7 @@ def test_now_is_the_enqueue_not_the_begin_of_the_callers_transaction(app: App, s
         begun = conn.execute(sa.text("SELECT now()")).scalar_one()
         ids = [send.using(conn).enqueue(Text()).id]
         ids += [answer.id for answer in send.enqueue_many([Text()] * 2, connection=conn)]
-    found = [app.records.get(id_) for id_ in ids]
+    found = [app.jobs.get(id_) for id_ in ids]
     assert all(record.created_at > begun for record in found)
     assert found[0].created_at < found[1].created_at == found[2].created_at
 
@@ -160,7 +161,7 @@ async def test_no_character_is_lost_in_a_session_of_an_older_character_set(
             [send.using(key=f"a{text}").prepare(Text(text)) for text in texts], connection=conn
         )
     await asyncronous.dispose()
-    assert [app.records.get(id_).key for id_ in ids] == texts
+    assert [app.jobs.get(id_).key for id_ in ids] == texts
     for answers in (ids, [answer.id for answer in many], [answer.id for answer in amany]):
         assert [payload(app, id_) for id_ in answers] == [
             send.prepare(Text(text)).request.payload.encode() for text in texts
@@ -217,7 +218,7 @@ def test_what_no_statement_of_this_server_takes_is_refused_and_the_session_stays
                 call()
         assert conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).scalar_one() == 0
         assert len(send.enqueue_many([Text("x" * 100_000)] * 9, connection=conn)) == 9
-    assert app.records.counts()[0].count == 9
+    assert app.jobs.counts()[0].count == 9
 
 
 # --- sessions that are not in order -----------------------------------------------------------------------------------
@@ -279,7 +280,7 @@ def test_a_given_engine_stays_as_it_is(app_factory: AppFactory, database: Databa
     with given.connect() as conn:
         own.using(conn).enqueue()
         conn.rollback()  # it is no connection in autocommit mode
-    assert app.records.counts()[0].count == 3
+    assert app.jobs.counts()[0].count == 3
     given.dispose()
 
 

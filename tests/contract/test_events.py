@@ -83,7 +83,7 @@ async def test_enqueued_is_told_by_every_door_of_it(
 
 
 ENDS: dict[str, tuple[Any, str]] = {
-    "ack": (None, "succeeded"),
+    "succeeded": (None, "succeeded"),
     "drop": (Drop(), "succeeded"),
     "retry": (Retry(after=3_000), "pending"),
     "snooze": (Snooze(3_000), "pending"),
@@ -177,7 +177,7 @@ async def test_what_ends_without_its_handler_is_told_as_well(make: Callable[...,
 
     assert told("rescued") == {(back, 1, None, "pending", "default"), (gone, 3, None, "dead", "default")}
     assert told("settled") == {
-        (back, 2, "ack", "succeeded", "default"),
+        (back, 2, "succeeded", "succeeded", "default"),
         (gone, 3, "exhausted", "dead", "default"),
         (worn, 3, "exhausted", "dead", "default"),
     }
@@ -213,9 +213,9 @@ async def test_a_lost_hold_is_told_and_counted_once(make: Callable[..., Live]) -
     assert lost.seconds > 0
     assert live.app.metrics()["rowlock_lost"].value(job_name="job", queue="default") == 1
     ends = [
-        event for event in live.told("settled") if event.outcome != "returned"
+        event for event in live.told("settled") if event.outcome != "interrupted"
     ]  # the earlier one may run a moment yet
-    assert [(event.attempt, event.outcome) for event in ends] == [(2, "ack")]
+    assert [(event.attempt, event.outcome) for event in ends] == [(2, "succeeded")]
 
 
 def test_every_event_is_one_that_can_be_listened_to() -> None:
@@ -324,7 +324,7 @@ async def test_metrics_are_typed_whole_and_outlive_a_worker(make: Callable[..., 
         go.clear()
         job.enqueue_many([None] * 2)
     found = live.app.metrics()
-    assert found["rowlock_claimed"].value(queue="mail") == found["rowlock_settled"].value(outcome="ack") == 4
+    assert found["rowlock_claimed"].value(queue="mail") == found["rowlock_settled"].value(outcome="succeeded") == 4
     for name, metric in found.items():
         assert metric.name == name
         assert metric.kind in {"counter", "gauge", "histogram"}
@@ -363,7 +363,7 @@ async def test_nothing_of_a_worker_grows_with_what_it_did(make: Callable[..., Li
     # contract: H3
     """Collections of every part of it, before and after a thousand records of each kind of end."""
     live = make(workers=20)
-    live.app.hooks.events.clear()
+    live.app._hooks.events.clear()
 
     @live.jobs.job(max_attempts=2, timeout=30, name="job")
     async def job(input: Number) -> Retry | Drop | None:

@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, DeclarationError, Enqueued, Jobs, State
+from rowlock import App, Enqueued, JobGroup, State
+from rowlock.errors import DeclarationError
 from rowlock.store import schema
 from support.story import all_on_sqlite
 from support.waiting import wait_until
@@ -66,7 +67,7 @@ class Version:
         unknown_ms: int = 3_600_000,
         **options: Any,
     ) -> None:
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.got: list[tuple[int, Any]] = []
 
         def handler(input: Any, ctx: Any) -> None:
@@ -83,11 +84,11 @@ class Version:
         )
 
     def state(self, made: Enqueued) -> tuple[State, int, str | None]:
-        found = self.app.records.get(made.id)
+        found = self.app.jobs.get(made.id)
         return found.state, found.attempt, found.error_category
 
     def ends(self, made: Enqueued, state: State = State.SUCCEEDED) -> None:
-        wait_until(lambda: self.state(made)[0] is state, what=lambda: str(self.app.records.get(made.id)))
+        wait_until(lambda: self.state(made)[0] is state, what=lambda: str(self.app.jobs.get(made.id)))
 
 
 @pytest.fixture
@@ -140,7 +141,7 @@ def test_accepted_fingerprints_are_announced_for_each_name(version: Callable[...
     third = version(V3, name="print.new", aliases=("print", "press"), accepts=((V1, from_1), (V2, to_3)))
     fingerprints = set(third.job.fingerprints)
     assert len(fingerprints) == 3
-    assert fingerprints > {version(V1).job.parameters.fingerprint, version(V2).job.parameters.fingerprint}
+    assert fingerprints > {version(V1).job._parameters.fingerprint, version(V2).job._parameters.fingerprint}
     with third.app.worker_thread():
         wait_until(lambda: announced(third.app))
     assert announced(third.app) == {(name, f) for name in ("print.new", "print", "press") for f in fingerprints}
@@ -158,7 +159,7 @@ def test_an_upgrade_that_raises_spends_attempts_and_no_other_record(version: Cal
     with second.app.worker_thread():
         second.ends(bad, State.DEAD)
         second.ends(good)
-    found = second.app.records.get(bad.id)
+    found = second.app.jobs.get(bad.id)
     assert (found.attempt, found.error_category, found.error_class) == (3, "failed", "ValueError")
     assert found.error_summary is None
     assert second.got == [(good.id, V2("good", 2))]
@@ -171,7 +172,7 @@ def test_an_upgrade_to_something_else_is_a_failed_attempt(version: Callable[...,
     made = first.job.enqueue(V1("a"))
     with second.app.worker_thread():
         second.ends(made, State.DEAD)
-    found = second.app.records.get(made.id)
+    found = second.app.jobs.get(made.id)
     assert (found.error_category, found.error_class) == ("failed", "TypeError")
     assert second.got == []
 
@@ -221,7 +222,7 @@ def test_a_field_with_a_default_came_and_what_waits_runs_with_the_default(versio
         late = old.job.enqueue(Order1([], None))  # a process of the old version still enqueues
         new.ends(late)
         theirs = new.job.using(delay=0.5).enqueue(Order2([], None))
-        assert ("print", old.job.parameters.fingerprint) in announced(new.app)
+        assert ("print", old.job._parameters.fingerprint) in announced(new.app)
     assert new.got == [
         (there.id, Order2([InsuredParcel(1)], InsuredParcel(2))),
         (late.id, Order2([], None)),
@@ -240,8 +241,8 @@ def test_what_was_blocked_before_the_default_came_is_released(
     with between.app.worker_thread():
         between.ends(made, State.BLOCKED)
     with caplog.at_level(logging.WARNING, "rowlock"), new.app.worker_thread():
-        wait_until(lambda: "1 blocked record can run again" in caplog.text)
-        assert new.app.records.release(made.id).count == 1
+        wait_until(lambda: "1 blocked job can run again" in caplog.text)
+        assert new.app.jobs.release(made.id).count == 1
         new.ends(made)
     assert new.got == [(made.id, V2("a"))]
 
@@ -259,8 +260,8 @@ def test_records_of_the_old_name_run_under_the_new_one(version: Callable[..., Ve
         for each in [*made, later]:
             new.ends(each)
     assert sorted(input.name for _, input in new.got) == ["0", "1", "2", "3", "4", "new"]
-    assert {new.app.records.get(each.id).job for each in made} == {"old.name"}  # kept as they were enqueued
-    assert new.app.records.get(later.id).job == "new.name"
+    assert {new.app.jobs.get(each.id).job for each in made} == {"old.name"}  # kept as they were enqueued
+    assert new.app.jobs.get(later.id).job == "new.name"
 
 
 def test_deployed_without_the_alias_they_are_left_warned_of_once_and_hide_nothing(
@@ -282,9 +283,9 @@ def test_deployed_without_the_alias_they_are_left_warned_of_once_and_hide_nothin
     said = [record.getMessage() for record in caplog.records if "old.name" in record.getMessage()]
     assert len(said) == 1  # for five records
     # In place of the scenario's line in `stats`: the counts, and the answer of `explain` (H4).
-    waiting = new.app.records.list(job="old.name", state="pending").items
+    waiting = new.app.jobs.list(job="old.name", state="pending").items
     assert len(waiting) == 5
-    assert str(new.app.records.explain(waiting[0].id).reason) == "no_program"
+    assert str(new.app.jobs.explain(waiting[0].id).reason) == "no_program"
     # The next deploy has the alias, and they run.
     with version(V1, name="new.name", aliases=("old.name",)).app.worker_thread():
         for each in left:
@@ -299,7 +300,7 @@ def test_a_name_or_alias_that_is_taken_is_refused_where_it_is_included(app_facto
         ({"name": "a"}, {"name": "b", "aliases": ("a",)}),
         ({"name": "a", "aliases": ("c",)}, {"name": "b", "aliases": ("c",)}),
     ]:
-        jobs = Jobs()
+        jobs = JobGroup()
         jobs.declare(**first, max_attempts=1, timeout=1)
         jobs.declare(**second, max_attempts=1, timeout=1)
         with pytest.raises(DeclarationError, match=r"the name or alias '.' belongs to '.' \(.*\) already"):
@@ -378,7 +379,7 @@ def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[...,
     assert (row.payload, row.error_summary) == (old.job.prepare(example(before)).request.payload, None)
     # The version hook: a program that accepts the earlier input gives it back and runs it.
     knowing = version(after, accepts=((before, lambda _: example(after)),))
-    assert knowing.app.records.release(stray.id).count == 1
+    assert knowing.app.jobs.release(stray.id).count == 1
     with knowing.app.worker_thread():
         knowing.ends(stray)
     assert (stray.id, example(after)) in knowing.got
@@ -411,27 +412,27 @@ def test_a_payload_that_does_not_fit_its_fingerprint_is_corrupt_and_shows_no_val
 
 DECLARED = """
 from dataclasses import dataclass
-from rowlock import Jobs
+from rowlock import JobGroup
 
 @dataclass(frozen=True)
 class Render:
     video: int
     codec: str = "av1"
 
-jobs = Jobs()
+jobs = JobGroup()
 render = jobs.declare("media.render", input=Render, max_attempts=4, timeout=600, queue="media", priority=7)
 """
 HANDLERS = """
 import {heavy}
 from dataclasses import dataclass
-from rowlock import Context, Jobs
+from rowlock import Context, JobGroup
 
 @dataclass(frozen=True)
 class Video:
     video: int
     codec: str
 
-jobs = Jobs()
+jobs = JobGroup()
 got = []
 
 @jobs.job(name="media.render", max_attempts=2, timeout=600, queue="media")
@@ -502,7 +503,7 @@ def test_a_program_that_only_enqueues_imports_no_handler(
     assert declared in told["modules"]
     assert {heavy, handlers} & set(told["modules"]) == set()
     assert told["refused"] == "EncodeTypeError"  # typed, also where no type checker looked
-    found = app.records.get(told["ids"][0])
+    found = app.jobs.get(told["ids"][0])
     assert (found.max_attempts, found.timeout_ms, found.queue, found.priority, found.key) == (
         4,
         600_000,
@@ -515,7 +516,7 @@ def test_a_program_that_only_enqueues_imports_no_handler(
         __import__(handlers).jobs, settings={"database": {"default": {"url": database_url}}, "job": {"poll_ms": 20}}
     )
     with worker.worker_thread():
-        wait_until(lambda: all(worker.records.get(id_).state is State.SUCCEEDED for id_ in told["ids"]))
+        wait_until(lambda: all(worker.jobs.get(id_).state is State.SUCCEEDED for id_ in told["ids"]))
     got = sys.modules[handlers].got
     assert sorted(got) == list(zip(told["ids"], [1, 2, 3, 4], ["av1", "vp9", "av1", "av1"], strict=True))
 
@@ -525,11 +526,11 @@ def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(versio
     # case: C63
     own, remote = version(V1, unknown_ms=0), version(V2, name="media.render", unknown_ms=0)
     declared = own.jobs.declare("media.render", signature=remote.job.handler, max_attempts=3, timeout=5)
-    assert declared.parameters.fingerprint == remote.job.parameters.fingerprint
+    assert declared._parameters.fingerprint == remote.job._parameters.fingerprint
     theirs = declared.using(priority=0).enqueue(V2("a"))
     with own.app.worker_thread():
         own.ends(own.job.enqueue(V1("behind")))
-        wait_until(lambda: ("media.render", declared.parameters.fingerprint) in announced(own.app))
+        wait_until(lambda: ("media.render", declared._parameters.fingerprint) in announced(own.app))
         own.ends(own.job.enqueue(V1("behind again")))
         assert own.state(theirs) == (State.PENDING, 0, None)  # neither taken nor blocked: it is known
     with remote.app.worker_thread():

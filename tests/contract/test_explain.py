@@ -9,11 +9,13 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Explanation, NotFound, Reason
+from rowlock import App
+from rowlock.errors import NotFound
 from rowlock.store.admin.explain import explain
 from rowlock.store.admin.release import Known
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import JobVersion
+from rowlock.types import Explanation, Reason
 from support.cli import Result, commands
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
@@ -79,7 +81,7 @@ def test_due_and_waiting_for_a_slot(table: JobTable) -> None:  # contract: H4
     table.add(3, priority=200)
     assert [why(table, id_).reason for id_ in (first, second)] == [Reason.WAITING] * 2
     assert [why(table, id_).facts["before"] for id_ in (first, second)] == [7, 8]
-    assert "8 due records are before it" in why(table, second).sentence
+    assert "8 due jobs are before it" in why(table, second).sentence
 
 
 def test_what_is_before_it_is_counted_within_a_bound(table: JobTable) -> None:  # contract: H4
@@ -88,7 +90,7 @@ def test_what_is_before_it_is_counted_within_a_bound(table: JobTable) -> None:  
     [id_] = table.add()
     found = why(table, id_)
     assert found.facts["before"] == 1_000
-    assert "1,000 due records or more" in found.sentence
+    assert "1,000 due jobs or more" in found.sentence
 
 
 def test_no_worker_has_spoken_of_late(table: JobTable) -> None:  # contract: H4, S7
@@ -179,8 +181,8 @@ async def test_sync_and_async_say_the_same(app_factory: Callable[..., App]) -> N
 
     id_ = work.enqueue().id
     try:
-        assert app.records.explain(id_) == await app.records.aexplain(id_)
-        assert app.records.explain(id_).reason is Reason.NO_WORKER
+        assert app.jobs.explain(id_) == await app.jobs.aexplain(id_)
+        assert app.jobs.explain(id_).reason is Reason.NO_WORKER
     finally:
         await app.aclose()
 
@@ -191,14 +193,14 @@ def test_the_commands(cli: Callable[..., Result], table: JobTable) -> None:  # c
     row = {"job": "work", "fingerprint": NO_ARGUMENTS, "state": "blocked", "error_category": "unknown_job"}
     first, _ = table.add(2, **row, finished_at=table.now())
     [other] = table.add(**{**row, "job": "telegram"}, finished_at=table.now())
-    said = cli("records", "explain", str(first))
-    assert said.out.startswith(f"record {first} is blocked: ")
-    assert "rowlock records release" in said.out
-    assert cli("records", "explain", str(first), "--json").json["reason"] == "blocked"
-    assert "no record has the id 99999" in cli("records", "explain", "99999").sentence
-    assert cli("records", "release", "--dry-run").out == "2 records would be released\n"
-    assert "give --yes" in cli("records", "release").sentence
-    assert cli("records", "release", str(first), "--yes").out == "1 record released\n"
-    assert cli("records", "release", "--yes", "--json").json == {"count": 1, "conflicts": 0, "dry_run": False}
+    said = cli("jobs", "explain", str(first))
+    assert said.out.startswith(f"job {first} is blocked: ")
+    assert "rowlock jobs release" in said.out
+    assert cli("jobs", "explain", str(first), "--json").json["reason"] == "blocked"
+    assert "no job has the id 99999" in cli("jobs", "explain", "99999").sentence
+    assert cli("jobs", "release", "--dry-run").out == "2 jobs would be released\n"
+    assert "give --yes" in cli("jobs", "release").sentence
+    assert cli("jobs", "release", str(first), "--yes").out == "1 job released\n"
+    assert cli("jobs", "release", "--yes", "--json").json == {"count": 1, "conflicts": 0, "dry_run": False}
     assert [row.state for row in table.rows()] == ["pending", "pending", "blocked"]
-    assert "'telegram' at all" in cli("records", "release", str(other), "--yes").sentence
+    assert "'telegram' at all" in cli("jobs", "release", str(other), "--yes").sentence

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Jobs, SafeError
-from rowlock.model.settlement import Category, Settlement, State
+from rowlock import App, Context, JobGroup, SafeError
+from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.jobs.settle import settle
 from rowlock.testing import TestApp
@@ -35,13 +35,17 @@ def test_only_what_did_not_succeed_leaves_a_row(table: JobTable) -> None:
     holds = table.running(7, claimed_by="host:1")
     began, now = table.now(), table.clock.move(seconds=3)
     ends = [
-        ("failed", State.PENDING, {"category": Category.FAILED, "error_class": "Boom", "place": "shop/pay.py:7 pay"}),
+        (
+            "failed",
+            State.PENDING,
+            {"category": ErrorCategory.FAILED, "error_class": "Boom", "place": "shop/pay.py:7 pay"},
+        ),
         ("retry", State.PENDING, {}),
-        ("dead", State.DEAD, {"category": Category.REJECTED, "summary": "card refused"}),
-        ("returned", State.PENDING, {"refund": True, "handed_back": True}),  # a shutdown has cut it off
-        ("returned", State.PENDING, {"refund": True}),  # it never started
+        ("dead", State.DEAD, {"category": ErrorCategory.REJECTED, "summary": "card refused"}),
+        ("interrupted", State.PENDING, {"refund": True, "handed_back": True}),  # a shutdown has cut it off
+        ("interrupted", State.PENDING, {"refund": True}),  # it never started
         ("snooze", State.PENDING, {"refund": True}),
-        ("ack", State.SUCCEEDED, {}),
+        ("succeeded", State.SUCCEEDED, {}),
     ]
     settlements = [
         Settlement(hold.id, hold.token, state, outcome, **more)  # type: ignore[arg-type]
@@ -50,7 +54,7 @@ def test_only_what_did_not_succeed_leaves_a_row(table: JobTable) -> None:
     table.db.run(settle, settlements)
     rows = [kept(table.db, hold.id) for hold in holds]
     assert [[each.outcome for each in found] for found in rows] == [
-        ["failed"], ["retry"], ["dead"], ["returned"], [], [], [],
+        ["failed"], ["retry"], ["dead"], ["interrupted"], [], [], [],
     ]  # fmt: skip
     assert rows[0] == [
         FailedAttempt(1, "host:1", began, now, "failed", "failed", "Boom", "shop/pay.py:7 pay", None),
@@ -59,7 +63,7 @@ def test_only_what_did_not_succeed_leaves_a_row(table: JobTable) -> None:
     assert rows[3][0].attempt == 1
     # Whoever has lost the record writes nothing.
     [late] = table.running(lease=timedelta(seconds=-1))
-    table.db.run(settle, [Settlement(late.id, late.token, State.DEAD, "failed", category=Category.FAILED)])
+    table.db.run(settle, [Settlement(late.id, late.token, State.DEAD, "failed", category=ErrorCategory.FAILED)])
     assert kept(table.db, late.id) == []
 
 
@@ -67,7 +71,7 @@ def test_a_success_costs_nothing_more(table: JobTable) -> None:
     # contract: S8
     holds = table.running(20)
     with statements(table.db.engine()) as sent:
-        table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "ack") for hold in holds])
+        table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded") for hold in holds])
     assert not [statement for statement in sent if "rowlock_attempt" in statement]
 
 
@@ -166,7 +170,7 @@ async def test_errors_full_keeps_text_and_traceback_clean_and_within_8_kb(
     assert len(text.encode()) <= 8_192
 
 
-def test_the_rows_go_with_their_record(engine: sa.Engine, jobs: Jobs) -> None:
+def test_the_rows_go_with_their_record(engine: sa.Engine, jobs: JobGroup) -> None:
     # contract: S8, O2, N2
     @jobs.job(max_attempts=2, timeout=30, name="flaky")
     def flaky(dies: bool, ctx: Context) -> None:
@@ -182,7 +186,7 @@ def test_the_rows_go_with_their_record(engine: sa.Engine, jobs: Jobs) -> None:
         t.failures.clear()
         db = t.databases["default"]
         assert [len(kept(db, id_)) for id_ in (swept, purged)] == [1, 2]
-        t.records.purge(purged)
+        t.jobs.purge(purged)
         assert [len(kept(db, id_)) for id_ in (swept, purged)] == [1, 0]
         t.advance(days=8)
         assert t.sweep().swept == 1

@@ -10,7 +10,8 @@ import sqlalchemy as sa
 from opentelemetry import baggage, context
 from opentelemetry.sdk.trace import TracerProvider
 
-from rowlock import App, BatchEnded, Context, InvalidState, Jobs, Snooze
+from rowlock import App, BatchEnded, Context, JobGroup, Snooze
+from rowlock.errors import InvalidState
 from rowlock.otel import instrument
 from rowlock.testing import TestApp
 from support.databases import Database
@@ -20,7 +21,7 @@ from support.waiting import wait_until_async
 ONCE: Any = {"max_attempts": 1, "timeout": 30}
 
 
-def test_an_extra_run_of_a_schedule_does_not_overlap(app: App, jobs: Jobs, engine: sa.Engine) -> None:
+def test_an_extra_run_of_a_schedule_does_not_overlap(app: App, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: T9
     @jobs.job(**ONCE, name="sync", schedule="* * * * *", overlap="skip")
     def sync() -> Snooze:
@@ -31,7 +32,7 @@ def test_an_extra_run_of_a_schedule_does_not_overlap(app: App, jobs: Jobs, engin
         t.drain()
         t.advance(minutes=1)
         assert t.drain() == 0
-        app.records.cancel(extra)
+        app.jobs.cancel(extra)
         t.advance(minutes=1)
         assert t.drain() == 1
         with pytest.raises(InvalidState, match='overlap="skip"'):
@@ -39,7 +40,9 @@ def test_an_extra_run_of_a_schedule_does_not_overlap(app: App, jobs: Jobs, engin
 
 
 @pytest.mark.parametrize("added_before", [False, True])
-def test_a_batch_waits_for_what_a_shared_job_adds(app: App, jobs: Jobs, engine: sa.Engine, added_before: bool) -> None:
+def test_a_batch_waits_for_what_a_shared_job_adds(
+    app: App, jobs: JobGroup, engine: sa.Engine, added_before: bool
+) -> None:
     # contract: P3
     ends: dict[int, int] = {}
     unpacked: set[int] = set()
@@ -85,7 +88,7 @@ async def test_a_worker_warns_of_a_removed_limit_that_jobs_still_have(
         old.jobs.job(**ONCE, name=name, limit=name)(send)
         new.jobs.job(**ONCE, name=name)(send)
     async with old.worker():
-        await old.ended(old.app.jobs["mail"].enqueue_many([7, 7])[0])
+        await old.ended(old.app.declared_jobs["mail"].enqueue_many([7, 7])[0])
     assert "no longer uses" not in caplog.text
     async with new.worker():
         await wait_until_async(lambda: "no longer uses limit 'mail'" in caplog.text)

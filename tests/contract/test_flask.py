@@ -66,11 +66,11 @@ def test_each_job_has_a_new_context_of_its_own_application(site: Site, database:
                 db.session.add(Note(id=note))
                 read.using(db.session).enqueue(note)
                 end()
-            assert len(site.jobs.records.list().items) == 2
+            assert len(site.jobs.jobs.list().items) == 2
         wait_until(lambda: len(seen) == 2)
     assert sorted(seen) == [("site0", 1, 1), ("site0", 3, 3)]
     with second.app_context():
-        assert not site.jobs.records.list().items
+        assert not site.jobs.jobs.list().items
 
 
 @pytest.mark.parametrize("raises_outcome", [False, True])
@@ -93,7 +93,7 @@ def test_the_session_of_a_transactional_job_commits_with_it(
     app = site.create_app(database.sync_url)
     id = write.enqueue().id
     with site.jobs.worker_thread():
-        wait_until(lambda: site.jobs.records.get(id).state == "succeeded")
+        wait_until(lambda: site.jobs.jobs.get(id).state == "succeeded")
     with app.app_context():
         assert sorted(db.session.scalars(sa.select(Note.id))) == [2, 12]
 

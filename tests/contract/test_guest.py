@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, BatchEnded, Jobs
+from rowlock import App, BatchEnded, JobGroup
 from support.databases import Database
 from support.waiting import wait_until
 from support.zygote import run_python
@@ -18,7 +18,7 @@ SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E8: SQ
 
 
 @pytest.fixture
-def then(jobs: Jobs) -> Any:
+def then(jobs: JobGroup) -> Any:
     @jobs.job(max_attempts=1, timeout=30)
     def then(batch: BatchEnded) -> None: ...
 
@@ -66,7 +66,7 @@ app = App("sqlite:///jobs.db")
 def ping() -> None: ...
 
 app.migrate()
-with app.databases["default"]._lock, app.meter._lock:  # as another thread holds them during its enqueue
+with app.databases["default"]._lock, app._meter._lock:  # as another thread holds them during its enqueue
     if os.fork() == 0:
         signal.alarm(20)
         print(ping.enqueue().created, flush=True)

@@ -68,7 +68,7 @@ async def test_health_names_each_loop_its_beat_and_its_error(make: Callable[...,
     assert live.app.health() == {
         "status": "stopped",
         "loops": {},
-        "counters": {"claimed": 1, "lost": 0, "settled": {"ack": 1}},
+        "counters": {"claimed": 1, "lost": 0, "settled": {"succeeded": 1}},
     }
 
 
@@ -100,7 +100,7 @@ async def test_no_database_failure_ends_a_loop(
             await wait_until_async(all_failed_and_work, what=lambda: str(live.app.health()))
             loops = live.app.health()["loops"]
             assert live.app.health()["status"] == "ok"
-    assert {event.outcome for event in live.told("settled")} == {"ack"}
+    assert {event.outcome for event in live.told("settled")} == {"succeeded"}
     for name in POINTS.values():  # the last error is still there, with its time
         assert loops[name]["failures"] == 5
         assert ("TimeoutError" in (loops[name]["error"] or "")) is (error == "time-out")
@@ -134,7 +134,7 @@ async def test_loops_that_end_by_a_defect_are_started_again_and_lose_nothing(
             )
             await wait_until_async(lambda: live.app.health()["status"] == "ok")
     assert sum("ended by a defect" in record.getMessage() for record in caplog.records) == 4 * len(POINTS)
-    assert {event.outcome for event in live.told("settled")} == {"ack"}
+    assert {event.outcome for event in live.told("settled")} == {"succeeded"}
     assert "RuntimeError: S3CR3T" in caplog.text  # with its traceback
 
 
@@ -285,7 +285,7 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
         watch = report["loops"]["watch"]
         assert report["status"] == "failing"
         assert not watch["working"]
-        assert f"in task of job 'blocks', record {done.id} at " in (watch["error"] or "")
+        assert f"in task of job {done.id} ('blocks') at " in (watch["error"] or "")
         assert live.row(done).state == "running"
         go.set()
         wait_until(lambda: live.app.health()["status"] == "ok")

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from rowlock import App, Jobs
+from rowlock import App, JobGroup
 from rowlock.worker.event_loop import new_event_loop
 from support.databases import Database
 from support.proxy import Proxy
@@ -38,7 +38,7 @@ async def enqueue_and_run(app: App, ping: Any) -> None:
             async with app.worker():
 
                 async def succeeded() -> bool:
-                    return (await app.records.aget(record.id)).state == "succeeded"
+                    return (await app.jobs.aget(record.id)).state == "succeeded"
 
                 await wait_until_async(succeeded)
     finally:
@@ -49,7 +49,7 @@ async def enqueue_and_run(app: App, ping: Any) -> None:
 
 @SERVERS
 def test_its_name_is_looked_up_elsewhere(
-    app_factory: Callable[..., App], jobs: Jobs, ping: Any, named_url: str
+    app_factory: Callable[..., App], jobs: JobGroup, ping: Any, named_url: str
 ) -> None:
     # contract: L4; case: U33
     app_factory(jobs)
@@ -58,7 +58,9 @@ def test_its_name_is_looked_up_elsewhere(
 
 
 @pytest.mark.databases("postgresql", reason="psycopg looks names up itself, and is what poolers get")
-def test_so_it_is_for_a_given_engine(app_factory: Callable[..., App], jobs: Jobs, ping: Any, named_url: str) -> None:
+def test_so_it_is_for_a_given_engine(
+    app_factory: Callable[..., App], jobs: JobGroup, ping: Any, named_url: str
+) -> None:
     # contract: L4, C8; case: U33
     app_factory(jobs)
     engine = create_async_engine(make_url(named_url).set(drivername="postgresql+psycopg"))

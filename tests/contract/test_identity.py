@@ -11,7 +11,8 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from rowlock import App, Context, NotMigrated, StartRefused, UnsupportedDatabase, WrongDatabase
+from rowlock import App, Context
+from rowlock.errors import NotMigrated, StartRefused, UnsupportedDatabase, WrongDatabase
 from support.databases import Database, SQLite, make_database
 from support.live import Live
 

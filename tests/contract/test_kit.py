@@ -16,21 +16,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import (
-    App,
-    Backoff,
-    Context,
-    Dead,
-    DirectCall,
-    EncodeError,
-    Jobs,
-    NotMigrated,
-    Retry,
-    Snooze,
-    State,
-    StopReason,
-    WrongDatabase,
-)
+from rowlock import App, Backoff, Context, Dead, JobGroup, Retry, Snooze, State, StopReason
+from rowlock.errors import DirectCall, EncodeError, NotMigrated, WrongDatabase
 from rowlock.store.database import Database
 from rowlock.store.jobs.claim import claim
 from rowlock.testing import KitError, TestApp, fault
@@ -56,7 +43,7 @@ class News:
     """An application whose own database can not be reached: whoever asks it, and not the case, fails."""
 
     app: App
-    jobs: Jobs
+    jobs: JobGroup
     ran: list[Any] = field(default_factory=list)
 
     def case(self, **options: Any) -> TestApp:
@@ -65,7 +52,7 @@ class News:
 
 @pytest.fixture
 def news() -> News:
-    jobs = Jobs()
+    jobs = JobGroup()
     return News(App("sqlite:////nowhere/at/all.db", include=[jobs]), jobs)
 
 
@@ -246,7 +233,7 @@ def test_retries_have_no_jitter_and_no_settings_of_production(engine: sa.Engine)
         for _ in range(3):
             t.advance(minutes=10)
             assert t.drain() == 2
-            delays.append([(record.run_at - t.now).total_seconds() for record in t.records.list().items[::-1]])
+            delays.append([(record.run_at - t.now).total_seconds() for record in t.jobs.list().items[::-1]])
         assert delays == [[1, 10], [2, 15], [4, 15]]
     assert app.settings.job.lease_ms == 100
 
@@ -316,7 +303,7 @@ def test_outcomes_are_those_of_production(news: News, opened: Opened) -> None:
             drained.append(t.drain())
         assert drained == [1, 1, 2]
         assert news.ran == [1, 1, 2, 3]
-        record = t.records.get(id)
+        record = t.jobs.get(id)
         assert (record.state, record.error_category, record.error_summary) == ("dead", "rejected", "enough")
         assert t.failures == []
 
@@ -328,7 +315,7 @@ def test_a_record_that_nobody_knows_is_blocked_at_once(news: News, opened: Opene
         id = publish.enqueue(Article(1)).id
         execute(t, sa.text("UPDATE rowlock_job SET job = 'gone'"))
         assert t.drain() == 0
-        record = t.records.get(id)
+        record = t.jobs.get(id)
         assert (record.state, record.error_category, record.attempt) == ("blocked", "unknown_job", 0)
 
 
@@ -355,7 +342,7 @@ def test_hooks_and_listeners_of_the_application_are_called(news: News, opened: O
     with opened() as t:
         publish.enqueue(Article(1))
         assert t.drain() == 1
-    assert told == ["before 1", "after 1", "settled ack"]
+    assert told == ["before 1", "after 1", "settled succeeded"]
 
 
 def test_a_fault_is_raised_once(news: News, opened: Opened) -> None:
@@ -552,7 +539,7 @@ def test_each_database_of_an_application_has_its_place(engine: sa.Engine) -> Non
     with TestApp(app, engine={"reports": engine}) as t:
         plain.enqueue()
         assert t.drain() == 2
-        assert t.records.counts(database="reports")[0].count == 1
+        assert t.jobs.counts(database="reports")[0].count == 1
         assert t.url("reports").database == engine.url.database
         with t.engine().begin() as connection, pytest.raises(WrongDatabase):
             report.using(connection).enqueue()

@@ -11,7 +11,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from rowlock import App, Context, Jobs
+from rowlock import App, Context, JobGroup
 from rowlock.testing import KitError, TestApp, assert_idempotent
 
 pytestmark = pytest.mark.rest
@@ -29,7 +29,7 @@ class Receipt(Base):
 class Shop:
     """A case with receipts, on the engine of the test."""
 
-    def __init__(self, t: TestApp, jobs: Jobs) -> None:
+    def __init__(self, t: TestApp, jobs: JobGroup) -> None:
         self.t = t
         self.jobs = jobs
         self.engine = t.engine()
@@ -45,7 +45,7 @@ class Shop:
 
 @pytest.fixture
 def shop(engine: sa.Engine) -> Iterator[Shop]:
-    jobs = Jobs()
+    jobs = JobGroup()
     with TestApp(App("sqlite:////nowhere/at/all.db", include=[jobs]), engine=engine) as t:
         Base.metadata.create_all(engine)
         yield Shop(t, jobs)

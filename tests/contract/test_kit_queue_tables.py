@@ -20,7 +20,7 @@ from rowlock import (
     Context,
     Dead,
     Drop,
-    Jobs,
+    JobGroup,
     Lease,
     QueueTable,
     Retry,
@@ -59,7 +59,7 @@ class Post:
     """An application whose own database can not be reached, and the tables that it consumes."""
 
     app: App
-    jobs: Jobs
+    jobs: JobGroup
     claim: Form
     metadata: sa.MetaData = field(default_factory=sa.MetaData)
     ran: list[Any] = field(default_factory=list)
@@ -107,7 +107,7 @@ class Post:
 
 @pytest.fixture(params=FORMS)
 def post(request: pytest.FixtureRequest) -> Post:
-    jobs = Jobs()
+    jobs = JobGroup()
     return Post(App("sqlite:////nowhere/at/all.db", include=[jobs]), jobs, FORMS[request.param])
 
 
@@ -204,7 +204,7 @@ def test_a_drain_runs_due_rows(post: Post, opened: Opened, is_async: bool) -> No
 @ON_A_FILE
 def test_rows_of_batches_count_one_by_one(post: Post, opened: Opened) -> None:
     # contract: X1, Q4
-    @post.jobs.subscribe(post.queue(), batch=4)
+    @post.jobs.subscribe(post.queue(), batch_size=4)
     def send(mails: list[Mail]) -> list[Ack | Drop]:
         post.ran.append(len(mails))
         return [Ack()] * len(mails)
@@ -322,7 +322,7 @@ def test_time_that_passes_in_a_handler_keeps_its_rows(post: Post, opened: Opened
             post.ran.append((ctx.attempt, ctx.stopping))
     else:
 
-        @post.jobs.subscribe(post.queue(), timeout=600, batch=batch)
+        @post.jobs.subscribe(post.queue(), timeout=600, batch_size=batch)
         async def send(mails: list[Mail], ctx: Context) -> None:
             work()
             post.ran.append((ctx.attempt, ctx.stopping))

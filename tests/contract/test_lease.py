@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.model.settlement import Category, Settlement, State
+from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store import schema
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
 from rowlock.store.jobs.rescue import free
@@ -23,7 +23,7 @@ from support.jobtable import LEASE_MS, NOON, JobTable
 from support.races import Blocker
 
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L4: SQLite has no row locks")
-KINDS = ("ack", "retry", "failed", "dead", "blocked", "snooze", "returned")
+KINDS = ("succeeded", "retry", "failed", "dead", "blocked", "snooze", "interrupted")
 ENDED = ("succeeded", "dead", "blocked", "cancelled")
 
 
@@ -38,18 +38,20 @@ def jobs(database: Database) -> Iterator[JobTable]:
 
 def settlement(kind: str, hold: LeaseRef) -> Settlement:
     kinds: dict[str, Callable[[], Settlement]] = {
-        "ack": lambda: Settlement(hold.id, hold.token, State.SUCCEEDED, "ack"),
+        "succeeded": lambda: Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded"),
         "retry": lambda: Settlement(hold.id, hold.token, State.PENDING, "retry", delay_ms=hold.id * 1_000),
         "failed": lambda: Settlement(
-            hold.id, hold.token, State.PENDING, "failed", delay_ms=5_000, category=Category.FAILED,
+            hold.id, hold.token, State.PENDING, "failed", delay_ms=5_000, category=ErrorCategory.FAILED,
             error_class=f"Class{hold.id}", summary=f"summary {hold.id}",
         ),
-        "dead": lambda: Settlement(hold.id, hold.token, State.DEAD, "dead", category=Category.REJECTED),
+        "dead": lambda: Settlement(hold.id, hold.token, State.DEAD, "dead", category=ErrorCategory.REJECTED),
         "blocked": lambda: Settlement(
-            hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=Category.CORRUPT_PAYLOAD
+            hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD
         ),
         "snooze": lambda: Settlement(hold.id, hold.token, State.PENDING, "snooze", delay_ms=10, refund=True),
-        "returned": lambda: Settlement(hold.id, hold.token, State.PENDING, "returned", refund=True, handed_back=True),
+        "interrupted": lambda: Settlement(
+            hold.id, hold.token, State.PENDING, "interrupted", refund=True, handed_back=True
+        ),
     }  # fmt: skip
     return kinds[kind]()
 
@@ -196,7 +198,7 @@ def test_a_repeated_settlement_does_not_take_anothers_effect_for_its_own(jobs: J
     assert jobs.db.run(settle, [own], repeated=True) == [SettleResult.LOST]
     [second] = jobs.claim(1)
     assert jobs.db.run(settle, [own], repeated=True) == [SettleResult.LOST]
-    jobs.db.run(settle, [Settlement(second.id, second.token, State.SUCCEEDED, "ack")])
+    jobs.db.run(settle, [Settlement(second.id, second.token, State.SUCCEEDED, "succeeded")])
     before = jobs.row(first.id)
     assert jobs.db.run(settle, [own], repeated=True) == [SettleResult.LOST]
     assert jobs.db.run(settle_one, own, repeated=True) is SettleResult.LOST
@@ -207,15 +209,15 @@ def test_a_repeated_settlement_that_came_too_late_is_lost(jobs: JobTable) -> Non
     # contract: L1
     [hold] = jobs.running(lease=timedelta(seconds=5))
     jobs.clock.move(seconds=5)
-    assert jobs.db.run(settle, [settlement("ack", hold)], repeated=True) == [SettleResult.LOST]
-    assert jobs.db.run(settle_one, settlement("ack", hold), repeated=True) is SettleResult.LOST
+    assert jobs.db.run(settle, [settlement("succeeded", hold)], repeated=True) == [SettleResult.LOST]
+    assert jobs.db.run(settle_one, settlement("succeeded", hold), repeated=True) is SettleResult.LOST
     assert jobs.row(hold.id).state == "running"
 
 
 def test_a_repeated_batch_settles_what_the_first_try_did_not(jobs: JobTable) -> None:
     # contract: L1
     done, open_, lost = jobs.running(3)
-    batch = [settlement("ack", hold) for hold in (done, open_, lost)]
+    batch = [settlement("succeeded", hold) for hold in (done, open_, lost)]
     jobs.db.run(settle, batch[:1])
     jobs.change(lost.id, token="another's")
     assert jobs.db.run(settle, batch, repeated=True) == [SettleResult.SETTLED, SettleResult.SETTLED, SettleResult.LOST]

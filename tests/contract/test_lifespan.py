@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Context, DeclarationError, Jobs
+from rowlock import App, Context, JobGroup
+from rowlock.errors import DeclarationError
 from rowlock.testing import TestApp, context
 from support.waiting import Signals, wait_until, wait_until_async
 
@@ -20,7 +21,7 @@ class Shared:
 
     def __init__(self) -> None:
         self.told: list[Any] = []
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.signals = Signals()
 
         @self.jobs.job(max_attempts=1, timeout=30, name="thread")
@@ -77,7 +78,9 @@ def test_so_does_a_worker_on_a_thread_and_each_drain_of_a_test(app_factory: Call
     assert shared.told == ["opened", ("thread", "client"), "closed"] * 2
 
 
-async def test_if_it_does_not_open_nothing_is_claimed(app_factory: Callable[..., App], jobs: Jobs, ping: Any) -> None:
+async def test_if_it_does_not_open_nothing_is_claimed(
+    app_factory: Callable[..., App], jobs: JobGroup, ping: Any
+) -> None:
     # contract: K6
     @asynccontextmanager
     async def fails() -> AsyncIterator[None]:
@@ -89,12 +92,12 @@ async def test_if_it_does_not_open_nothing_is_claimed(app_factory: Callable[...,
     with pytest.raises(OSError, match="no route"):
         async with app.worker():
             pass
-    assert app.records.get(record.id).state == "pending"
+    assert app.jobs.get(record.id).state == "pending"
     await app.aclose()
 
 
 async def test_if_it_ends_too_early_the_worker_claims_nothing_more(
-    app_factory: Callable[..., App], jobs: Jobs, ping: Any, caplog: pytest.LogCaptureFixture
+    app_factory: Callable[..., App], jobs: JobGroup, ping: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K6, H1
     signals = Signals()
@@ -114,13 +117,13 @@ async def test_if_it_ends_too_early_the_worker_claims_nothing_more(
         signals["fail"].set()
         await wait_until_async(lambda: app.health()["status"] != "ok")
         record = ping.enqueue()
-    assert app.records.get(record.id).state == "pending"
+    assert app.jobs.get(record.id).state == "pending"
     assert "the lifespan of App(…) ended" in caplog.text
     await app.aclose()
 
 
 async def test_what_fails_when_it_closes_is_logged(
-    app_factory: Callable[..., App], jobs: Jobs, ping: Any, caplog: pytest.LogCaptureFixture
+    app_factory: Callable[..., App], jobs: JobGroup, ping: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K6
     @asynccontextmanager

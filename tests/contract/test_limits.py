@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, BatchEnded, DeclarationError, FilterError, Jobs, NotFound, StartRefused, State
+from rowlock import App, BatchEnded, JobGroup, State
+from rowlock.errors import ArgumentError, DeclarationError, NotFound, StartRefused
 from rowlock.store import schema
 from rowlock.store.admin.explain import Reason
 from rowlock.testing import TestApp
@@ -30,7 +31,7 @@ class Call:
 
 
 @pytest.fixture
-def app(app_factory: Callable[..., App], jobs: Jobs) -> App:
+def app(app_factory: Callable[..., App], jobs: JobGroup) -> App:
     return app_factory(jobs)
 
 
@@ -47,8 +48,8 @@ def case(app: App, engine: sa.Engine) -> Iterator[TestApp]:
 async def test_so_many_run_at_once_and_no_more(app_factory: Callable[..., App], database: Database) -> None:
     # contract: F2
     live = Live(app_factory, database, workers=10)
-    live.app.limit("partner", at_once=3)
-    live.app.limit("own", at_once=2, per="{customer}")
+    live.app.limit("partner", concurrency=3)
+    live.app.limit("own", concurrency=2, per="{customer}")
     now, most = Counter[object](), Counter[object]()
 
     async def work(what: object) -> None:
@@ -78,24 +79,24 @@ async def test_so_many_run_at_once_and_no_more(app_factory: Callable[..., App], 
     assert most == {"partner": 3, "a": 2, "b": 2}
 
 
-def test_a_lock_and_a_limit_hold_both(case: TestApp, app: App, jobs: Jobs) -> None:
+def test_a_lock_and_a_limit_hold_both(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F1, F2
-    app.limit("partner", at_once=5, rate=2, every="1m", per="{customer}")
+    app.limit("partner", concurrency=5, rate=2, every="1m", per="{customer}")
 
     @jobs.job(**POLICY, lock="{customer}", limit="partner")
     def call(input: Call) -> None: ...
 
     made = call.enqueue_many([Call("a"), Call("a"), Call("a"), Call("b"), Call()])
-    record = case.records.get(made[0].id)
+    record = case.jobs.get(made[0].id)
     assert (record.lock_name, record.limit_name) == ("a", "partner:a")
-    assert (case.records.get(made[4].id).lock_name, case.records.get(made[4].id).limit_name) == (None, "partner")
+    assert (case.jobs.get(made[4].id).lock_name, case.jobs.get(made[4].id).limit_name) == (None, "partner")
     assert case.drain() == 4
-    assert case.records.explain(made[2].id).reason is Reason.LIMITED
+    assert case.jobs.explain(made[2].id).reason is Reason.LIMITED
 
 
-def test_the_last_job_of_a_batch_has_its_lock_and_limit(case: TestApp, app: App, jobs: Jobs) -> None:
+def test_the_last_job_of_a_batch_has_its_lock_and_limit(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F1, F2, P3
-    app.limit("report", at_once=1, per="{succeeded}")
+    app.limit("report", concurrency=1, per="{succeeded}")
 
     @jobs.job(**POLICY)
     def work(number: int) -> None: ...
@@ -111,10 +112,10 @@ def test_the_last_job_of_a_batch_has_its_lock_and_limit(case: TestApp, app: App,
     assert then.record.state is State.SUCCEEDED
 
 
-def test_the_last_job_of_a_batch_can_have_a_lock_without_a_value(case: TestApp, app: App, jobs: Jobs) -> None:
+def test_the_last_job_of_a_batch_can_have_a_lock_without_a_value(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F1, P3
     ran: list[int] = []
-    app.limit("report", at_once=1, per="{tenant}")
+    app.limit("report", concurrency=1, per="{tenant}")
 
     @jobs.job(**POLICY, lock="{tenant}")
     def last(ended: BatchEnded, tenant: str | None = None) -> None:
@@ -136,7 +137,7 @@ def test_the_last_job_of_a_batch_can_have_a_lock_without_a_value(case: TestApp, 
 # --- rates --------------------------------------------------------------------------------------------------------
 
 
-def test_a_rate_holds_in_every_window(case: TestApp, app: App, jobs: Jobs) -> None:
+def test_a_rate_holds_in_every_window(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F3
     app.limit("mail", rate=3, every="1m")
     started: list[Any] = []
@@ -152,7 +153,7 @@ def test_a_rate_holds_in_every_window(case: TestApp, app: App, jobs: Jobs) -> No
     case.advance(seconds=50)
     made += send.enqueue_many(range(2, 6))
     assert case.drain() == 1  # the failed attempt counts, too
-    explanation = case.records.explain(made[-1].id)
+    explanation = case.jobs.explain(made[-1].id)
     assert explanation.reason is Reason.LIMITED
     opens_at = f"{case.now + timedelta(seconds=10):%H:%M:%S}Z"
     assert (
@@ -188,7 +189,7 @@ async def test_a_full_window_lets_the_worker_sleep(app_factory: Callable[..., Ap
     assert [gap for gap in gaps if not 1 <= gap < 2] == []  # it polls every 30 s, and knew when to look
 
 
-def test_another_length_begins_a_new_window(case: TestApp, app: App, jobs: Jobs) -> None:
+def test_another_length_begins_a_new_window(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F3
     app.limit("mail", rate=2, every="1d")
 
@@ -209,59 +210,58 @@ async def test_the_limits_of_an_older_process_dont_stay(
 ) -> None:
     # contract: F2, F4
     live = Live(app_factory, database, unknown_ms=300)  # it announces itself three times in that time
-    live.app.limit("partner", at_once=3)
+    live.app.limit("partner", concurrency=3)
 
     @live.jobs.job(**POLICY, limit="partner")
     async def call() -> None: ...
 
     def number() -> int | None:
         with engine.connect() as connection:
-            return connection.execute(sa.select(schema.limit.c.at_once)).scalar()
+            return connection.execute(sa.select(schema.limit.c.concurrency)).scalar()
 
     async with live.worker():
         await wait_until_async(lambda: number() == 3)
         with engine.begin() as connection:
-            connection.execute(schema.limit.update().values(at_once=5))
+            connection.execute(schema.limit.update().values(concurrency=5))
         await wait_until_async(lambda: number() == 3)
 
 
 # --- what an operator can do --------------------------------------------------------------------------------------
 
 
-def test_an_operator_changes_a_limit_until_it_is_reset(case: TestApp, app: App, jobs: Jobs) -> None:
+def test_an_operator_changes_a_limit_until_it_is_reset(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F4, O6
-    app.limit("partner", at_once=5)
+    app.limit("partner", concurrency=5)
 
     @jobs.job(**POLICY, limit="partner")
     def call(number: int) -> None: ...
 
     made = call.enqueue(1)
     with pytest.raises(NotFound, match="no limit 'partner'"):
-        case.limits.set("partner", at_once=0)
+        case.limits.set("partner", concurrency=0)
     assert case.drain() == 1
-    case.limits.set("partner", at_once=0, by="ann")
+    case.limits.set("partner", concurrency=0, by="ann")
     [limit] = case.limits.list()
-    assert (limit.name, limit.at_once, limit.is_set, limit.in_work) == ("partner", 0, True, 0)
+    assert (limit.name, limit.concurrency, limit.is_set, limit.in_work) == ("partner", 0, True, 0)
     made = call.enqueue(2)
     assert case.drain() == 0  # a new worker, as after a deploy
     assert (
-        "it is set to 0, so none can start until `rowlock limits reset partner`"
-        in case.records.explain(made.id).sentence
+        "it is set to 0, so none can start until `rowlock limits reset partner`" in case.jobs.explain(made.id).sentence
     )
     case.limits.reset("partner", by="ann")
-    assert case.limits.list()[0].at_once == 5
+    assert case.limits.list()[0].concurrency == 5
     assert case.drain() == 1
-    with pytest.raises(FilterError, match="nothing to set"):
+    with pytest.raises(ArgumentError, match="nothing to set"):
         case.limits.set("partner")
-    with pytest.raises(FilterError, match="outside"):
-        case.limits.set("partner", at_once=-1)
+    with pytest.raises(ArgumentError, match="outside"):
+        case.limits.set("partner", concurrency=-1)
     with pytest.raises(NotFound, match="did you mean partner"):
-        case.limits.set("partners", at_once=1)
-    with pytest.raises(FilterError, match="no rate in the program"):
+        case.limits.set("partners", concurrency=1)
+    with pytest.raises(ArgumentError, match="no rate in the program"):
         case.limits.set("partner", rate=1)
 
 
-def test_a_rate_that_was_set_waits_for_a_window(case: TestApp, app: App, jobs: Jobs) -> None:
+def test_a_rate_that_was_set_waits_for_a_window(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F4
     app.limit("mail", rate=5, every="1m")
 
@@ -273,11 +273,9 @@ def test_a_rate_that_was_set_waits_for_a_window(case: TestApp, app: App, jobs: J
     case.limits.set("mail", rate=0)
     made = send.enqueue(2)
     assert case.drain() == 0
-    assert (
-        "it is set to 0, so none can start until `rowlock limits reset mail`" in case.records.explain(made.id).sentence
-    )
+    assert "it is set to 0, so none can start until `rowlock limits reset mail`" in case.jobs.explain(made.id).sentence
     del app._declared.limits["mail"]
-    app.limit("mail", at_once=5)  # a deploy that declares no rate any more
+    app.limit("mail", concurrency=5)  # a deploy that declares no rate any more
     assert case.drain() == 1
     assert case.limits.list()[0].rate is None
 
@@ -288,14 +286,14 @@ def test_a_rate_that_was_set_waits_for_a_window(case: TestApp, app: App, jobs: J
 @pytest.mark.parametrize(
     ("numbers", "message"),
     [
-        ({}, "give at_once=5"),
-        ({"at_once": 0}, "outside 1..10,000"),
+        ({}, "give concurrency=5"),
+        ({"concurrency": 0}, "outside 1..10,000"),
         ({"rate": 5}, "rate and every belong together"),
-        ({"at_once": 5, "every": "1m"}, "rate and every belong together"),
+        ({"concurrency": 5, "every": "1m"}, "rate and every belong together"),
         ({"rate": 5, "every": "soon"}, "every is 'soon'"),
         ({"rate": 5, "every": 0.5}, "every is"),
-        ({"at_once": 5, "per": "{a"}, "name of a field in braces"),
-        ({"at_once": 5, "per": "customer"}, "names no field"),
+        ({"concurrency": 5, "per": "{a"}, "name of a field in braces"),
+        ({"concurrency": 5, "per": "customer"}, "names no field"),
     ],
 )
 def test_a_wrong_limit_is_refused(numbers: dict[str, Any], message: str) -> None:
@@ -304,9 +302,9 @@ def test_a_wrong_limit_is_refused(numbers: dict[str, Any], message: str) -> None
         App("sqlite:///none.db").limit("partner", **numbers)
 
 
-def test_an_unknown_limit_is_refused_before_any_record(app: App, jobs: Jobs) -> None:
+def test_an_unknown_limit_is_refused_before_any_record(app: App, jobs: JobGroup) -> None:
     # contract: F2, J5
-    app.limit("partner", at_once=5, per="{client}")
+    app.limit("partner", concurrency=5, per="{client}")
 
     @jobs.job(**POLICY, limit="partners")
     def misspelt(number: int) -> None: ...
@@ -319,6 +317,6 @@ def test_an_unknown_limit_is_refused_before_any_record(app: App, jobs: Jobs) -> 
     with pytest.raises(StartRefused, match=r"per is '{client}', but the job has only .*customer"):
         app.validate()
     with pytest.raises(DeclarationError, match="declared already"):
-        app.limit("partner", at_once=5)
+        app.limit("partner", concurrency=5)
     with pytest.raises(DeclarationError, match="colon"):
-        app.limit("a:b", at_once=5)
+        app.limit("a:b", concurrency=5)

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, DatabaseUnavailable, DeclarationError, EnqueueValueError, Jobs, Retry
+from rowlock import App, JobGroup, Retry
+from rowlock.errors import DatabaseUnavailable, DeclarationError, EnqueueValueError
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.database import Database as Store
@@ -38,7 +39,7 @@ class Order:
 
 
 @pytest.fixture
-def case(app_factory: Callable[..., App], jobs: Jobs, engine: sa.Engine) -> Iterator[TestApp]:
+def case(app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine) -> Iterator[TestApp]:
     """The jobs of `jobs` on the test's database, with a clock that the test moves."""
     app = app_factory(jobs)
     with TestApp(app, engine=engine, allow_failures=True) as made:
@@ -166,7 +167,7 @@ def test_a_crash_frees_the_lock_when_the_lease_ends(table: JobTable) -> None:
     assert take(table, 2) == [second]
 
 
-def test_a_record_that_waits_for_its_retry_has_no_lock(case: TestApp, jobs: Jobs) -> None:
+def test_a_record_that_waits_for_its_retry_has_no_lock(case: TestApp, jobs: JobGroup) -> None:
     # contract: F1, R6
     ran: list[int] = []
 
@@ -183,7 +184,7 @@ def test_a_record_that_waits_for_its_retry_has_no_lock(case: TestApp, jobs: Jobs
     assert ran == [1, 2, 1]
 
 
-def test_records_in_a_line_can_be_cancelled_replayed_and_purged(case: TestApp, jobs: Jobs, table: JobTable) -> None:
+def test_records_in_a_line_can_be_cancelled_replayed_and_purged(case: TestApp, jobs: JobGroup, table: JobTable) -> None:
     # contract: F1, O2, O4; case: C83
     ran: list[int] = []
 
@@ -191,21 +192,21 @@ def test_records_in_a_line_can_be_cancelled_replayed_and_purged(case: TestApp, j
     def work(number: int) -> None:
         if number == 0:
             assert case.app  # the others wait now, and the drain has seen them
-            case.records.cancel(made[1].id)
+            case.jobs.cancel(made[1].id)
         ran.append(number)
 
     made = work.enqueue_many(range(4))
     assert case.drain() == 3
     assert ran == [0, 2, 3]
     table.change(made[2].id, state="dead", error_category="failed")
-    case.records.replay(made[2].id)
-    assert case.records.get(made[2].id).lock_name == "one"
+    case.jobs.replay(made[2].id)
+    assert case.jobs.get(made[2].id).lock_name == "one"
     assert case.drain() == 1
     table.change(made[3].id, state="dead", error_category="failed")
-    assert case.records.purge(made[3].id).count == 1
+    assert case.jobs.purge(made[3].id).count == 1
 
 
-def test_the_lock_comes_from_the_input_or_from_the_enqueue(case: TestApp, jobs: Jobs) -> None:
+def test_the_lock_comes_from_the_input_or_from_the_enqueue(case: TestApp, jobs: JobGroup) -> None:
     # contract: F1, E1
     @jobs.job(**POLICY, lock="customer:{customer}")
     def of_class(order: Order) -> None: ...
@@ -217,7 +218,7 @@ def test_the_lock_comes_from_the_input_or_from_the_enqueue(case: TestApp, jobs: 
     def scheduled() -> None: ...
 
     def lock_of(made: Any) -> str | None:
-        return case.records.get(made.id).lock_name
+        return case.jobs.get(made.id).lock_name
 
     assert lock_of(of_class.enqueue(Order(7))) == "customer:7"
     assert lock_of(of_class.enqueue(Order(None))) is None
@@ -229,10 +230,10 @@ def test_the_lock_comes_from_the_input_or_from_the_enqueue(case: TestApp, jobs: 
     case.advance(minutes=1)
     case.drain()
     assert case.enqueued(scheduled)[0].record.lock_name == "nightly"
-    assert {each.state for each in case.records.list().items} == {State.SUCCEEDED}
+    assert {each.state for each in case.jobs.list().items} == {State.SUCCEEDED}
 
 
-def test_a_key_and_a_lock_are_two_things(case: TestApp, jobs: Jobs) -> None:
+def test_a_key_and_a_lock_are_two_things(case: TestApp, jobs: JobGroup) -> None:
     # contract: F1, E4
     @jobs.job(**POLICY, lock="one")
     def work(number: int) -> None: ...
@@ -308,7 +309,7 @@ def poll(table: JobTable, queue: str) -> list[int]:
 @pytest.mark.parametrize("shared", ["lock", "concurrency", "rate"])
 def test_every_queue_gets_its_turn(table: JobTable, shared: str) -> None:
     # contract: F6
-    values = {"rate": 1, "every_ms": 1_000} if shared == "rate" else {"at_once": 1}
+    values = {"rate": 1, "every_ms": 1_000} if shared == "rate" else {"concurrency": 1}
     table.db.run(lambda conn, _: conn.execute(schema.limit.insert().values(name="x", **values)))
     queues, turns = ["a", "b", "c"], list[str]()
     for queue in queues:
@@ -355,7 +356,7 @@ def test_a_reservation_lasts_while_its_worker_can_use_it(table: JobTable, worker
         (7, "not a str"),
     ],
 )
-def test_a_wrong_lock_is_refused_at_the_declaration(jobs: Jobs, lock: Any, message: str) -> None:
+def test_a_wrong_lock_is_refused_at_the_declaration(jobs: JobGroup, lock: Any, message: str) -> None:
     # contract: F1, J5
     with pytest.raises(DeclarationError, match=message):
 
@@ -363,7 +364,7 @@ def test_a_wrong_lock_is_refused_at_the_declaration(jobs: Jobs, lock: Any, messa
         def work(order: Order) -> None: ...
 
 
-def test_a_wrong_lock_is_refused_at_the_enqueue(case: TestApp, jobs: Jobs) -> None:
+def test_a_wrong_lock_is_refused_at_the_enqueue(case: TestApp, jobs: JobGroup) -> None:
     # contract: F1
     @jobs.job(**POLICY, lock="{name}")
     def work(name: str) -> None: ...
@@ -375,7 +376,7 @@ def test_a_wrong_lock_is_refused_at_the_enqueue(case: TestApp, jobs: Jobs) -> No
         work.using(lock=" ").enqueue("a")
     with pytest.raises(EnqueueValueError, match="fields are filled only in the lock of the job itself"):
         work.using(lock="{name}").enqueue("a")
-    assert case.records.list().items == []
+    assert case.jobs.list().items == []
 
 
 def test_cases_in_a_transaction_dont_wait_for_each_other(
@@ -389,7 +390,7 @@ def test_cases_in_a_transaction_dont_wait_for_each_other(
 
     with ExitStack() as cases:
         for name in ("first", "second")[: 1 if engine.name == "sqlite" else 2]:
-            jobs = Jobs()
+            jobs = JobGroup()
             work = jobs.job(**POLICY, name=name, lock="one")(handler)
             connection = cases.enter_context(engine.connect())
             case = cases.enter_context(TestApp(app_factory(jobs), connection=connection))

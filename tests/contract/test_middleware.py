@@ -131,7 +131,7 @@ def test_the_exit_can_fail_or_suppress(app: App, async_middleware: bool, async_h
     with TestApp(app, allow_failures=True) as t:
         ids = works.enqueue().id, fails.enqueue().id
         t.drain()
-        assert [t.records.get(id).state for id in ids] == ["dead", "succeeded"]
+        assert [t.jobs.get(id).state for id in ids] == ["dead", "succeeded"]
 
 
 @any_middleware

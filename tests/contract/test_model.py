@@ -27,11 +27,21 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from rowlock import Backoff, Jobs
+from rowlock import Backoff, JobGroup
 from rowlock.errors import InvalidState, KeyTaken
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
-from rowlock.model.settlement import Blocked, Cancelled, Category, End, GivenBack, Raised, Returned, TimedOut, decide
+from rowlock.model.settlement import (
+    Blocked,
+    Cancelled,
+    End,
+    ErrorCategory,
+    GivenBack,
+    Raised,
+    Returned,
+    TimedOut,
+    decide,
+)
 from rowlock.store import operation, schema
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
@@ -60,7 +70,7 @@ COLUMNS = (
 )
 
 KINDS = (
-    *("ack", "drop", "failed", "timed_out", "retry", "retry_at", "dead", "snooze", "returned", "handed_back"),
+    *("succeeded", "drop", "failed", "timed_out", "retry", "retry_at", "dead", "snooze", "interrupted", "handed_back"),
     *("cancelled", "unknown_job", "schema_mismatch", "corrupt_payload"),
 )
 some = st.integers(0, 11)  # one of those that there are, the youngest first
@@ -84,7 +94,7 @@ class Holder(NamedTuple):
 
 def end_of(kind: str, wait_ms: int, machine: Machine) -> End:
     ends: dict[str, Any] = {
-        "ack": lambda: Returned(Ack()),
+        "succeeded": lambda: Returned(Ack()),
         "drop": lambda: Returned(Drop()),
         "failed": lambda: Raised(ValueError("no")),
         "timed_out": TimedOut,
@@ -92,11 +102,11 @@ def end_of(kind: str, wait_ms: int, machine: Machine) -> End:
         "retry_at": lambda: Returned(Retry(at=machine.clock.time + timedelta(milliseconds=wait_ms))),
         "dead": lambda: Raised(Dead("given up")),
         "snooze": lambda: Returned(Snooze(wait_ms / 1_000)),
-        "returned": GivenBack,
+        "interrupted": GivenBack,
         "handed_back": lambda: GivenBack(started=True),
         "cancelled": Cancelled,
     }
-    return ends[kind]() if kind in ends else Blocked(Category(kind))
+    return ends[kind]() if kind in ends else Blocked(ErrorCategory(kind))
 
 
 class Machine(RuleBasedStateMachine):
@@ -144,7 +154,7 @@ class Machine(RuleBasedStateMachine):
     @rule(job=st.sampled_from("ab"), items=st.lists(asked, min_size=1, max_size=3), most=st.integers(1, 3),
           door=doors)  # fmt: skip
     def enqueue(self, job: str, items: list[Any], most: int, door: str) -> None:
-        declared, db = Jobs().declare(job, max_attempts=most, timeout=1), self.db
+        declared, db = JobGroup().declare(job, max_attempts=most, timeout=1), self.db
         requests = [self._request(n, *item) for n, item in enumerate(items)]
         if door == "own":
             answers = operation.run(db, enqueue(db, {declared: requests}))[declared]
@@ -331,7 +341,7 @@ class Machine(RuleBasedStateMachine):
                 row.job, row.key, row.priority, _since(row.run_at), row.max_attempts, row.state, row.attempt,
                 row.handed_back, _since(row.lease_expires_at), token, row.error_category, _since(row.finished_at),
             )  # fmt: skip
-            assert found == model, f"record {id_}"
+            assert found == model, f"job {id_}"
             self.model.active(row.job, row.key)
         assert asked == self.model.asked
 
@@ -360,7 +370,7 @@ class Machine(RuleBasedStateMachine):
             self.carry_out()
             while self.model.claimable("ab"):
                 self.claim("ab", 4)
-                self.settle([(n, "ack", 1) for n in range(0, 8, 2)], crossed=False, repeated=False)
+                self.settle([(n, "succeeded", 1) for n in range(0, 8, 2)], crossed=False, repeated=False)
         assert not self.pick(0, "pending", "running")
         self.the_table_is_as_the_model_says()
 

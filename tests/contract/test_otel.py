@@ -64,7 +64,7 @@ async def test_an_enqueue_and_its_attempts(
     assert created.parent is not None
     assert created.parent.span_id == request.context.span_id
     assert created.kind is trace.SpanKind.PRODUCER
-    for attempt, outcome, number in ((failed, "failed", 1), (done, "ack", 2)):
+    for attempt, outcome, number in ((failed, "failed", 1), (done, "succeeded", 2)):
         assert attempt.kind is trace.SpanKind.CONSUMER
         assert attempt.attributes is not None
         assert attempt.attributes["rowlock.outcome"] == outcome

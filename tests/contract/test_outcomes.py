@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Ack, App, Backoff, Context, Dead, Drop, Jobs, Retry, SafeError, Snooze
-from rowlock.store.admin.records import Record
+from rowlock import Ack, App, Backoff, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
+from rowlock.store.admin.records import JobRecord
 from rowlock.testing import TestApp
 from rowlock.worker.monitoring.events import Event
 from support.jobtable import NOON
@@ -84,7 +84,7 @@ def failed(error_class: str, summary: str | None = None) -> Expected:
 BOOM = f"{Boom.__module__}.Boom"
 FIRST: dict[str, tuple[Callable[[], Any], Expected]] = {
     "nothing": (lambda: None, Expected("succeeded", 1)),
-    "ack": (Ack, Expected("succeeded", 1)),
+    "succeeded": (Ack, Expected("succeeded", 1)),
     "drop": (Drop, Expected("succeeded", 1)),
     "retry after": (lambda: Retry(after=60), Expected("pending", 1, 60)),
     "retry after a timedelta": (lambda: Retry(timedelta(minutes=2)), Expected("pending", 1, 120)),
@@ -103,7 +103,7 @@ FIRST: dict[str, tuple[Callable[[], Any], Expected]] = {
 }
 LAST: dict[str, Expected] = {
     "nothing": Expected("succeeded", 1),
-    "ack": Expected("succeeded", 1),
+    "succeeded": Expected("succeeded", 1),
     "drop": Expected("succeeded", 1),
     "retry after": Expected("dead", 1, None, "attempts_exhausted"),
     "retry after a timedelta": Expected("dead", 1, None, "attempts_exhausted"),
@@ -126,7 +126,7 @@ class Program:
     """An application with one job for each way in which a handler can answer."""
 
     def __init__(self, max_attempts: int) -> None:
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.app = App("sqlite:////nowhere/at/all.db", include=[self.jobs])
         self.settled: list[Event] = []
         self.app.on("settled")(self.settled.append)
@@ -157,7 +157,7 @@ class Program:
         ]  # fmt: skip
 
 
-def judge(record: Record, expected: Expected, what: str) -> None:
+def judge(record: JobRecord, expected: Expected, what: str) -> None:
     seen = Expected(
         record.state.value, record.attempt,
         None if record.finished_at else (record.run_at - NOON).total_seconds(),
@@ -179,9 +179,16 @@ def test_every_outcome_returned_or_raised_by_either_kind_of_handler(engine: sa.E
         assert t.drain() == len(enqueued)
         for (job, name), id_ in enqueued.items():
             expected = FIRST[name][1] if which == "an early attempt" else LAST[name]
-            judge(t.records.get(id_), expected, f"{job}: {name}")
+            judge(t.jobs.get(id_), expected, f"{job}: {name}")
     told = {(event.job, event.id): event.outcome for event in program.settled}
-    words = {"ack": "ack", "nothing": "ack", "drop": "drop", "snooze": "snooze", "dead": "dead", "own retry": "retry"}
+    words = {
+        "succeeded": "succeeded",
+        "nothing": "succeeded",
+        "drop": "drop",
+        "snooze": "snooze",
+        "dead": "dead",
+        "own retry": "retry",
+    }
     for (job, name), id_ in enqueued.items():
         word = words.get(name, {"retry": "retry", "dead": "dead"}.get(name.split()[0], "failed"))
         assert told[job, id_] == word, name
@@ -191,7 +198,7 @@ def test_every_outcome_returned_or_raised_by_either_kind_of_handler(engine: sa.E
 
 def test_retry_without_a_time_comes_back_at_once_until_its_attempts_are_used_up(engine: sa.Engine) -> None:
     # contract: R6
-    jobs, attempts = Jobs(), list[int]()
+    jobs, attempts = JobGroup(), list[int]()
     app = App("sqlite:////nowhere/at/all.db", include=[jobs])
 
     @jobs.job(max_attempts=4, timeout=30, name="again")
@@ -202,13 +209,13 @@ def test_retry_without_a_time_comes_back_at_once_until_its_attempts_are_used_up(
     with TestApp(app, engine=engine, now=NOON, allow_failures=True) as t:
         id_ = again.enqueue().id
         assert t.drain() == 4
-        judge(t.records.get(id_), Expected("dead", 4, None, "attempts_exhausted"), "retry")
+        judge(t.jobs.get(id_), Expected("dead", 4, None, "attempts_exhausted"), "retry")
     assert attempts == [1, 2, 3, 4]
 
 
 def test_an_outcome_that_its_subclass_left_unfinished_is_a_failed_attempt_or_what_it_says(engine: sa.Engine) -> None:
     # contract: R6
-    jobs, settled = Jobs(), list[Event]()
+    jobs, settled = JobGroup(), list[Event]()
     app = App("sqlite:////nowhere/at/all.db", include=[jobs])
     app.on("settled")(settled.append)
 
@@ -227,7 +234,7 @@ def test_an_outcome_that_its_subclass_left_unfinished_is_a_failed_attempt_or_wha
     with TestApp(app, engine=engine, now=NOON, allow_failures=True) as t:
         ids = [half.enqueue().id, silent.enqueue().id]
         assert t.drain() == 2
-        assert [t.records.get(id_).error_category for id_ in ids] == ["attempts_exhausted", "failed"]
+        assert [t.jobs.get(id_).error_category for id_ in ids] == ["attempts_exhausted", "failed"]
     assert Counter(event.outcome for event in settled) == {"retry": 1, "failed": 1}
 
 
@@ -240,7 +247,7 @@ def failing(engine: sa.Engine) -> Iterator[Any]:
     cases: list[TestApp] = []
 
     def make(**options: Any) -> tuple[TestApp, int, list[datetime]]:
-        jobs, runs = Jobs(), list[datetime]()
+        jobs, runs = JobGroup(), list[datetime]()
         app = App("sqlite:////nowhere/at/all.db", include=[jobs])
 
         @jobs.job(timeout=30, name="failing", **options)
@@ -274,7 +281,7 @@ def test_a_failure_waits_twice_as_long_each_time_up_to_the_cap(
     expected = [NOON]
     for wait in waits:
         assert case.drain() == 1
-        record = case.records.get(id_)
+        record = case.jobs.get(id_)
         assert (record.state, record.error_category, record.finished_at) == ("pending", "failed", None)
         assert record.run_at == case.now + timedelta(seconds=wait)
         case.advance(timedelta(seconds=wait) - timedelta(microseconds=1))
@@ -282,7 +289,7 @@ def test_a_failure_waits_twice_as_long_each_time_up_to_the_cap(
         case.advance(timedelta(microseconds=1))
         expected.append(case.now)
     assert case.drain() == 1
-    record = case.records.get(id_)
+    record = case.jobs.get(id_)
     assert (record.state, record.attempt, record.error_category) == ("dead", 6, "failed")
     assert record.finished_at == case.now
     case.advance(days=30)
@@ -297,7 +304,7 @@ def test_the_cap_holds_at_the_highest_attempt_there_is(failing: Any, engine: sa.
     with engine.begin() as connection:
         connection.execute(sa.text("UPDATE rowlock_job SET attempt = 98"))
     assert case.drain() == 1
-    assert case.records.get(id_).run_at == NOON + timedelta(seconds=300)
+    assert case.jobs.get(id_).run_at == NOON + timedelta(seconds=300)
     case.advance(seconds=300)
     assert case.drain() == 1
-    assert case.records.get(id_).state == "dead"
+    assert case.jobs.get(id_).state == "dead"

@@ -11,10 +11,12 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import AdvisoryLock, App, FilterError, Lease, QueueTable, Reason, State
+from rowlock import AdvisoryLock, App, Lease, QueueTable, State
+from rowlock.errors import ArgumentError
 from rowlock.store.admin import pause
 from rowlock.store.operation import run
 from rowlock.testing import TestApp
+from rowlock.types import Reason
 from support.databases import Database
 from support.jobtable import JobTable, statements
 from support.waiting import wait_until
@@ -105,14 +107,14 @@ def test_workers_stop_claiming_and_finish_what_is_in_work(app: App) -> None:  # 
         assert app.queues.pause("billing") is True
         second = bill.enqueue()
         go_on.set()
-        wait_until(lambda: app.records.get(first.id).state is State.SUCCEEDED)
+        wait_until(lambda: app.jobs.get(first.id).state is State.SUCCEEDED)
         polls(app, "billing", 3)
-        assert app.records.get(second.id).state is State.PENDING
+        assert app.jobs.get(second.id).state is State.PENDING
     with app.worker_thread():  # it outlives a restart
         polls(app, "billing", 3)
-        assert app.records.get(second.id).state is State.PENDING
+        assert app.jobs.get(second.id).state is State.PENDING
         assert app.queues.resume("billing") is True
-        wait_until(lambda: app.records.get(second.id).state is State.SUCCEEDED)
+        wait_until(lambda: app.jobs.get(second.id).state is State.SUCCEEDED)
 
 
 def test_a_start_says_which_queues_are_paused(app: App, caplog: pytest.LogCaptureFixture) -> None:  # contract: O5
@@ -219,9 +221,9 @@ def test_queues_are_listed_with_workers_and_counts(app: App, table: JobTable) ->
 @pytest.mark.parametrize("name", ["", " ", "x" * 129, "a\0b", "\udcff", 1, None], ids=repr)
 def test_what_is_no_name_of_a_queue_is_refused(app: App, name: Any) -> None:  # contract: O5, Z1
     for change in (app.queues.pause, app.queues.resume):
-        with pytest.raises(FilterError, match="queue"):
+        with pytest.raises(ArgumentError, match="queue"):
             change(name)
-    with pytest.raises(FilterError, match="by"):
+    with pytest.raises(ArgumentError, match="by"):
         app.queues.pause("a", by="")
 
 
@@ -232,14 +234,14 @@ def test_a_record_says_that_its_queue_is_paused(app: App) -> None:  # contract: 
 
     due, later = bill.enqueue(), bill.using(delay=3_600).enqueue()
     app.queues.pause("billing now")
-    found = app.records.explain(due.id)
+    found = app.jobs.explain(due.id)
     assert found.reason is Reason.PAUSED
     assert "rowlock queues resume 'billing now'" in found.sentence
     assert found.facts["queue"] == "billing now"
     assert found.facts["paused_at"] == app.queues.list()[0].paused_at
-    assert app.records.explain(later.id).reason is Reason.NOT_DUE
+    assert app.jobs.explain(later.id).reason is Reason.NOT_DUE
     app.queues.resume("billing now")
-    assert app.records.explain(due.id).reason is not Reason.PAUSED
+    assert app.jobs.explain(due.id).reason is not Reason.PAUSED
 
 
 def test_the_kit_leaves_a_paused_queue_alone(app: App) -> None:  # contract: O5, X1
@@ -253,7 +255,7 @@ def test_the_kit_leaves_a_paused_queue_alone(app: App) -> None:  # contract: O5,
         app.queues.pause("billing")
         done = bill.enqueue()
         assert case.drain() == 0
-        assert app.records.get(done.id).state is State.PENDING
+        assert app.jobs.get(done.id).state is State.PENDING
         app.queues.resume("billing")
         assert case.drain() == 1
         assert app.audit.list().items[0].at == case.now
@@ -272,7 +274,7 @@ def test_schedules_go_on_and_their_records_wait(app: App) -> None:  # contract: 
         app.queues.pause("billing")
         case.advance(hours=1)
         assert case.drain() == 0
-        [record] = app.records.list().items
+        [record] = app.jobs.list().items
         assert (record.job, record.state) == ("hourly", State.PENDING)
         app.queues.resume("billing")
         assert case.drain() == 1

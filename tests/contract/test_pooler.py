@@ -12,8 +12,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from rowlock import AdvisoryLock, App, Context, EnqueueBusy, Jobs, Lease, QueueTable, RowLock, StartRefused
-from rowlock.errors import SettingsError
+from rowlock import AdvisoryLock, App, Context, JobGroup, Lease, QueueTable, RowLock
+from rowlock.errors import EnqueueBusy, SettingsError, StartRefused
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.process.serve import workers
 from support.databases import Database
@@ -47,7 +47,7 @@ def pooled_app(url: str, request: pytest.FixtureRequest) -> Iterator[Callable[..
     made: list[App] = []
     pooler = {"pooler": "transaction"} if getattr(request, "param", "declared") == "declared" else {}
 
-    def make(jobs: Jobs, **job: Any) -> App:
+    def make(jobs: JobGroup, **job: Any) -> App:
         settings = {
             "database": {"default": {"url": url, **pooler}},
             "job": {"poll_ms": 10, "retry_base_ms": 1, "retry_max_ms": 1, "workers": 20, **job},
@@ -68,7 +68,7 @@ async def all_ended(engine: sa.Engine) -> dict[str, int]:
         with engine.connect() as conn:
             return dict(conn.exec_driver_sql("SELECT state, count(*) FROM rowlock_job GROUP BY state").all())
 
-    await wait_until_async(lambda: not states().keys() & {"pending", "running"}, 30, lambda: f"records: {states()}")
+    await wait_until_async(lambda: not states().keys() & {"pending", "running"}, 30, lambda: f"jobs: {states()}")
     return states()
 
 
@@ -77,7 +77,7 @@ async def all_ended(engine: sa.Engine) -> dict[str, int]:
 async def test_jobs_run_through_a_transaction_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: C1, L4, R1, L8
     # case: C25, U32
-    jobs, ran = Jobs(), list[int]()
+    jobs, ran = JobGroup(), list[int]()
 
     @jobs.job(max_attempts=2, timeout=30, name="async")
     async def one(input: Number) -> None:
@@ -124,7 +124,7 @@ async def test_jobs_run_through_a_transaction_pooler(pooled_app: Callable[..., A
 async def test_leases_are_kept_through_a_transaction_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: L4
     # case: C25
-    jobs = Jobs()
+    jobs = JobGroup()
 
     enough = asyncio.Event()
 
@@ -160,7 +160,7 @@ async def test_nothing_of_rowlock_stays_in_the_sessions_of_a_pooler(
 ) -> None:
     # contract: C7
     # case: C25, U31
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30)
     async def works(input: Number) -> None: ...
@@ -174,7 +174,7 @@ async def test_nothing_of_rowlock_stays_in_the_sessions_of_a_pooler(
     whole.enqueue_many([Number(n) for n in range(10)])
     async with app.worker():
         assert await all_ended(engine) == {"succeeded": 60}
-    app.records.counts()
+    app.jobs.counts()
     await app.aclose()
     through = sa.create_engine(
         sync_url(url), isolation_level="AUTOCOMMIT", connect_args={"prepare_threshold": None}, poolclass=sa.StaticPool
@@ -200,7 +200,7 @@ async def test_an_enqueue_waits_for_another_of_its_key_no_longer_than_its_bound(
 ) -> None:
     # contract: E4
     # case: C25
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30)
     async def works() -> None: ...
@@ -214,7 +214,7 @@ async def test_an_enqueue_waits_for_another_of_its_key_no_longer_than_its_bound(
             await works.using(key="k").aenqueue()
     done = works.using(key="k").enqueue()
     assert not done.created
-    assert app.records.get(done.id).state == "pending"
+    assert app.jobs.get(done.id).state == "pending"
     await app.aclose()
 
 
@@ -242,7 +242,7 @@ async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine
 async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: K4
     # case: C25
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30)
     async def works() -> None: ...
@@ -274,7 +274,7 @@ async def test_row_locks_and_leases_hold_rows_through_a_pooler(
 ) -> None:
     # contract: C1, C6, L3
     # case: C25
-    jobs, metadata, seen = Jobs(), sa.MetaData(), list[tuple[str, int]]()
+    jobs, metadata, seen = JobGroup(), sa.MetaData(), list[tuple[str, int]]()
     looked = asyncio.Event()
 
     def take(claim: Any, name: str, **roles: str) -> None:
@@ -333,7 +333,7 @@ def test_a_lock_that_belongs_to_a_session_is_refused_behind_a_pooler(database_ur
 @POSTGRESQL
 async def test_a_pooler_that_nobody_declared_is_found_at_start(url: str, engine: sa.Engine) -> None:
     # contract: C6, J5
-    jobs = Jobs()
+    jobs = JobGroup()
     table = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
     table.create(engine)
     app = App(url, include=[jobs])
@@ -352,7 +352,7 @@ async def test_a_handlers_settings_do_not_stay_in_the_poolers_sessions(
     pooled_app: Callable[..., App], engine: sa.Engine
 ) -> None:
     # contract: E3
-    jobs, seen = Jobs(), set[Any]()
+    jobs, seen = JobGroup(), set[Any]()
 
     @jobs.job(max_attempts=1, timeout=30, name="tenant", transactional=True)
     def tenant(ctx: Context) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Jobs, State
+from rowlock import App, JobGroup, State
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import announce, block_unknown
 from rowlock.store.types import JobVersion
@@ -38,8 +38,8 @@ def settings(url: str, **job: Any) -> dict[str, Any]:
     return {"database": {"default": {"url": url}}, "runtime": {"mode": "worker"}, "job": job}
 
 
-def post(input: type = Letter, *, name: str = "post", **options: Any) -> Jobs:
-    jobs = Jobs()
+def post(input: type = Letter, *, name: str = "post", **options: Any) -> JobGroup:
+    jobs = JobGroup()
 
     def handler(letter: Any) -> None:
         pass
@@ -80,13 +80,13 @@ def test_what_another_version_knows_is_left_alone(
     old = app_factory(post(), settings=settings(database_url, unknown_ms=60_000))
     new_jobs = post(LongLetter)
     new = app_factory(new_jobs, settings=settings(database_url))
-    roster_pairs = {JobVersion("post", new_jobs.jobs[0].parameters.fingerprint)}
+    roster_pairs = {JobVersion("post", new_jobs.jobs[0]._parameters.fingerprint)}
     new.databases["default"].run(announce, roster_pairs)
     theirs = new_jobs.jobs[0].enqueue(LongLetter("a", "b"))
     with old.worker_thread():
-        ours = old.jobs["post"].enqueue(Letter("a"))
-        wait_until(lambda: old.records.get(ours.id).state is State.SUCCEEDED)
-    left = old.records.get(theirs.id)
+        ours = old.declared_jobs["post"].enqueue(Letter("a"))
+        wait_until(lambda: old.jobs.get(ours.id).state is State.SUCCEEDED)
+    left = old.jobs.get(theirs.id)
     assert (left.state, left.attempt, left.error_category) == (State.PENDING, 0, None)
 
 
@@ -102,12 +102,12 @@ def test_unknown_at_once(
     theirs = other_jobs.jobs[0].using(key="k").enqueue(LongLetter("a", "b"))
     later = other_jobs.jobs[0].using(delay=60).enqueue(LongLetter("a", "b"))
     with app.worker_thread():
-        wait_until(lambda: app.records.get(theirs.id).state is State.BLOCKED)
-        behind = app.jobs["post"].enqueue(Letter("a"))
-        wait_until(lambda: app.records.get(behind.id).state is State.SUCCEEDED)
-    record = app.records.get(theirs.id)
+        wait_until(lambda: app.jobs.get(theirs.id).state is State.BLOCKED)
+        behind = app.declared_jobs["post"].enqueue(Letter("a"))
+        wait_until(lambda: app.jobs.get(behind.id).state is State.SUCCEEDED)
+    record = app.jobs.get(theirs.id)
     assert (record.error_category, record.attempt, record.key) == (category, 0, "k")
-    assert app.records.get(later.id).state is State.PENDING
+    assert app.jobs.get(later.id).state is State.PENDING
 
 
 def test_a_name_that_nobody_knows_is_warned_of_once(
@@ -127,7 +127,7 @@ def test_a_name_that_nobody_knows_is_warned_of_once(
         wait_until(lambda: announced(app)["post"] > second)
     said = [record.getMessage() for record in caplog.records if "old.name" in record.getMessage()]
     assert len(said) == 1
-    assert app.records.list(state="pending").items[0].attempt == 0
+    assert app.jobs.list(state="pending").items[0].attempt == 0
 
 
 @contextmanager

@@ -10,9 +10,11 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, FilterError, Jobs, Progress, Record
+from rowlock import App, Context, JobGroup, JobRecord
+from rowlock.errors import ArgumentError
 from rowlock.store.progress import Report, of, write
 from rowlock.testing import TestApp, context
+from rowlock.types import Progress
 from support.databases import Database
 from support.jobtable import JobTable
 from support.live import Live
@@ -40,7 +42,7 @@ def test_only_the_last_attempt_counts(table: JobTable) -> None:
     assert of_record(table, hold.id) is None  # another attempt has begun, and has said nothing
     table.db.run(write, [Report(hold.id, "next", Progress(5)), Report(hold.id, hold.token, Progress(9))])
     assert of_record(table, hold.id) == Progress(5, None, None, table.now())
-    table.db.run(write, [Report(hold.id + 1, "no record", Progress(1))])
+    table.db.run(write, [Report(hold.id + 1, "no job", Progress(1))])
     assert of_record(table, hold.id + 1) is None
 
 
@@ -67,7 +69,7 @@ async def test_it_is_written_within_two_seconds_and_once_a_second(
     async with live.worker():
         record, began = crawl.enqueue().id, monotonic()
 
-        def look(found: Record) -> bool:
+        def look(found: JobRecord) -> bool:
             if found.state == "running" and found.progress not in [None, *(each for _, each in seen)]:
                 assert found.progress is not None
                 seen.append((monotonic() - began, found.progress))
@@ -82,7 +84,7 @@ async def test_it_is_written_within_two_seconds_and_once_a_second(
 
 @pytest.mark.parametrize("transactional", [False, True], ids=["plain", "transactional"])
 def test_a_case_shows_it_after_the_drain(
-    app_factory: Callable[..., App], jobs: Jobs, engine: sa.Engine, transactional: bool
+    app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine, transactional: bool
 ) -> None:
     # contract: P2 X1
     @jobs.job(max_attempts=2, timeout=30, transactional=transactional)
@@ -94,9 +96,9 @@ def test_a_case_shows_it_after_the_drain(
     app = app_factory(jobs)
     with TestApp(app, engine=engine, allow_failures=True) as case:
         record = crawl.enqueue().id
-        assert case.records.get(record).progress is None
+        assert case.jobs.get(record).progress is None
         case.drain()
-        found = case.records.get(record)
+        found = case.jobs.get(record)
         assert found.state == "pending"
         assert found.progress is not None
         assert (found.progress.done, found.progress.total, found.progress.updated_at) == (3, 10, case.now)
@@ -107,6 +109,6 @@ def test_a_case_shows_it_after_the_drain(
 @pytest.mark.parametrize("said", [(-1,), (2**63,), (1.5,), ("1",), (True,), (1, -1), (1, 2, 3), (None,)])
 def test_nonsense_is_refused(said: Any) -> None:
     # contract: P2 Z1
-    with pytest.raises(FilterError, match=r"ctx\.progress: (done|total|note) is "):
+    with pytest.raises(ArgumentError, match=r"ctx\.progress: (done|total|note) is "):
         context().progress(*said)
     context().progress(12, 10)  # a total can be an estimate

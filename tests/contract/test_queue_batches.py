@@ -49,11 +49,11 @@ async def test_a_batch_answers_for_each_row(live: Live, form: str) -> None:
         calls[name].append(bodies)
         return [None if seen[each] else answers[each] for each in bodies]
 
-    @queues["sync"].subscribe(batch=4, max_attempts=3, dead_letter="failed_sync")
+    @queues["sync"].subscribe(batch_size=4, max_attempts=3, dead_letter="failed_sync")
     def send(bodies: list[str]) -> list[Outcome | None]:
         return answer("sync", bodies)
 
-    @queues["tasks"].subscribe(batch=4, max_attempts=3, dead_letter="failed_tasks")
+    @queues["tasks"].subscribe(batch_size=4, max_attempts=3, dead_letter="failed_tasks")
     async def asend(bodies: list[str], ctx: Context) -> list[Outcome | None]:
         return answer("tasks", bodies)
 
@@ -75,7 +75,7 @@ async def test_one_answer_is_for_all_and_a_wrong_one_fails_all(live: Live, form:
     answers: list[Any] = [Retry(), [None], [None, None, 7], 7, (None, None, None), ValueError(), Dead("no")]
     attempts: list[int] = []
 
-    @mail.subscribe(batch=3, max_attempts=9, dead_letter="failed_mail")
+    @mail.subscribe(batch_size=3, max_attempts=9, dead_letter="failed_mail")
     async def send(bodies: list[str], ctx: Context) -> list[Outcome | None]:
         assert bodies == ["a", "b", "c"]
         attempts.append(ctx.attempt)
@@ -105,10 +105,10 @@ async def test_a_row_that_does_not_decode_stops_no_other(live: Live, form: str) 
         def many(mails: list[Mail]) -> None:
             seen.extend(mail.to for mail in mails)
 
-        queue.subscribe(max_attempts=2, dead_letter=letters, **options)(many if "batch" in options else one)
+        queue.subscribe(max_attempts=2, dead_letter=letters, **options)(many if "batch_size" in options else one)
 
     for policy in policies:
-        for batch in ({}, {"batch": 8}):
+        for batch in ({}, {"batch_size": 8}):
             name = f"{policy}{len(batch)}"
             queue = Queue(live, form, "attempt", "run_at", name=name)
             queues[name] = queue, queue.letters(f"failed_{name}"), []
@@ -145,7 +145,7 @@ async def test_a_row_with_an_unreadable_column_stops_no_other(live: Live, form: 
     letters = mail.letters()
     seen: list[str] = []
 
-    @mail.subscribe(max_attempts=2, dead_letter=letters, batch=4)
+    @mail.subscribe(max_attempts=2, dead_letter=letters, batch_size=4)
     def send(bodies: list[str]) -> None:
         seen.extend(bodies)
 

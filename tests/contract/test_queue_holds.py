@@ -58,7 +58,7 @@ def test_rows_are_claimed_by_priority_then_time_then_id(live: Live, form: str) -
         for body, priority, minutes in rows:
             mail.add(body, priority=priority, run_at=None if minutes is None else now - timedelta(minutes=minutes))
         mail.add(*(["later"] * 50 if "run_at" in roles else []), priority=-1, run_at=now + AN_HOUR)
-        with Hand(mail, batch=10) as hand, Hand(mail, batch=10) as other:
+        with Hand(mail, batch_size=10) as hand, Hand(mail, batch_size=10) as other:
             assert hand.look()
             first = "".join(bodies(hand.take(4)))
             assert other.look()
@@ -74,7 +74,7 @@ def test_a_claim_locks_only_the_rows_that_it_returns(
     mail = Queue(live, form, *roles)
     mail.add(*map(str, range(40)), priority=1, run_at=datetime.now(UTC) - AN_HOUR)
     mail.add(*(["future"] if "run_at" in roles else []), priority=0, run_at=datetime.now(UTC) + AN_HOUR)
-    with Hand(mail, batch=3) as hand, Hand(mail, batch=100) as other:
+    with Hand(mail, batch_size=3) as hand, Hand(mail, batch_size=100) as other:
         first = bodies(hand.take(3))
         assert first == ["0", "1", "2"]
         if database.dialect != "sqlite":
@@ -90,7 +90,7 @@ def test_a_late_holder_changes_nothing(live: Live, form: str, database: Database
     mail = Queue(live, form, "attempt", "run_at", seconds=0.1 if form == "lease" else None)
     letters = mail.letters()
     mail.add("a", "b", "c")
-    options: dict[str, Any] = {"max_attempts": 5, "dead_letter": letters, "batch": 3, "seconds": 0.1}
+    options: dict[str, Any] = {"max_attempts": 5, "dead_letter": letters, "batch_size": 3, "seconds": 0.1}
     clock = MovedClock()
     clock.time = datetime.now(UTC)
     with Hand(mail, clock=Clock(clock.now), **options) as late:
@@ -182,7 +182,7 @@ def test_rows_of_one_partition_do_not_overlap_in_a_process(live: Live, form: str
     mail.add("a1", "a2", partition="a")
     mail.add("b1", "b2", partition="b")
     mail.add("x", "y", partition=None)
-    with Hand(mail, batch=9) as hand:
+    with Hand(mail, batch_size=9) as hand:
         first = hand.take(9)
         assert bodies(first) == ["a1", "b1", "x", "y"]
         assert set(hand.end(first)) == {SettleResult.SETTLED}

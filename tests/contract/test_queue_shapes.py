@@ -245,7 +245,7 @@ async def test_a_table_without_payload_hands_its_rows_over(live: Live, form: str
     queue = Queue(live, form, "attempt", "run_at", payload=False, extra=[sa.Column("to", sa.String(9))])
     others: list[dict[str, Any]] = []
 
-    @queue.subscribe(batch=2)
+    @queue.subscribe(batch_size=2)
     async def send_rows(rows: list[dict[str, Any]]) -> None:
         others.extend(rows)
 

@@ -11,18 +11,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import (
-    App,
-    ConnectionTypeError,
-    Dead,
-    EncodeError,
-    Lease,
-    Lifecycle,
-    Outcome,
-    QueueTable,
-    Retention,
-    StartRefused,
-)
+from rowlock import App, Dead, Lease, Lifecycle, Outcome, QueueTable, Retention
+from rowlock.errors import ConnectionTypeError, EncodeError, StartRefused
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Returned
 from rowlock.store.queue_tables.time_precision import aware

@@ -12,7 +12,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy import Engine
 
-from rowlock import App, Backoff, Context, Dead, QueueTable, StartRefused
+from rowlock import App, Backoff, Context, Dead, QueueTable
+from rowlock.errors import StartRefused
 from rowlock.model.settlement import Returned
 from rowlock.store.queue_tables.startup_check import prepare
 from support.databases import Database

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Ack, App, Backoff, Context, DatabaseUnavailable, Dead, Drop, Outcome, Retry, Snooze, StartRefused
+from rowlock import Ack, App, Backoff, Context, Dead, Drop, Outcome, Retry, Snooze
+from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.store.admin.pause import paused
 from rowlock.worker.process import startup
 from rowlock.worker.process.startup import prepare

@@ -45,7 +45,7 @@ class Receipts:
 
 def subscribe(mail: Queue, is_async: bool, act: Callable[[Any, sa.Connection], Any], **options: Any) -> None:
     """`act` with the input and the connection of the transaction, in a handler of either kind."""
-    takes = list[str] if "batch" in options else str
+    takes = list[str] if "batch_size" in options else str
 
     def send(body: Any, ctx: Context) -> Outcome | None:
         return act(body, ctx.connection)
@@ -106,7 +106,7 @@ async def test_the_effects_of_a_batch_are_one(live: Live, form: str) -> None:
             raise ValueError
         return [{"dead": Dead("no"), "retry": Retry()}.get(body) if len(calls) == 2 else Ack() for body in bodies]
 
-    subscribe(mail, form != "row lock", act, batch=4, workers=1, max_attempts=5, dead_letter="failed_mail")
+    subscribe(mail, form != "row lock", act, batch_size=4, workers=1, max_attempts=5, dead_letter="failed_mail")
     mail.add("a", "dead", "retry")
     async with live.worker():
         await mail.until_empty()

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, FilterError, NotFound, State
+from rowlock import App, State
+from rowlock.errors import ArgumentError, NotFound
 from rowlock.store.types import Clock
 from support.jobtable import JobTable
 
@@ -38,7 +39,7 @@ def test_each_filter_takes_what_it_says_and_all_together(app: App, table: JobTab
     [running] = [hold.id for hold in table.running(queue="mail")]
 
     def found(**wanted: Any) -> set[int]:
-        return {record.id for record in app.records.list(**wanted).items}
+        return {record.id for record in app.jobs.list(**wanted).items}
 
     assert found() == {dead, blocked, pending, running}
     assert found(state="dead") == found(state=State.DEAD) == {dead}
@@ -59,16 +60,16 @@ def test_each_filter_takes_what_it_says_and_all_together(app: App, table: JobTab
 def test_pages_are_newest_first_and_whole_whatever_arrives_meanwhile(app: App, table: JobTable) -> None:
     # contract: O1
     ids = table.add(25, queue="a")
-    page = app.records.list(queue="a", limit=10)
+    page = app.jobs.list(queue="a", limit=10)
     seen = [record.id for record in page.items]
     while page.next is not None:
         table.add(3, queue="a")
-        page = app.records.list(queue="a", limit=10, after=page.next)
+        page = app.jobs.list(queue="a", limit=10, after=page.next)
         seen += [record.id for record in page.items]
     assert seen == ids[::-1]
-    exact = app.records.list(queue="a", limit=31)
+    exact = app.jobs.list(queue="a", limit=31)
     assert (len(exact.items), exact.next) == (31, None)
-    assert app.records.list(queue="nobody's").items == []
+    assert app.jobs.list(queue="nobody's").items == []
 
 
 @pytest.mark.parametrize(
@@ -90,15 +91,15 @@ def test_pages_are_newest_first_and_whole_whatever_arrives_meanwhile(app: App, t
 )
 def test_what_is_no_filter_is_refused(app: App, wanted: dict[str, Any]) -> None:
     # contract: O1, Z1
-    with pytest.raises(FilterError, match=next(iter(wanted))):
-        app.records.list(**wanted)
+    with pytest.raises(ArgumentError, match=next(iter(wanted))):
+        app.jobs.list(**wanted)
 
 
 @pytest.mark.parametrize("value", ["' OR 1 = 1 --", "%", "_", "\\", '"', "`", ":key", "%(key)s", "{key}"])
 def test_a_filter_is_a_value_never_sql(app: App, table: JobTable, value: str) -> None:
     # contract: O1, Z2
     table.add(2)
-    assert app.records.list(job=value, queue=value, category=value, key=value).items == []
+    assert app.jobs.list(job=value, queue=value, category=value, key=value).items == []
 
 
 # --- one --------------------------------------------------------------------------------------------------------------
@@ -108,14 +109,14 @@ async def test_one_is_shown_with_the_tables_names_and_without_its_payload(app: A
     # contract: O1, S6
     [hold] = table.running(payload='"a secret"', key="k", headers='{"trace":"é"}')
     row = table.row(hold.id)
-    record = await app.records.aget(hold.id)
-    assert record == app.records.get(hold.id) == app.records.list().items[0] == (await app.records.alist()).items[0]
+    record = await app.jobs.aget(hold.id)
+    assert record == app.jobs.get(hold.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
     names, more = set(type(record).__slots__), {"error_location", "progress", "result_expires_at", "batch"}
     assert names == set(row._fields) - {"payload", "token", "handed_back"} | more
     assert {name: getattr(record, name) for name in names - more} == {name: row._mapping[name] for name in names - more}
     assert "secret" not in repr(record)
     assert hold.token not in repr(record)
-    assert app.records.payload(hold.id) == await app.records.apayload(hold.id) == b'"a secret"'
+    assert app.jobs.payload(hold.id) == await app.jobs.apayload(hold.id) == b'"a secret"'
     await app.aclose()
 
 
@@ -123,12 +124,12 @@ async def test_an_unknown_id_is_not_found(app: App) -> None:
     # contract: O1
     for id_ in (0, -1, 1, 2**63 - 1, 2**63, 10**30):
         with pytest.raises(NotFound, match=str(id_)):
-            app.records.get(id_)
+            app.jobs.get(id_)
         with pytest.raises(LookupError):
-            await app.records.apayload(id_)
+            await app.jobs.apayload(id_)
     for wrong in ("1", None, 1.0, True):
         with pytest.raises(TypeError, match="id is"):
-            app.records.get(wrong)
+            app.jobs.get(wrong)
     await app.aclose()
 
 
@@ -137,19 +138,19 @@ async def test_an_unknown_id_is_not_found(app: App) -> None:
 
 async def test_counts_are_by_queue_and_state_due_and_future_apart(app: App, table: JobTable) -> None:
     # contract: O1
-    assert app.records.counts() == ()
+    assert app.jobs.counts() == ()
     table.add(3, queue="a")
     table.add(2, queue="a", run_at=table.now() + timedelta(hours=1))
     table.running(1, queue="a")
     for state in ("succeeded", "dead", "blocked", "cancelled"):
         ended(table, state, queue="b", run_at=table.now() + timedelta(hours=1))
-    counts = {(count.queue, count.state): (count.count, count.future) for count in app.records.counts()}
+    counts = {(count.queue, count.state): (count.count, count.future) for count in app.jobs.counts()}
     assert counts == {
         ("a", State.PENDING): (5, 2),
         ("a", State.RUNNING): (1, 0),
         **{("b", State(state)): (1, 0) for state in ("succeeded", "dead", "blocked", "cancelled")},
     }
-    assert await app.records.acounts() == app.records.counts()
+    assert await app.jobs.acounts() == app.jobs.counts()
     await app.aclose()
 
 
@@ -164,16 +165,16 @@ def test_ages_and_due_times_are_by_the_databases_clock(
     monkeypatch.setattr(Clock, "host_now", asked)
     table.add(1)
     table.add(1, run_at=table.now() + timedelta(seconds=100), created_at=table.now() + timedelta(seconds=100))
-    [count] = app.records.counts()
+    [count] = app.jobs.counts()
     assert (count.count, count.future) == (2, 1)
-    assert len(app.records.list(older_than=0).items) == 1
+    assert len(app.jobs.list(older_than=0).items) == 1
 
 
 def test_what_an_operator_wrote_into_a_row_fails_no_look(app: App, table: JobTable, engine: sa.Engine) -> None:
     # contract: O1, W5
     table.add(1, error_summary="\u2028\x1b[31m é \U0001f600", error_class="a" * 255, headers="no JSON")
     [id_] = table.add(1, payload="", fingerprint="", run_at=table.now() + timedelta(days=36_500))
-    assert len(app.records.list().items) == 2
-    assert app.records.get(id_).fingerprint == ""
-    assert app.records.payload(id_) == b""
-    assert sum(count.count for count in app.records.counts()) == 2
+    assert len(app.jobs.list().items) == 2
+    assert app.jobs.get(id_).fingerprint == ""
+    assert app.jobs.payload(id_) == b""
+    assert sum(count.count for count in app.jobs.counts()) == 2

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from sqlalchemy.engine import URL
 
-from rowlock import App, DatabaseUnavailable, LoginRefused
+from rowlock import App
+from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.worker.process.startup import prepare
 from support.databases import Database
 from support.urls import plain

@@ -10,26 +10,16 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import (
-    App,
-    Done,
-    EnqueueBusy,
-    FilterError,
-    InvalidState,
-    Jobs,
-    KeyTaken,
-    NotFound,
-    NotMigrated,
-    State,
-    WrongDatabase,
-)
+from rowlock import App, JobGroup, State
+from rowlock.errors import ArgumentError, EnqueueBusy, InvalidState, KeyTaken, NotFound, NotMigrated, WrongDatabase
+from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import JobTable
 from support.letters import Letter, blocked, declared
 from support.races import Blocker
 from support.waiting import wait_until
 
-jobs = Jobs()
+jobs = JobGroup()
 post = declared(jobs)
 
 
@@ -47,14 +37,14 @@ def test_a_record_that_this_program_knows_goes_back_whole(app: App, table: JobTa
     # contract: O3
     [id_] = blocked(table, key="k", error_category=category)
     before = table.row(id_)
-    assert app.records.release(id_) == Done(1, 0)
+    assert app.jobs.release(id_) == BulkResult(1, 0)
     after = table.row(id_)
     assert (after.state, after.attempt, after.key, after.payload) == ("pending", 1, "k", before.payload)
     assert (after.error_category, after.error_class, after.error_summary, after.finished_at) == (None,) * 4
     assert timedelta(0) <= table.now() - after.run_at < timedelta(minutes=1)
     with app.worker_thread():
-        wait_until(lambda: app.records.get(id_).state is State.SUCCEEDED)
-    assert app.records.get(id_).attempt == 2
+        wait_until(lambda: app.jobs.get(id_).state is State.SUCCEEDED)
+    assert app.jobs.get(id_).attempt == 2
 
 
 def test_by_filter_or_all(app: App, table: JobTable) -> None:  # contract: O3
@@ -68,19 +58,19 @@ def test_by_filter_or_all(app: App, table: JobTable) -> None:  # contract: O3
         *blocked(table, error_category="invalid_policy", timeout_ms=3_600_001),
         *blocked(table, state="dead", error_category="failed"),
     ]
-    assert app.records.release(queue="a", dry_run=True) == Done(3, 0)
+    assert app.jobs.release(queue="a", dry_run=True) == BulkResult(3, 0)
     assert {row.state for row in table.rows(first)} == {"blocked"}
-    assert app.records.release(queue="a") == Done(3, 0)
+    assert app.jobs.release(queue="a") == BulkResult(3, 0)
     assert {row.state for row in table.rows(first)} == {"pending"}
     assert {row.state for row in table.rows(second)} == {"blocked"}
-    assert app.records.release() == Done(2, 0)
+    assert app.jobs.release() == BulkResult(2, 0)
     assert {row.state for row in table.rows(left)} == {"blocked", "dead"}
-    assert app.records.release() == Done(0, 0)
+    assert app.jobs.release() == BulkResult(0, 0)
 
 
 def test_many_go_in_bounded_batches(app: App, table: JobTable) -> None:  # contract: O3
     ids = blocked(table, 450)
-    assert app.records.release() == Done(450, 0)
+    assert app.jobs.release() == BulkResult(450, 0)
     assert {row.state for row in table.rows(ids)} == {"pending"}
 
 
@@ -89,28 +79,28 @@ def test_a_timeout_that_the_lease_does_not_cover_stays_blocked(app: App, table: 
     # contract: O3, S4, L5
     blocked(table, error_category="invalid_policy", timeout_ms=60_000)
     [id_] = blocked(table, job="books", error_category="invalid_policy", timeout_ms=60_000)
-    assert app.records.release() == Done(1, 0)
+    assert app.jobs.release() == BulkResult(1, 0)
     with pytest.raises(InvalidState, match="doesn't cover"):
-        app.records.release(id_)
+        app.jobs.release(id_)
 
 
 def test_what_can_not_be_released_says_why(app: App, table: JobTable) -> None:  # contract: O3, O2
     with pytest.raises(NotFound):
-        app.records.release(10_000)
+        app.jobs.release(10_000)
     [running] = [hold.id for hold in table.running()]
     for id_, why in (
         (running, "running, not blocked"),
         (blocked(table, state="dead")[0], "dead, not blocked"),
         (blocked(table, error_category="corrupt_payload")[0], "corrupt_payload"),
         (blocked(table, job="telegram")[0], "'telegram' at all"),
-        (blocked(table, fingerprint="0" * 64)[0], "'post' with its input"),
+        (blocked(table, fingerprint="0" * 64)[0], "'post' with its signature"),
         (blocked(table, error_category="invalid_policy", max_attempts=0)[0], "out of bounds"),
     ):
         for dry_run in (True, False):
             with pytest.raises(InvalidState, match=why):
-                app.records.release(id_, dry_run=dry_run)
-    with pytest.raises(FilterError):
-        app.records.release(1, queue="a")
+                app.jobs.release(id_, dry_run=dry_run)
+    with pytest.raises(ArgumentError):
+        app.jobs.release(1, queue="a")
 
 
 @pytest.mark.parametrize("name", ["post", "mail"])
@@ -120,17 +110,17 @@ def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: st
     holder = post.using(key="k").enqueue(Letter("b"))
     for dry_run in (True, False):
         with pytest.raises(KeyTaken) as refused:
-            app.records.release(old, dry_run=dry_run)
+            app.jobs.release(old, dry_run=dry_run)
         assert (refused.value.id, refused.value.holder) == (old, holder.id)
-    assert app.records.release(dry_run=True) == Done(1, 1)
-    assert app.records.release() == Done(1, 1)
+    assert app.jobs.release(dry_run=True) == BulkResult(1, 1)
+    assert app.jobs.release() == BulkResult(1, 1)
     assert (table.row(old).state, table.row(free).state) == ("blocked", "pending")
 
 
 def test_of_several_with_one_key_the_oldest_goes(app: App, table: JobTable) -> None:  # contract: O3, E4
     ids = [*blocked(table, key="k", job="mail"), *blocked(table, 2, key="k")]
-    assert app.records.release(dry_run=True) == Done(1, 2)
-    assert app.records.release() == Done(1, 2)
+    assert app.jobs.release(dry_run=True) == BulkResult(1, 2)
+    assert app.jobs.release() == BulkResult(1, 2)
     assert [row.state for row in table.rows(ids)] == ["pending", "blocked", "blocked"]
 
 
@@ -138,8 +128,8 @@ def test_dry_run_counts_a_key_once_over_batches(app: App, table: JobTable) -> No
     blocked(table, key="k")
     blocked(table, 200)
     blocked(table, key="k")
-    assert app.records.release(dry_run=True) == Done(201, 1)
-    assert app.records.release() == Done(201, 1)
+    assert app.jobs.release(dry_run=True) == BulkResult(201, 1)
+    assert app.jobs.release() == BulkResult(201, 1)
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O3: SQLite has no locked rows")
@@ -148,11 +138,11 @@ def test_a_record_that_somebody_has_locked_is_passed_over(app: App, table: JobTa
     first, second = blocked(table, 2)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=first)
-        assert app.records.release() == Done(1, 0)
+        assert app.jobs.release() == BulkResult(1, 0)
         with pytest.raises(InvalidState, match="by another transaction"):
-            app.records.release(first)
+            app.jobs.release(first)
     assert table.row(second).state == "pending"
-    assert app.records.release() == Done(1, 0)
+    assert app.jobs.release() == BulkResult(1, 0)
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
@@ -162,20 +152,20 @@ def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa
     old, free = blocked(table, key="k")[0], blocked(table)[0]
     with Session(engine) as session, session.begin():
         post.using(session, key="k").enqueue(Letter("b"))
-        assert app.records.release() == Done(1, 1)
+        assert app.jobs.release() == BulkResult(1, 1)
         with pytest.raises(EnqueueBusy):
-            app.records.release(old)
+            app.jobs.release(old)
     assert (table.row(old).state, table.row(free).state) == ("blocked", "pending")
 
 
 def test_in_the_callers_transaction(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O3, E2
     ids = blocked(table, 3, key=None)
     with Session(engine) as session:
-        assert app.records.release(connection=session) == Done(3, 0)
+        assert app.jobs.release(connection=session) == BulkResult(3, 0)
         session.rollback()
     assert {row.state for row in table.rows(ids)} == {"blocked"}
     with Session(engine) as session, session.begin():
-        assert app.records.release(ids[0], connection=session) == Done(1, 0)
+        assert app.jobs.release(ids[0], connection=session) == BulkResult(1, 0)
     after = table.row(ids[0])
     assert after.state == "pending"
     assert abs(table.now() - after.run_at) < timedelta(minutes=1)
@@ -189,9 +179,9 @@ def test_a_conflict_leaves_the_callers_transaction_usable(
     with Session(engine) as session, session.begin():
         holder = post.using(session, key="k").enqueue(Letter("b"))  # its own, not committed
         with pytest.raises(KeyTaken) as refused:
-            app.records.release(old, connection=session)
+            app.jobs.release(old, connection=session)
         assert refused.value.holder == holder.id
-        assert app.records.release(connection=session) == Done(1, 1)
+        assert app.jobs.release(connection=session) == BulkResult(1, 1)
         later = post.using(session).enqueue(Letter("c"))
     assert (table.row(old).state, table.row(free).state, table.row(later.id).state) == ("blocked", "pending", "pending")
 
@@ -205,9 +195,9 @@ def test_a_blind_snapshot_sees_no_key_and_takes_none(app: App, table: JobTable, 
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_job"))  # the snapshot
         holder = post.using(key="k", detached=True).enqueue(Letter("b"))
         with pytest.raises(KeyTaken) as refused:
-            app.records.release(old, connection=session)
+            app.jobs.release(old, connection=session)
         assert refused.value.holder == holder.id
-        assert app.records.release(connection=session) == Done(0, 1)
+        assert app.jobs.release(connection=session) == BulkResult(0, 1)
 
 
 async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O3
@@ -216,14 +206,14 @@ async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) ->
     try:
         async with async_engine() as engine:
             async with engine.connect() as connection:
-                assert await app.records.arelease(connection=connection) == Done(2, 1)
+                assert await app.jobs.arelease(connection=connection) == BulkResult(2, 1)
                 await connection.rollback()
             async with engine.begin() as connection:
-                assert await app.records.arelease(ids[1], connection=connection) == Done(1, 0)
+                assert await app.jobs.arelease(ids[1], connection=connection) == BulkResult(1, 0)
         with pytest.raises(KeyTaken):
-            await app.records.arelease(ids[0])
-        assert await app.records.arelease(dry_run=True) == Done(1, 1)
-        assert await app.records.arelease() == Done(1, 1)
+            await app.jobs.arelease(ids[0])
+        assert await app.jobs.arelease(dry_run=True) == BulkResult(1, 1)
+        assert await app.jobs.arelease() == BulkResult(1, 1)
     finally:
         await app.aclose()
     assert [row.state for row in table.rows(ids)] == ["blocked", "pending", "pending"]
@@ -233,7 +223,7 @@ def test_another_database_is_refused(app: App, table: JobTable) -> None:  # cont
     [id_] = blocked(table)
     other = sa.create_engine("sqlite://", poolclass=sa.StaticPool)
     with other.connect() as connection, pytest.raises((WrongDatabase, NotMigrated)):
-        app.records.release(id_, connection=connection)
+        app.jobs.release(id_, connection=connection)
     other.dispose()
     assert table.row(id_).state == "blocked"
 
@@ -243,6 +233,6 @@ def test_a_start_says_that_there_are_some(
 ) -> None:  # contract: O3
     blocked(table, 2)
     with caplog.at_level("WARNING", "rowlock"), app.worker_thread():
-        wait_until(lambda: any("rowlock records release" in record.getMessage() for record in caplog.records))
-    [said] = [record.getMessage() for record in caplog.records if "records release" in record.getMessage()]
-    assert "2 blocked records" in said
+        wait_until(lambda: any("rowlock jobs release" in record.getMessage() for record in caplog.records))
+    [said] = [record.getMessage() for record in caplog.records if "jobs release" in record.getMessage()]
+    assert "2 blocked jobs" in said

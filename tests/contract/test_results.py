@@ -11,19 +11,15 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import (
-    App,
-    Context,
+from rowlock import App, Context, Dead, JobGroup, Retry
+from rowlock.errors import (
     CorruptPayload,
     DatabaseUnavailable,
-    Dead,
     JobFailed,
-    Jobs,
     NotFinished,
     NotFound,
     ResultError,
     ResultExpired,
-    Retry,
 )
 from rowlock.model.outcomes import Result
 from rowlock.model.settlement import Settlement, State
@@ -55,7 +51,7 @@ def table(database: Database) -> Iterator[JobTable]:
 
 
 @pytest.fixture
-def case(app_factory: Callable[..., App], jobs: Jobs, engine: sa.Engine) -> Iterator[TestApp]:
+def case(app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine) -> Iterator[TestApp]:
     """The jobs of `jobs` on the test's database, with a clock that the test moves."""
     app = app_factory(jobs)
     with TestApp(app, engine=engine, allow_failures=True) as made:
@@ -70,18 +66,18 @@ def results(db: Any) -> dict[int, str]:
 # --- what comes back ----------------------------------------------------------------------------------------------
 
 
-def test_the_result_has_its_type_until_it_expires(case: TestApp, jobs: Jobs) -> None:
+def test_the_result_has_its_type_until_it_expires(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1; case: U20
     @jobs.job(**POLICY)
     def render(pages: int) -> Report | Retry | None:
         return Report(pages, "März") if pages else None
 
     [full, empty] = render.enqueue_many([7, 0])
-    with pytest.raises(NotFinished, match=f"record {full.id} of job .* is pending"):
+    with pytest.raises(NotFinished, match=f"job {full.id} .* is pending"):
         render.result(full.id)
     case.drain()
     assert (render.result(full.id), render.result(empty.id)) == (Report(7, "März"), None)
-    assert case.records.get(full.id).result_expires_at == case.now + timedelta(hours=1)
+    assert case.jobs.get(full.id).result_expires_at == case.now + timedelta(hours=1)
 
     case.advance(minutes=59)
     assert render.result(full.id) == Report(7, "März")
@@ -91,10 +87,10 @@ def test_the_result_has_its_type_until_it_expires(case: TestApp, jobs: Jobs) -> 
     case.advance(hours=2)
     assert case.sweep().swept == 2
     assert results(case.databases["default"]) == {}
-    assert case.records.get(full.id).state == "succeeded"
+    assert case.jobs.get(full.id).state == "succeeded"
 
 
-def test_a_result_can_outlive_its_record(case: TestApp, jobs: Jobs) -> None:
+def test_a_result_can_outlive_its_record(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1 N2
     @jobs.job(max_attempts=1, timeout=5, keep_result=timedelta(days=30))
     async def count() -> int:
@@ -105,11 +101,11 @@ def test_a_result_can_outlive_its_record(case: TestApp, jobs: Jobs) -> None:
     case.advance(days=8)
     case.sweep()
     with pytest.raises(NotFound):
-        case.records.get(record)
+        case.jobs.get(record)
     assert count.result(record) == 5
 
 
-def test_without_a_result_it_says_what_is_known(case: TestApp, jobs: Jobs) -> None:
+def test_without_a_result_it_says_what_is_known(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1
     @jobs.job(**POLICY, name="count")
     def count(what: str) -> int | Dead:
@@ -122,7 +118,7 @@ def test_without_a_result_it_says_what_is_known(case: TestApp, jobs: Jobs) -> No
 
     dead, failed, cancelled = (count.enqueue(what).id for what in ("dead", "failed", "cancelled"))
     done = other.enqueue().id
-    case.records.cancel(cancelled)
+    case.jobs.cancel(cancelled)
     case.drain()
     with pytest.raises(NotFinished):
         count.result(failed)
@@ -137,14 +133,14 @@ def test_without_a_result_it_says_what_is_known(case: TestApp, jobs: Jobs) -> No
     with pytest.raises(JobFailed, match="it was cancelled"):
         count.result(cancelled)
     assert other.result(done) is None  # it keeps nothing, and has succeeded
-    with pytest.raises(NotFound, match="isn't one of job 'count', but of 'other'"):
+    with pytest.raises(NotFound, match="is a call of 'other', not of 'count'"):
         count.result(done)
     for unknown in (done + 1, -1, 2**70):
         with pytest.raises(NotFound, match="isn't committed yet"):
             count.result(unknown)
 
 
-def test_a_replayed_record_has_a_result_like_any_other(case: TestApp, jobs: Jobs) -> None:
+def test_a_replayed_record_has_a_result_like_any_other(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1 O2
     broken = [True]
 
@@ -157,14 +153,14 @@ def test_a_replayed_record_has_a_result_like_any_other(case: TestApp, jobs: Jobs
     record = count.enqueue().id
     case.drain()
     broken.clear()
-    case.records.replay(record)
+    case.jobs.replay(record)
     with pytest.raises(NotFinished):
         count.result(record)
     case.drain()
     assert count.result(record) == 5
 
 
-def test_a_result_of_another_type_is_told_apart(case: TestApp, jobs: Jobs) -> None:
+def test_a_result_of_another_type_is_told_apart(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1 W5
     @jobs.job(**POLICY)
     def render() -> Report:
@@ -189,7 +185,7 @@ HOSTILE: dict[str, tuple[Any, Any, str]] = {
 
 
 @pytest.mark.parametrize("transactional", [False, True], ids=["plain", "transactional"])
-def test_what_cannot_be_kept_is_a_failed_attempt(case: TestApp, jobs: Jobs, transactional: bool) -> None:
+def test_what_cannot_be_kept_is_a_failed_attempt(case: TestApp, jobs: JobGroup, transactional: bool) -> None:
     # contract: P1 W2 S6
 
     def returning(value: Any, tp: Any) -> Callable[[], Any]:
@@ -202,17 +198,17 @@ def test_what_cannot_be_kept_is_a_failed_attempt(case: TestApp, jobs: Jobs, tran
     for name, (tp, value, _) in HOSTILE.items():
         options: Any = {**POLICY, "max_attempts": 1, "name": name, "transactional": transactional}
         jobs.job(**options)(returning(value, tp))
-    records = {name: case.app.jobs[name].enqueue().id for name in HOSTILE}
+    records = {name: case.app.declared_jobs[name].enqueue().id for name in HOSTILE}
     case.drain()
     for name, (_, _, words) in HOSTILE.items():
-        record = case.records.get(records[name])
+        record = case.jobs.get(records[name])
         assert (record.state, record.error_class) == ("dead", "rowlock.errors.ResultError"), name
         assert words in str(record.error_summary), name  # names the rule and no value, so it is kept
     assert {type(failure.exception) for failure in case.failures} == {ResultError}
     assert results(case.databases["default"]) == {}
 
 
-def test_strange_and_large_results_come_back_as_they_were(case: TestApp, jobs: Jobs) -> None:
+def test_strange_and_large_results_come_back_as_they_were(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1 W3
     strange = ["\0", "a\0b", "'; DROP TABLE rowlock_job; --", "%s :x {y} \\", "😀" * 1_000, "\ufffe", ""]
 
@@ -239,9 +235,13 @@ def test_result_and_success_are_written_together_by_the_one_who_holds_the_record
     table.change(lost.id, token="somebody else's")
 
     def returned(hold: Any, text: str) -> Settlement:
-        return Settlement(hold.id, hold.token, State.SUCCEEDED, "ack", result=Result(text, 60_000))
+        return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", result=Result(text, 60_000))
 
-    settlements = [returned(first, "1"), returned(lost, "2"), Settlement(plain.id, plain.token, State.SUCCEEDED, "ack")]
+    settlements = [
+        returned(first, "1"),
+        returned(lost, "2"),
+        Settlement(plain.id, plain.token, State.SUCCEEDED, "succeeded"),
+    ]
     assert table.db.run(settle, settlements) == [SettleResult.SETTLED, SettleResult.LOST, SettleResult.SETTLED]
     assert results(table.db) == {first.id: "1"}
     assert table.db.run(settle, settlements[:1], repeated=True) == [SettleResult.SETTLED]  # its answer was lost
@@ -254,7 +254,7 @@ def test_a_job_without_a_result_sends_no_statement_more(table: JobTable) -> None
     # contract: P1
     holds = table.running(5)
     with statements(table.db.engine()) as sent:
-        table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "ack") for hold in holds])
+        table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded") for hold in holds])
     assert not [statement for statement in sent if "rowlock_result" in statement or "rowlock_progress" in statement]
     assert len([statement for statement in sent if statement.startswith(("BEGIN", "COMMIT"))]) in (0, 2)  # SQLite: 2
 
@@ -264,7 +264,7 @@ def test_many_large_results_settle_together(table: JobTable) -> None:
     holds = table.running(40)
     text = '"' + "x" * 1_000_000 + '"'
     settlements = [
-        Settlement(hold.id, hold.token, State.SUCCEEDED, "ack", result=Result(text, 60_000)) for hold in holds
+        Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", result=Result(text, 60_000)) for hold in holds
     ]
     assert set(table.db.run(settle, settlements)) == {SettleResult.SETTLED}
     assert len(results(table.db)) == 40
@@ -285,7 +285,7 @@ async def test_two_workers_and_many_waiters(app_factory: Callable[..., App], dat
 
     async with live.worker(), live.app.worker():
         made = double.enqueue_many(range(30))
-        found = await asyncio.gather(*(double.wait(each.id, timeout=20) for each in made))
+        found = await asyncio.gather(*(double.await_result(each.id, timeout=20) for each in made))
     assert found == [2 * number for number in range(30)]
     assert sorted(runs) == list(range(30))
 
@@ -307,7 +307,7 @@ async def test_a_wait_ends_with_the_job_if_a_worker_of_this_process_runs_it(
         return 5
 
     async with live.worker():
-        assert await asyncio.wait_for(count.wait(count.enqueue().id, timeout=3_600), BOUND) == 5
+        assert await asyncio.wait_for(count.await_result(count.enqueue().id, timeout=3_600), BOUND) == 5
     assert not live.app.databases["default"].result_poller.awaited
 
 
@@ -321,17 +321,17 @@ async def test_a_wait_ends_at_its_time_and_says_why(app_factory: Callable[..., A
 
     record = count.enqueue().id
     with pytest.raises(NotFinished, match=r"no worker has said .* start `rowlock run`"):
-        await count.wait(record, timeout=0.2)
+        await count.await_result(record, timeout=0.2)
     with pytest.raises(ValueError, match="timeout is -1"):
-        await count.wait(record, timeout=-1)
+        await count.await_result(record, timeout=-1)
     with pytest.raises(NotFound):
-        await count.wait(record + 1, timeout=5)
+        await count.await_result(record + 1, timeout=5)
     async with live.worker():
-        assert await count.wait(record, timeout=timedelta(seconds=20)) == 5
+        assert await count.await_result(record, timeout=timedelta(seconds=20)) == 5
     await live.app.aclose()
 
 
-async def test_in_a_case_a_wait_runs_what_is_due(app_factory: Callable[..., App], jobs: Jobs) -> None:
+async def test_in_a_case_a_wait_runs_what_is_due(app_factory: Callable[..., App], jobs: JobGroup) -> None:
     # contract: P1 X1
     @jobs.job(**POLICY)
     async def count() -> int:
@@ -339,10 +339,10 @@ async def test_in_a_case_a_wait_runs_what_is_due(app_factory: Callable[..., App]
 
     app = app_factory(jobs)
     with TestApp(app):
-        assert await count.wait(count.enqueue().id, timeout=60) == 5
+        assert await count.await_result(count.enqueue().id, timeout=60) == 5
         later = count.using(delay=60).enqueue().id
         with pytest.raises(NotFinished, match="it is not due before"):  # the clock stands still: at once
-            await count.wait(later, timeout=3_600)
+            await count.await_result(later, timeout=3_600)
 
 
 @pytest.mark.parametrize("waits_for_it", [False, True])
@@ -350,15 +350,15 @@ def test_a_job_that_succeeds_between_two_reads_has_not_failed(
     app: App, ping: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, waits_for_it: bool
 ) -> None:
     # contract: P1
-    id, explain = ping.enqueue().id, type(app.records).explain
+    id, explain = ping.enqueue().id, type(app.jobs).explain
 
     def late(*args: Any, **options: Any) -> Any:
         with engine.begin() as conn:
             conn.execute(schema.job.update().values(state="succeeded", finished_at=schema.job.c.created_at))
         return explain(*args, **options)
 
-    monkeypatch.setattr(type(app.records), "explain", late)
-    assert (app.results.wait_sync(ping, id, 0) if waits_for_it else ping.result(id)) is None
+    monkeypatch.setattr(type(app.jobs), "explain", late)
+    assert (app._results.wait_sync(ping, id, 0) if waits_for_it else ping.result(id)) is None
 
 
 def test_an_explanation_is_of_one_moment(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -366,12 +366,12 @@ def test_an_explanation_is_of_one_moment(app: App, ping: Any, monkeypatch: pytes
     id, now = ping.enqueue().id, explaining.database_now
 
     def cancel_then_pause(*args: Any) -> Any:
-        app.records.cancel(id)
+        app.jobs.cancel(id)
         app.queues.pause("default")
         return now(*args)
 
     monkeypatch.setattr(explaining, "database_now", cancel_then_pause)
-    assert app.records.explain(id).reason == "no_worker"  # it was never pending in a paused queue
+    assert app.jobs.explain(id).reason == "no_worker"  # it was never pending in a paused queue
 
 
 @pytest.mark.rest
@@ -380,7 +380,7 @@ async def test_a_thousand_waiters_share_their_polls_and_one_connection(app: App,
     ids = [each.id for each in ping.enqueue_many([None] * 1_000)]
     own = app.databases["default"].engine()
     with statements(own) as sent:
-        waiting = [asyncio.create_task(ping.wait(id, timeout=60)) for id in ids]
+        waiting = [asyncio.create_task(ping.await_result(id, timeout=60)) for id in ids]
         await wait_until_async(lambda: sent)
         waiting.pop().cancel()
         with engine.begin() as conn:
@@ -393,14 +393,14 @@ async def test_a_thousand_waiters_share_their_polls_and_one_connection(app: App,
 async def test_a_wait_outlasts_an_outage_until_its_timeout(app: App, ping: Any) -> None:
     # contract: P1
     id = ping.enqueue().id
-    app.records.cancel(id)
+    app.jobs.cancel(id)
     with failing(sa.Engine, lambda sent: "UNION ALL" in sent, lambda: DatabaseUnavailable("down"), 3):
         with pytest.raises(DatabaseUnavailable):
-            await ping.wait(id, timeout=0)
+            await ping.await_result(id, timeout=0)
         with pytest.raises(JobFailed):
-            await ping.wait(id, timeout=BOUND)
+            await ping.await_result(id, timeout=BOUND)
 
 
 def test_in_a_case_a_sync_wait_runs_what_is_due(case: TestApp, ping: Any) -> None:
     # contract: P1 X1
-    assert case.app.results.wait_sync(ping, ping.enqueue().id, 60) is None
+    assert case.app._results.wait_sync(ping, ping.enqueue().id, 60) is None

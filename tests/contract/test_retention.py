@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Jobs, State
+from rowlock import App, Context, JobGroup, State
 from rowlock.store import schema
 from rowlock.store.retention.lifecycles import OWN, SWEPT_STATES
 from rowlock.testing import TestApp
@@ -21,7 +21,7 @@ DAY, HOUR, MS = timedelta(days=1), timedelta(hours=1), timedelta(milliseconds=1)
 
 
 @pytest.fixture
-def case(app_factory: Callable[..., App], jobs: Jobs, ping: Any, engine: sa.Engine) -> Iterator[TestApp]:
+def case(app_factory: Callable[..., App], jobs: JobGroup, ping: Any, engine: sa.Engine) -> Iterator[TestApp]:
     app = app_factory(jobs)
     with TestApp(app, engine=engine, now=NOW) as made:
         yield made
@@ -110,10 +110,10 @@ def test_a_replayed_record_is_not_swept_by_its_old_age_before_it_ran_again(case:
         conn.execute(schema.job.update().values(state="dead", finished_at=NOW, attempt=3))
     case.advance(days=400)
     assert case.sweep().swept == 0
-    case.records.replay(done.id)
+    case.jobs.replay(done.id)
     assert case.sweep().swept == 0
     assert case.drain() == 1
-    assert case.records.get(done.id).state is State.SUCCEEDED
+    assert case.jobs.get(done.id).state is State.SUCCEEDED
     assert case.sweep().swept == 0  # it ended just now
     case.advance(HOUR)
     assert case.sweep().swept == 1
@@ -135,17 +135,17 @@ def test_a_record_scheduled_far_ahead_is_not_swept_before_it_ran(case: TestApp, 
     assert done.id not in left(case)
 
 
-def test_what_ended_well_stays_so_whatever_is_swept(case: TestApp, jobs: Jobs) -> None:
+def test_what_ended_well_stays_so_whatever_is_swept(case: TestApp, jobs: JobGroup) -> None:
     # contract: N2, L1
     # case: C07
     failed: list[Any] = []
     case.app.on_failure(lambda error, ctx: failed.append(error))
-    done = [jobs_ping.id for jobs_ping in case.app.jobs["ping"].enqueue_many([None] * 50)]
+    done = [jobs_ping.id for jobs_ping in case.app.declared_jobs["ping"].enqueue_many([None] * 50)]
     assert case.drain() == 50
     for _ in range(10):
         case.sweep()
         case.drain()
-    assert {case.records.get(id_).state for id_ in done} == {State.SUCCEEDED}
+    assert {case.jobs.get(id_).state for id_ in done} == {State.SUCCEEDED}
     assert failed == []
 
 
@@ -254,7 +254,7 @@ def test_a_sweep_is_told_once_a_table(case: TestApp) -> None:
     assert (event.name, event.outcome, event.count) == ("swept", "rowlock_job", 3)
 
 
-def test_a_handler_may_run_while_rows_are_swept(case: TestApp, jobs: Jobs) -> None:
+def test_a_handler_may_run_while_rows_are_swept(case: TestApp, jobs: JobGroup) -> None:
     # contract: N2
     @jobs.job(max_attempts=1, timeout=30, name="looks")
     def looks(ctx: Context) -> None: ...

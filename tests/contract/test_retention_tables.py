@@ -16,7 +16,8 @@ from sqlalchemy.dialects import sqlite as sqlite_types
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.types import TypeDecorator
 
-from rowlock import App, DeclarationError, DeclarationTypeError, Lifecycle, Retention, Ttl
+from rowlock import App, Lifecycle, Retention, Ttl
+from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.testing import TestApp
 from support.rows import NOW, count, insert, stamp, values
 

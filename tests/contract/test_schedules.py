@@ -14,24 +14,14 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import (
-    App,
-    Context,
-    Cron,
-    Dead,
-    FilterError,
-    InvalidState,
-    Jobs,
-    NotFound,
-    ScheduleInfo,
-    ScheduleState,
-    StartRefused,
-)
+from rowlock import App, Context, Cron, Dead, JobGroup
+from rowlock.errors import ArgumentError, InvalidState, NotFound, StartRefused
 from rowlock.store import schedules as cursors
 from rowlock.store import schema
 from rowlock.store.database import Database
 from rowlock.testing import TestApp, fault
 from rowlock.testing.routing import OpenCase, other_parts
+from rowlock.types import ScheduleInfo, ScheduleState
 from rowlock.worker.process import startup
 from support.races import Blocker
 from support.waiting import wait_until_async
@@ -51,7 +41,7 @@ class Office:
     def __init__(self, engine: sa.Engine, now: datetime = START) -> None:
         self.engine = engine
         self.ran: list[tuple[str, datetime]] = []
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.app = App("sqlite:////nowhere/at/all.db", include=[self.jobs])
         self.case = TestApp(self.app, engine=engine, now=now, allow_failures=True)
 
@@ -136,7 +126,7 @@ def test_a_record_is_due_at_its_minute_and_has_the_jobs_policy(office: Office) -
     [row] = office.rows()
     assert (row.job, row.queue, row.priority, row.max_attempts, row.timeout_ms) == ("tick", "cron", 7, 9, 2_500)
     assert (row.run_at, row.created_at, row.state, row.key) == (at("01 12:30"), office.case.now, "pending", None)
-    assert (row.fingerprint, row.payload) == (tick.parameters.fingerprint, "{}")
+    assert (row.fingerprint, row.payload) == (tick._parameters.fingerprint, "{}")
     with office.engine.connect() as connection:
         by_hand = connection.exec_driver_sql("SELECT run_at FROM rowlock_job").scalar_one()
     if isinstance(by_hand, str):
@@ -490,7 +480,7 @@ def test_skip_sees_the_occurrence_that_was_made_under_the_earlier_name(office: O
     office.case.advance(60)
     renamed = another(office, ("* * * * *", "new", {"aliases": ("old",), "overlap": "skip"}))
     asyncio.run(renamed.case._begin_schedules(office.db))
-    made = renamed.make(renamed.app.jobs["new"])
+    made = renamed.make(renamed.app.declared_jobs["new"])
     assert made is not None
     assert (made.ids, made.skipped) == ([], 1)
 
@@ -552,7 +542,7 @@ async def test_a_worker_does_not_start_with_a_changed_schedule(
     app_factory: Callable[..., App], engine: sa.Engine
 ) -> None:
     # contract: T7, M5
-    jobs = Jobs()
+    jobs = JobGroup()
     ran: list[int] = []
 
     @jobs.job(**POLICY, name="tick", schedule="0 * * * *")
@@ -624,7 +614,7 @@ def test_what_operators_may_not_do(office: Office) -> None:
         schedules.accept("nothing")
     with pytest.raises(NotFound, match="no schedule 'nothing'"):
         schedules.forget("nothing")
-    with pytest.raises(FilterError):
+    with pytest.raises(ArgumentError):
         schedules.accept("tick", by="")
 
 
@@ -655,23 +645,23 @@ def test_a_night_job_runs_once_each_night_also_after_a_downtime(
 ) -> None:
     # contract: T1 T5 T6; case: U19 (02:30 in Berlin, over both changes of the clock)
     office = Office(engine, now=datetime.fromisoformat(asleep).replace(tzinfo=UTC))
-    office.schedule(Cron("30 2 * * *", zone="Europe/Berlin"))
+    office.schedule(Cron("30 2 * * *", timezone="Europe/Berlin"))
     with office.case:
         office.case.drain()
         office.case.advance(timedelta(days=3))
         assert office.case.drain() == 3
         assert office.minutes() == [datetime.fromisoformat(run).replace(tzinfo=UTC) for run in runs]
         [shown] = office.case.schedules.list()
-        assert (shown.cron, shown.zone) == ("30 2 * * *", "Europe/Berlin")
+        assert (shown.cron, shown.timezone) == ("30 2 * * *", "Europe/Berlin")
 
 
 async def test_another_zone_is_another_schedule(office: Office) -> None:
     # contract: T3 T7
     office.schedule("30 2 * * *")
     await office.case.adrain()
-    await starts(another(office, (Cron("30 2 * * *", zone="UTC"), "tick", {})))
+    await starts(another(office, (Cron("30 2 * * *", timezone="UTC"), "tick", {})))
     with pytest.raises(StartRefused, match="schedule='30 2 \\* \\* \\* in Europe/Berlin' differs"):
-        await starts(another(office, (Cron("30 2 * * *", zone="Europe/Berlin"), "tick", {})))
+        await starts(another(office, (Cron("30 2 * * *", timezone="Europe/Berlin"), "tick", {})))
 
 
 # --- run now, pause, resume (T9) --------------------------------------------------------------------------------------
@@ -789,7 +779,7 @@ async def test_a_live_scheduler_goes_on_after_a_fault(
     app_factory: Callable[..., App], engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: C3, H1, K2; case: C22, C32
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(**POLICY, name="tick", schedule="* * * * *")
     async def tick() -> None: ...
@@ -810,7 +800,7 @@ async def test_a_live_scheduler_goes_on_after_a_fault(
 
 async def test_busy_slots_do_not_delay_the_scheduler(app_factory: Callable[..., App], engine: sa.Engine) -> None:
     # contract: T5, K1; case: C43
-    jobs = Jobs()
+    jobs = JobGroup()
     release, started = asyncio.Event(), asyncio.Event()
 
     @jobs.job(**POLICY, name="long")
@@ -842,7 +832,7 @@ def test_a_case_sees_its_schedules_when_it_begins(
     app_factory: Callable[..., App], engine: sa.Engine, place: str
 ) -> None:
     # contract: X1, T4
-    jobs, ran = Jobs(), list[datetime]()
+    jobs, ran = JobGroup(), list[datetime]()
 
     @jobs.job(**POLICY, name="tick", schedule="0 * * * *", catch_up_max=timedelta(days=1))
     def tick(ctx: Context) -> None:
@@ -860,7 +850,7 @@ def test_a_case_sees_its_schedules_when_it_begins(
             assert case.schedules.list()[0].lag == timedelta(0)
         connection.rollback()
     assert ran[:2] == [at("01 13:00"), at("01 14:00")]
-    assert app.records.counts() == ()
+    assert app.jobs.counts() == ()
 
 
 def test_a_handler_that_moves_the_clock_makes_further_minutes_due(office: Office) -> None:
@@ -948,13 +938,13 @@ def _scheduler(office: Office) -> Any:
     from rowlock.worker.monitoring.health import Beat
     from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
-    events = Events(office.app.hooks)
+    events = Events(office.app._hooks)
     guard = ServiceHealth(Outage(office.db, events), Beat("scheduler"))
     return Scheduler(
         office.db,
         guard,
         events,
-        office.app.meter,
+        office.app._meter,
         office.jobs.jobs,
         on_made=lambda _queues: None,
         is_draining=lambda: False,

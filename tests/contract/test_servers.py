@@ -12,16 +12,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.exc import OperationalError
 
-from rowlock import (
-    AdvisoryLock,
-    App,
-    Context,
-    DatabaseUnavailable,
-    QueueTable,
-    RowLock,
-    StartRefused,
-    UnsupportedDatabase,
-)
+from rowlock import AdvisoryLock, App, Context, QueueTable, RowLock
+from rowlock.errors import DatabaseUnavailable, StartRefused, UnsupportedDatabase
 from support.databases import Database
 from support.live import Live
 from support.own import OwnMariaDB, free_port

@@ -24,7 +24,7 @@ from support.live import Live
 from support.waiting import Signals, wait_until, wait_until_async
 
 pytestmark = pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds single records"
+    "postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds single jobs"
 )
 slow = pytest.mark.slow
 # Each is proven in either form; what the loops share the long run takes alone.

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from rowlock.model.backoff import Backoff
-from rowlock.model.settlement import Category, GivenBack, Raised, Settlement, State, decide
+from rowlock.model.settlement import ErrorCategory, GivenBack, Raised, Settlement, State, decide
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database
@@ -27,12 +27,12 @@ def jobs(database: Database) -> Iterator[JobTable]:
 
 
 def ack(hold: LeaseRef) -> Settlement:
-    return Settlement(hold.id, hold.token, State.SUCCEEDED, "ack")
+    return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded")
 
 
 def failed(hold: LeaseRef, delay_ms: int | None = 1_000, **more: object) -> Settlement:
     state = State.DEAD if delay_ms is None else State.PENDING
-    values = {"category": Category.FAILED, "error_class": "builtins.Boom", "summary": None, **more}
+    values = {"category": ErrorCategory.FAILED, "error_class": "builtins.Boom", "summary": None, **more}
     return Settlement(hold.id, hold.token, state, "failed", delay_ms=delay_ms, **values)  # type: ignore[arg-type]
 
 
@@ -125,7 +125,7 @@ def test_a_blocked_record_is_kept_whole_with_its_attempt(jobs: JobTable) -> None
     # contract: S4
     [hold] = jobs.running(payload="{not json", key="k")
     one = Settlement(
-        hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=Category.CORRUPT_PAYLOAD
+        hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD
     )  # fmt: skip
     assert jobs.db.run(settle, [one]) == [SETTLED]
     row = jobs.row(hold.id)
@@ -139,16 +139,16 @@ def test_the_tenth_hand_back_counts(jobs: JobTable) -> None:
     seen = []
     for _ in range(11):
         [record] = jobs.claim()
-        back = Settlement(id_, record.token, State.PENDING, "returned", refund=True, handed_back=True)
+        back = Settlement(id_, record.token, State.PENDING, "interrupted", refund=True, handed_back=True)
         assert jobs.db.run(settle, [back]) == [SETTLED]
         seen.append((record.attempt, jobs.row(id_).attempt))
         if len(seen) == 5:  # one that never started is not counted as handed back
             [record] = jobs.claim()
-            jobs.db.run(settle, [Settlement(id_, record.token, State.PENDING, "returned", refund=True)])
+            jobs.db.run(settle, [Settlement(id_, record.token, State.PENDING, "interrupted", refund=True)])
     assert seen == [(1, 0)] * 9 + [(1, 1), (2, 2)]
     # Used up by hand-backs, it ends like every record without attempts left.
     [record] = jobs.claim()
-    back = Settlement(id_, record.token, State.PENDING, "returned", refund=True, handed_back=True)
+    back = Settlement(id_, record.token, State.PENDING, "interrupted", refund=True, handed_back=True)
     assert jobs.db.run(settle, [back]) == [SETTLED]
     assert [(buried.id, buried.state) for buried in jobs.bury()] == [(id_, "dead")]
 
@@ -157,7 +157,7 @@ def test_hand_backs_of_one_batch_are_counted_each_by_its_own(jobs: JobTable) -> 
     # contract: M6
     ninth, tenth = jobs.running(handed_back=8)[0], jobs.running(handed_back=9)[0]
     batch = [
-        Settlement(h.id, h.token, State.PENDING, "returned", refund=True, handed_back=True) for h in (ninth, tenth)
+        Settlement(h.id, h.token, State.PENDING, "interrupted", refund=True, handed_back=True) for h in (ninth, tenth)
     ]
     assert jobs.db.run(settle, batch) == [SETTLED, SETTLED]
     assert [(row.attempt, row.handed_back) for row in jobs.rows()] == [(0, 9), (1, 10)]
@@ -202,7 +202,7 @@ def mixed(holds: list[LeaseRef]) -> list[Settlement]:
         lambda hold: snooze(hold, hold.id * 10),
         lambda hold: Settlement(hold.id, hold.token, State.PENDING, "retry", at=NOON + timedelta(days=hold.id)),
         lambda hold: Settlement(hold.id, hold.token, State.SUCCEEDED, "drop"),
-        lambda hold: Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=Category.CANCELLED),
+        lambda hold: Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED),
     ]
     return [makers[n % len(makers)](hold) for n, hold in enumerate(holds)]
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Enqueued, Id, Jobs, State
+from rowlock import App, Context, Enqueued, Id, JobGroup, State
 from rowlock.store import schema
 from support.waiting import wait_until
 
@@ -30,7 +30,7 @@ class Version:
 
     def __init__(self, make: Callable[..., App], *signatures: str, unknown_ms: int = 60_000, **options: Any) -> None:
         self.got: dict[int, dict[str, Any]] = {}
-        group = Jobs(max_attempts=1, timeout=30)
+        group = JobGroup(max_attempts=1, timeout=30)
         for n, signature in enumerate(signatures):
             names = {**NAMES, "__name__": "shop", "note": lambda ctx, **arguments: self.got.update({ctx.id: arguments})}
             exec(f"def handler(ctx: Context, {signature}): note(**locals())", names)
@@ -39,7 +39,7 @@ class Version:
         self.app = make(group, {"poll_ms": 20, "unknown_ms": unknown_ms})
 
     def wait(self, made: list[Enqueued], state: State = State.SUCCEEDED) -> None:
-        wait_until(lambda: all(self.app.records.get(each.id).state is state for each in made))
+        wait_until(lambda: all(self.app.jobs.get(each.id).state is state for each in made))
 
 
 # Old and new parameters, an old call, what the new code gets for it, a new call, and whether the old code can run that.
@@ -77,7 +77,7 @@ def test_a_deploy_and_a_rollback_lose_no_job_and_mix_up_no_argument(make_app: An
     left = enqueue(new, new_calls)
     with old.app.worker_thread():  # the rollback
         old.wait(enqueue(old, old_calls) + [each for each, runs in zip(left, backwards, strict=True) if runs])
-    assert tuple(old.app.records.get(each.id).attempt == 1 for each in left) == backwards
+    assert tuple(old.app.jobs.get(each.id).attempt == 1 for each in left) == backwards
     with new.app.worker_thread():
         new.wait(left)
     assert tuple((old.got | new.got)[each.id] for each in left) == new_calls
@@ -91,10 +91,10 @@ def test_what_does_not_fit_is_blocked_until_a_version_fits(make_app: Any) -> Non
     made = [job.enqueue(7) for job in old.jobs]
     with new.app.worker_thread():
         new.wait(made, State.BLOCKED)
-    assert ({new.app.records.get(each.id).error_category for each in made}, new.got) == ({"schema_mismatch"}, {})
+    assert ({new.app.jobs.get(each.id).error_category for each in made}, new.got) == ({"schema_mismatch"}, {})
 
     fixed = Version(make_app, *(f"{each}, more=0" for each in before))
-    assert fixed.app.records.release().count == len(made)
+    assert fixed.app.jobs.release().count == len(made)
     with fixed.app.worker_thread():
         fixed.wait(made)
     assert [fixed.got[each.id]["a"] for each in made] == [7] * len(made)
@@ -161,7 +161,7 @@ def test_the_schema_survives_rollbacks_and_costs_no_statement_per_enqueue(make_a
         enqueue(4)
         assert sent == []
         conn.commit()
-        assert stored(engine) == [job.parameters.fingerprint]
+        assert stored(engine) == [job._parameters.fingerprint]
         enqueue(5)
         conn.commit()
         sent.clear()
@@ -176,7 +176,7 @@ def test_first_enqueues_do_not_wait_for_each_other(make_app: Any, engine: sa.Eng
     [one], [other] = Version(make_app, "a").jobs, Version(make_app, "a").jobs
     with engine.connect() as first, engine.connect() as second:
         one.using(first).enqueue(1)
-        assert stored(engine) == [one.parameters.fingerprint]
+        assert stored(engine) == [one._parameters.fingerprint]
         assert other.using(second).enqueue(2).created
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Jobs, State
+from rowlock import App, Context, JobGroup, State
 from support.databases import Database
 from support.live import Live
 from support.queue_tables import Queue
@@ -72,7 +72,7 @@ async def test_a_pool_of_the_needed_size_is_enough_with_every_slot_in_work(
         for name, slots in SLOTS.items():
             running = metrics["rowlock_running"].value(queue=name), metrics["rowlock_slots"].value(queue=name)
             assert running == (slots, slots)
-        assert await live.app.records.acancel(records[0].id) is State.RUNNING  # there are connections for that
+        assert await live.app.jobs.acancel(records[0].id) is State.RUNNING  # there are connections for that
         await live.ended(records[0])
         busy.go.set()
         for record in records[1:]:
@@ -111,7 +111,7 @@ async def test_a_given_engine_with_a_small_pool_has_room_for_every_slot(
 ) -> None:
     # contract: C8
     engine = sa.create_engine(database.sync_url, pool_size=1, max_overflow=0)
-    jobs = Jobs()
+    jobs = JobGroup()
     app = app_factory(jobs, url=engine)
     app.queue("q", workers=4)
     at_work = set[int]()
@@ -124,6 +124,6 @@ async def test_a_given_engine_with_a_small_pool_has_room_for_every_slot(
     with engine.connect():  # the application has its only one
         records = [job.enqueue() for _ in range(4)]
         async with app.worker():
-            await wait_until_async(lambda: all(app.records.get(each.id).state == "succeeded" for each in records))
+            await wait_until_async(lambda: all(app.jobs.get(each.id).state == "succeeded" for each in records))
     await app.aclose()
     engine.dispose()

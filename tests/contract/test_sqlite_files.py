@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rowlock import App, DatabaseUnavailable, Jobs, LoginRefused, UnsupportedDatabase
+from rowlock import App, JobGroup
+from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
 from rowlock.store import migrations
 from rowlock.store.database import Database as Store
 
@@ -18,7 +19,7 @@ SQLITE = pytest.mark.databases("sqlite", reason="C96: a file and its modes are S
 
 def doors(url: str) -> list[Callable[[], object]]:
     """What a user does first with an application on this database."""
-    jobs = Jobs()
+    jobs = JobGroup()
     job = jobs.declare("j", max_attempts=1, timeout=1)
     app = App(url, include=[jobs])
 

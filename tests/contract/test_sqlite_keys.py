@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import AdvisoryLock, App, Jobs, QueueTable, StartRefused
+from rowlock import AdvisoryLock, App, JobGroup, QueueTable
+from rowlock.errors import StartRefused
 
 pytestmark = pytest.mark.databases("sqlite", reason="C6: elsewhere sessions lock the keys")
 
 Make = Callable[..., App]
 
 
-def keyed(jobs: Jobs) -> sa.Table:
+def keyed(jobs: JobGroup) -> sa.Table:
     """A subscription of `jobs` that is claimed by key."""
     table = sa.Table(
         "videos", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("account", sa.Integer)
@@ -28,7 +29,7 @@ def keyed(jobs: Jobs) -> sa.Table:
 
 
 def test_a_second_worker_of_the_process_is_refused_until_the_first_has_stopped(
-    app_factory: Make, jobs: Jobs, engine: sa.Engine
+    app_factory: Make, jobs: JobGroup, engine: sa.Engine
 ) -> None:
     # contract: C6
     keyed(jobs).create(engine)
@@ -43,7 +44,7 @@ def test_a_second_worker_of_the_process_is_refused_until_the_first_has_stopped(
 
 
 async def test_embedded_workers_share_what_has_no_keys(
-    app_factory: Make, jobs: Jobs, ping: Any, engine: sa.Engine
+    app_factory: Make, jobs: JobGroup, ping: Any, engine: sa.Engine
 ) -> None:
     # contract: C6
     keyed(jobs).create(engine)
@@ -56,7 +57,7 @@ async def test_embedded_workers_share_what_has_no_keys(
         pass
 
 
-def test_a_start_that_fails_leaves_the_place_to_others(app_factory: Make, jobs: Jobs, engine: sa.Engine) -> None:
+def test_a_start_that_fails_leaves_the_place_to_others(app_factory: Make, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: C6, Q3
     table = keyed(jobs)
     app = app_factory(jobs)

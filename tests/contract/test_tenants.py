@@ -12,7 +12,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from rowlock import App, BatchEnded, Context, NotMigrated, SettingsError, WrongDatabase
+from rowlock import App, BatchEnded, Context
+from rowlock.errors import NotMigrated, SettingsError, WrongDatabase
 from rowlock.store import migrations
 from rowlock.testing import TestApp
 from support.cli import commands
@@ -88,7 +89,7 @@ async def test_the_setting_finds_the_tables_whatever_a_session_sets(
         conn.rollback()
         conn.exec_driver_sql(switch(engine, tenant))
         assert bill.using(conn, key="k").enqueue().id == bill.using(conn, key="k").enqueue().id
-        app.records.cancel(bill.using(conn).enqueue().id, connection=conn)
+        app.jobs.cancel(bill.using(conn).enqueue().id, connection=conn)
         with app.batch(then=done, connection=conn) as batch:
             bill.using(batch=batch).enqueue()
         conn.commit()
@@ -101,7 +102,7 @@ async def test_the_setting_finds_the_tables_whatever_a_session_sets(
         await bill.using(aconn).aenqueue()
     async with app.worker():
         expected = ["cancelled", *["succeeded"] * 4]
-        await wait_until_async(lambda: sorted(job.state for job in app.records.list().items) == expected)
+        await wait_until_async(lambda: sorted(job.state for job in app.jobs.list().items) == expected)
     await app.aclose()
     assert sa.inspect(engine).get_table_names() == sa.inspect(engine).get_table_names(tenant) == []
 
@@ -109,7 +110,7 @@ async def test_the_setting_finds_the_tables_whatever_a_session_sets(
 def test_a_translate_map_leaves_the_tables_alone(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E3
     with engine.execution_options(schema_translate_map={None: "tenant"}).begin() as conn:
-        app.records.cancel(ping.using(conn).enqueue().id, connection=conn)
+        app.jobs.cancel(ping.using(conn).enqueue().id, connection=conn)
     assert run(engine, "SELECT action FROM rowlock_audit") == ["cancel"]
 
 
@@ -136,7 +137,7 @@ def test_the_kit_stays_in_its_own_database(
         with TestApp(app, connection=conn) as case:
             made = bill.enqueue()
             case.drain()
-            assert app.records.get(made.id).state == "succeeded"
+            assert app.jobs.get(made.id).state == "succeeded"
         conn.invalidate()
     assert sa.inspect(engine).has_schema(home) is (engine.name == "postgresql")
 
@@ -283,7 +284,7 @@ def test_the_engines_translate_map_reaches_handlers(engine: sa.Engine, tenant: s
 def test_sequences_behind_their_rows_are_found_and_repaired(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: S1, S2
     db = app.databases["default"]
-    app.records.cancel(ping.enqueue_many([None] * 10)[0].id)
+    app.jobs.cancel(ping.enqueue_many([None] * 10)[0].id)
     assert db.run(migrations.check) == []
     run(engine, "SELECT setval(oid, 1, false) FROM pg_class WHERE relkind = 'S'")
     assert [problem.split()[4] for problem in db.run(migrations.check)] == ["rowlock_job", "rowlock_audit"]

@@ -14,19 +14,8 @@ import sqlalchemy as sa
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from rowlock import (
-    App,
-    Context,
-    Dead,
-    Drop,
-    EnqueueValueError,
-    Jobs,
-    Retry,
-    Snooze,
-    StartRefused,
-    TransactionMisuse,
-    WrongDatabase,
-)
+from rowlock import App, Context, Dead, Drop, JobGroup, Retry, Snooze
+from rowlock.errors import EnqueueValueError, StartRefused, TransactionMisuse, WrongDatabase
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, context
 from support.databases import Database
@@ -107,10 +96,10 @@ async def test_effects_commit_with_the_settlement(
     async with live.worker():
         record = await live.ended(job.enqueue(Charge("one")))
         await wait_until_async(lambda: live.told("settled"))
-        assert live.app.health()["counters"]["settled"] == {"ack": 1}
+        assert live.app.health()["counters"]["settled"] == {"succeeded": 1}
     assert (record.state, record.attempt) == ("succeeded", 1)
     assert receipts() == ["one 1"]
-    assert [event.outcome for event in live.told("settled")] == ["ack"]
+    assert [event.outcome for event in live.told("settled")] == ["succeeded"]
 
 
 @KINDS
@@ -760,7 +749,7 @@ async def test_a_connection_that_is_cut_undoes_the_attempt(
 async def test_a_pool_without_room_for_them_is_refused(app_factory: Callable[..., App], database: Database) -> None:
     # contract: C8
     def app(pool: int) -> App:
-        jobs = Jobs()
+        jobs = JobGroup()
 
         @jobs.job(max_attempts=1, timeout=5, transactional=True, name="charge")
         def charge(ctx: Context) -> None: ...
@@ -785,7 +774,7 @@ async def test_a_pool_without_room_for_them_is_refused(app_factory: Callable[...
 def test_a_case_runs_it_as_production_does(app_factory: Callable[..., App], engine: sa.Engine, dialect: str) -> None:
     # contract: X1, L8
     Base.metadata.create_all(engine)
-    app, jobs = App("sqlite:///never.db"), Jobs()
+    app, jobs = App("sqlite:///never.db"), JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5, transactional=True, name="charge")
     def charge(input: Charge, ctx: Context) -> None:
@@ -809,7 +798,7 @@ def test_a_case_of_one_connection_runs_it_too(database: Database, engine: sa.Eng
     migrated = App(database.url)
     migrated.migrate()
     migrated.close()
-    app, jobs = App("sqlite:///never.db"), Jobs()
+    app, jobs = App("sqlite:///never.db"), JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5, transactional=True, name="charge")
     def charge(input: Charge, ctx: Context) -> None:
@@ -831,7 +820,7 @@ def test_a_case_of_one_connection_runs_it_too(database: Database, engine: sa.Eng
 def test_a_handler_alone_works_on_the_connection_of_the_test(engine: sa.Engine) -> None:
     # contract: R7, X1
     Base.metadata.create_all(engine)
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5, transactional=True)
     def charge(input: Charge, ctx: Context) -> None:
@@ -872,12 +861,12 @@ async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
     async with live.worker():
         done = charge.enqueue(Charge("a"))
         await wait_until_async(lambda: runs)
-        await live.app.records.acancel(done.id)
+        await live.app.jobs.acancel(done.id)
         record = await live.ended(done)
     # A cancellation may have hit a statement, so that an async handler's transaction can not be trusted any more.
     completed = ends == "goes on" and not is_async
     assert (record.state, receipts()) == (("succeeded", ["a 1"]) if completed else ("cancelled", []))
-    assert [event.outcome for event in live.told("settled")] == ["ack" if completed else "cancelled"]
+    assert [event.outcome for event in live.told("settled")] == ["succeeded" if completed else "cancelled"]
 
 
 async def test_a_handler_that_goes_on_after_its_cancellation_at_a_shutdown_is_handed_back(

@@ -12,13 +12,14 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from rowlock import App, ConnectionTypeError, Jobs, WrongDatabase
+from rowlock import App, JobGroup
+from rowlock.errors import ConnectionTypeError, WrongDatabase
 
 AppFactory = Callable[..., App]
 
 
 @pytest.fixture
-def app(app_factory: AppFactory, jobs: Jobs, ping: Any, engine: sa.Engine) -> App:
+def app(app_factory: AppFactory, jobs: JobGroup, ping: Any, engine: sa.Engine) -> App:
     with engine.begin() as conn:
         conn.execute(sa.text("CREATE TABLE business (n integer PRIMARY KEY)"))
     return app_factory(jobs)

@@ -61,7 +61,7 @@ async def test_a_worker_does_not_start_what_still_runs_in_it(make: Callable[...,
         await wait_until_async(lambda: starts)
         live.change(done, state="pending", token=None, lease_expires_at=None)  # what a rescue does
         await wait_until_async(lambda: live.told("lost"))
-        await wait_until_async(lambda: [event.outcome for event in live.told("settled")][:1] == ["returned"])
+        await wait_until_async(lambda: [event.outcome for event in live.told("settled")][:1] == ["interrupted"])
         assert starts == [1]  # taken, and given back unspent
         assert live.row(done).attempt == 1
         go.set()
@@ -146,8 +146,8 @@ async def test_a_secret_argument_shows_nowhere_on_any_way_of_a_record(
     live.change(dead, state="running", token="t", lease_expires_at=past, claimed_at=past, attempt=2)
     async with live.worker():
         await wait_until_async(lambda: started.keys() == made.keys())
-        live.app.records.cancel(made["cancel"].id)
-        live.app.records.cancel(waiting.id)
+        live.app.jobs.cancel(made["cancel"].id)
+        live.app.jobs.cancel(waiting.id)
         live.change(made["lost"], token="another's")
         await live.ended(made["cancel"])
         await live.ended(dead)
@@ -156,7 +156,7 @@ async def test_a_secret_argument_shows_nowhere_on_any_way_of_a_record(
     assert ends[made["shutdown"].id] == "pending"
     assert ends[made["cancel"].id] == ends[waiting.id] == "cancelled"
     assert ends[dead.id] == "dead"
-    records = live.app.records
+    records = live.app.jobs
     seen = [live.events, live.app.health(), live.app.metrics(), records.counts(), live.jobs.jobs, made]
     seen += [records.get(each) for each in ends] + [records.explain(each) for each in ends]
     seen += [records.list(), live.app.audit.list() if hasattr(live.app.audit, "list") else None]

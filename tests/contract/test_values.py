@@ -17,7 +17,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from rowlock import App, DeclarationError, EncodeError, EnqueueValueError, Jobs, Retry, SafeError, State
+from rowlock import App, JobGroup, Retry, SafeError, State
+from rowlock.errors import DeclarationError, EncodeError, EnqueueValueError
 from rowlock.store import schema
 from rowlock.store.admin import records
 from rowlock.testing import TestApp
@@ -93,7 +94,7 @@ class Bench:
 
     def __init__(self, engine: sa.Engine, kind: Any) -> None:
         self.engine = engine
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.got: list[Any] = []
 
         def take(input: Any) -> None:
@@ -204,7 +205,7 @@ def test_kinds_that_do_not_travel_are_refused_where_the_job_is_declared(kind: An
     # case: C60 (sets and unions would travel there; W2 refuses them, before the first record)
     holder = dataclass(type("Holder", (), {"__annotations__": {"x": list[kind]}}))
     with pytest.raises(DeclarationError, match=r"\.x"):
-        Jobs().declare("j", input=holder, max_attempts=1, timeout=1)
+        JobGroup().declare("j", input=holder, max_attempts=1, timeout=1)
 
 
 BAD = {
@@ -234,7 +235,7 @@ async def test_values_that_do_not_travel_are_refused_by_every_path(bench: Callab
     examples: dict[Any, Any] = {int: 1, float: 1.5, str: "", datetime: INSTANT}
     made.good = holder(x=examples.get(kind, kind.__origin__() if hasattr(kind, "__origin__") else None))
     await made.refused_by_every_path(holder(x=value), EncodeError, r"\.x")
-    assert made.case.records.list().items == []
+    assert made.case.jobs.list().items == []
 
 
 # --- C57: NUL and lone surrogates, wherever a text can stand ----------------------------------------------------------
@@ -278,7 +279,7 @@ def test_names_are_refused_where_they_are_declared(text: str) -> None:
     # case: C57
     for options in ({"name": text}, {"name": "j", "aliases": (text,)}, {"name": "j", "queue": text}):
         with pytest.raises(DeclarationError, match=r"NUL|surrogate"):
-            Jobs().declare(**options, max_attempts=1, timeout=1)
+            JobGroup().declare(**options, max_attempts=1, timeout=1)
     with pytest.raises(DeclarationError, match=r"NUL|surrogate"):
         App("sqlite://").queue(text)
 
@@ -329,7 +330,7 @@ def test_a_server_that_takes_only_small_statements(
 ) -> None:
     # contract: W3, Z1
     # case: C61
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(name="take", max_attempts=1, timeout=5)
     def take(input: Texts) -> None: ...
@@ -357,9 +358,9 @@ def test_a_server_that_takes_only_small_statements(
         conn.exec_driver_sql("SET GLOBAL max_allowed_packet = DEFAULT")
     admin.dispose()
     store = app.databases["default"]
-    stored = [take.parameters.decode(store.run(records.payload, each.id))["input"] for each in made]
+    stored = [take._parameters.decode(store.run(records.payload, each.id))["input"] for each in made]
     assert stored == [small] * 6 + [Texts(f"{n}" + "'" * 50_000) for n in range(5)]
-    assert sum(count.count for count in app.records.counts()) == 11
+    assert sum(count.count for count in app.jobs.counts()) == 11
 
 
 # --- C62: errors whose text is no text --------------------------------------------------------------------------------
@@ -370,7 +371,7 @@ def test_an_error_about_a_name_that_is_no_text_settles(engine: sa.Engine, ending
     # contract: S6, R1, R6
     # case: C62 (of an error's own text nothing is stored; what a handler vouched for is, with escapes)
     name = os.fsdecode(b"caf\xff.txt") + "\0"
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(name="read", max_attempts=3, timeout=5)
     def read() -> Retry | None:
@@ -386,7 +387,7 @@ def test_an_error_about_a_name_that_is_no_text_settles(engine: sa.Engine, ending
     with TestApp(app, engine=engine, allow_failures=True) as case:
         made = read.enqueue()
         assert case.drain() == 1
-        found = case.records.get(made.id)
+        found = case.jobs.get(made.id)
         summary = "no caf\\udcff.txt\\x00"
         assert (found.state, found.error_category, found.error_summary) == {
             "raised": (State.PENDING, "failed", None),

@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import App, Jobs
+from rowlock import App, JobGroup
 from rowlock.store import notify_throttle, schema
 from rowlock.worker.claim.producer import LeaseClaimer
 from rowlock.worker.maintenance import listener
@@ -87,7 +87,7 @@ class Program:
 
     def __init__(self, app_factory: Callable[..., App], database: Database, *, notify: bool = True) -> None:
         self.ran: list[int] = []
-        jobs = Jobs()
+        jobs = JobGroup()
 
         @jobs.job(max_attempts=1, timeout=30, name="note")
         async def note(number: int) -> None:
@@ -356,7 +356,7 @@ def test_two_phase_transactions_and_silent_programs_never_notify(
     program(notify=False).note.enqueue(1)
     with engine.connect() as conn, conn.begin_twophase(), conn.begin_nested():
         here.note.using(conn).enqueue(2)
-    assert len(here.app.records.list().items) == 2
+    assert len(here.app.jobs.list().items) == 2
     assert heard() == []
 
 

@@ -18,8 +18,8 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from rowlock import App, Context, Dead, Jobs, LeaseLost, Retry, SafeError, Snooze, StopReason
-from rowlock.errors import StartRefused
+from rowlock import App, Context, Dead, JobGroup, Retry, SafeError, Snooze, StopReason
+from rowlock.errors import LeaseLost, StartRefused
 from rowlock.store import schema
 from rowlock.testing import fault
 from support.databases import Database
@@ -139,7 +139,7 @@ async def test_a_claim_whose_hand_over_fails_goes_back_at_once_and_unspent(
     with fault("claimed", ValueError("S3CR3T")), caplog.at_level(logging.DEBUG):
         async with live.worker():
             await wait_until_async(lambda: len(live.told("settled")) == 8)
-    assert Counter(event.outcome for event in live.told("settled")) == {"returned": 4, "ack": 4}
+    assert Counter(event.outcome for event in live.told("settled")) == {"interrupted": 4, "succeeded": 4}
     assert seen == [1, 1, 1, 1]
     assert {(row.state, row.attempt, row.handed_back) for row in live.rows()} == {("succeeded", 1, 0)}
     assert "S3CR3T" not in caplog.text
@@ -259,7 +259,7 @@ async def test_a_settlement_whose_answer_was_lost_recognises_its_own_effect(
         assert lost
     assert runs == dict.fromkeys(range(20), 1)
     assert {(row.state, row.attempt) for row in live.rows()} == {("succeeded", 1)}
-    assert Counter(event.outcome for event in live.told("settled")) == {"ack": 20}
+    assert Counter(event.outcome for event in live.told("settled")) == {"succeeded": 20}
     assert not live.told("lost")
 
 
@@ -341,7 +341,7 @@ async def test_a_pool_that_is_too_small_refuses_to_start_with_the_arithmetic(
     app_factory: Callable[..., App], database_url: str
 ) -> None:
     # contract: C8
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30, name="job")
     async def job() -> None:
@@ -363,7 +363,7 @@ async def test_the_smallest_pool_is_enough(app_factory: Callable[..., App], data
         "database": {"default": {"url": database.url, "pool": 2}},
         "job": {"workers": 20, "poll_ms": 10, "lease_ms": 5_000},
     }
-    small, done = Jobs(), list[int]()
+    small, done = JobGroup(), list[int]()
     app = app_factory(small, settings=settings)
 
     @small.job(max_attempts=1, timeout=30, name="job")
@@ -390,7 +390,7 @@ async def test_the_applications_traffic_can_not_starve_the_worker(
     app_factory: Callable[..., App], database: Database, kind: str
 ) -> None:
     # contract: C8; case: C11
-    jobs, done = Jobs(), list[int]()
+    jobs, done = JobGroup(), list[int]()
 
     @jobs.job(max_attempts=1, timeout=5, name="job")
     async def job(ctx: Context) -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from rowlock import App, Reason
+from rowlock import App
 from rowlock.store.admin.explain import explain
 from rowlock.store.admin.release import Known
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.jobs.rescue import free
 from rowlock.store.types import JobVersion
 from rowlock.store.workers import list_, write_alive
+from rowlock.types import Reason
 from rowlock.worker import process_name
 from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable
@@ -45,7 +46,7 @@ async def test_a_worker_says_what_it_serves_and_does(app_factory: Callable[..., 
         [worker] = await live.app.workers.alist()
         assert (worker.name, worker.queues, worker.running) == (process_name.name(), {"reports": 3}, {"export": 2})
         assert worker.is_alive
-        why = await live.app.records.aexplain(unserved.id)
+        why = await live.app.jobs.aexplain(unserved.id)
         assert (why.reason, why.facts["queue"]) == (Reason.NO_WORKER, "default")
         assert "no worker is running that serves queue 'default'" in why.sentence
         go_on.set()

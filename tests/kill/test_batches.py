@@ -12,7 +12,7 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from rowlock import InvalidState, NotFound
+from rowlock.errors import InvalidState, NotFound
 from rowlock.store import schema
 from support.story import mostly_slow
 from support.waiting import wait_until
@@ -61,12 +61,12 @@ class Operator:
         row = self.chance.choice(found)
         with suppress(InvalidState, NotFound):  # its state has changed since
             if row.state == "dead" and self.chance.random() < 0.5:
-                self.app.records.purge(row.id)
+                self.app.jobs.purge(row.id)
                 self.deleted[row.id] = batch_of(row)
             elif row.state == "dead":
-                self.app.records.replay(row.id)
+                self.app.jobs.replay(row.id)
             elif row.state in ("pending", "running"):
-                self.app.records.cancel(row.id)
+                self.app.jobs.cancel(row.id)
             else:
                 self.deleted[row.id] = batch_of(row)
                 old = datetime.now(UTC) - timedelta(days=8)

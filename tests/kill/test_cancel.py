@@ -49,7 +49,7 @@ def test_a_cancel_from_another_process_reaches_every_kind_of_handler(kill_kit, e
     table = Table(engine)
     worker = kit.start()
     kit.wait_for("start", 3)
-    command = kit.run("records", "cancel", f"{kit.name}:app", "--state", "running", "--by", "ada", "--yes")
+    command = kit.run("jobs", "cancel", f"{kit.name}:app", "--state", "running", "--by", "ada", "--yes")
     assert command.wait() == 0, command.stderr
     kit.wait_for("told: cancelled", 2)
     table.wait(lambda rows: [row.state for row in rows[:2]] == ["cancelled"] * 2, story=kit.story)
@@ -89,7 +89,7 @@ def test_a_worker_that_dies_with_cancels_unseen_leaves_them_cancelled(
     kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)
     more, last, other = kit.module.jobs.jobs
     done = {job.name: job.using(key="k").enqueue() for job in (more, last, other)}
-    table, records = Table(engine), kit.module.app.records
+    table, records = Table(engine), kit.module.app.jobs
     first = kit.start()
     kit.wait_for("start", 3)
     first.pause()
@@ -117,7 +117,7 @@ def test_a_worker_that_stood_still_meanwhile_changes_nothing(kill_kit, engine: s
     kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)
     more = kit.module.jobs.jobs[0]
     done = more.enqueue()
-    table, records = Table(engine), kit.module.app.records
+    table, records = Table(engine), kit.module.app.jobs
     stopped = kit.start()
     kit.wait_for("start")
     stopped.pause()

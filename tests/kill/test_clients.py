@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Jobs
+from rowlock import App, JobGroup
 from support.databases import Database
 from support.story import mostly_slow
 from support.waiting import BOUND, wait_until
@@ -48,7 +48,13 @@ with engine.connect() as conn:
 )
 @mostly_slow("mariadb")
 def test_a_client_that_is_killed_leaves_all_or_nothing(
-    database: Database, engine: sa.Engine, app_factory: Any, jobs: Jobs, ping: Any, point: str, rows: tuple[int, int]
+    database: Database,
+    engine: sa.Engine,
+    app_factory: Any,
+    jobs: JobGroup,
+    ping: Any,
+    point: str,
+    rows: tuple[int, int],
 ) -> None:
     with engine.begin() as conn:
         conn.exec_driver_sql("CREATE TABLE business (n integer PRIMARY KEY)")
@@ -69,7 +75,7 @@ def test_a_client_that_is_killed_leaves_all_or_nothing(
     def seen() -> tuple[int, int]:
         with engine.connect() as conn:
             business = conn.exec_driver_sql("SELECT count(*) FROM business").scalar_one()
-            return business, len(app.records.list().items)
+            return business, len(app.jobs.list().items)
 
     assert seen() == rows
     # Its keys are free, as soon as the server has noticed; an enqueue waits for that, bounded.
@@ -79,4 +85,4 @@ def test_a_client_that_is_killed_leaves_all_or_nothing(
     with engine.begin() as conn:
         conn.exec_driver_sql("INSERT INTO business VALUES (2)")
     with app.worker_thread():
-        wait_until(lambda: {record.state for record in app.records.list().items} == {"succeeded"})
+        wait_until(lambda: {record.state for record in app.jobs.list().items} == {"succeeded"})

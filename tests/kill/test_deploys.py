@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from rowlock import App, Enqueued, Record, State
+from rowlock import App, Enqueued, JobRecord, State
 from support.story import mostly_slow
 from support.waiting import wait_until
 
@@ -62,8 +62,8 @@ def from_v2(module: Any, number: int = EACH) -> list[Enqueued]:
     return [*module.a.enqueue_many(orders), *module.b.enqueue_many(old), *module.c.enqueue_many(orders)]
 
 
-def records(app: App, made: Iterable[Enqueued]) -> list[Record]:
-    return [app.records.get(each.id) for each in made]
+def records(app: App, made: Iterable[Enqueued]) -> list[JobRecord]:
+    return [app.jobs.get(each.id) for each in made]
 
 
 def wait_for_success(kit: Any, made: list[Enqueued]) -> None:
@@ -110,8 +110,8 @@ def test_a_deploy_and_its_rollback_lose_block_and_spend_nothing(
     impatient.term()
     assert impatient.wait() == 0
     again = v2.start().ready()
-    wait_until(lambda: "3 blocked records can run again" in again.stderr, what=lambda: again.stderr)
-    release = v2.run("records", "release", f"{v2.name}:app", "--yes")
+    wait_until(lambda: "3 blocked jobs can run again" in again.stderr, what=lambda: again.stderr)
+    release = v2.run("jobs", "release", f"{v2.name}:app", "--yes")
     assert release.wait() == 0
-    assert "3 records released" in release.stderr
+    assert "3 jobs released" in release.stderr
     wait_for_success(v2, left)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Context, Jobs
+from rowlock import Context, JobGroup
 from support.databases import Database
 from support.kill import Worker
 from support.story import Table, complaints, mostly_slow
@@ -27,7 +27,7 @@ def fixed() -> list[object]:
 
 # contract: M6; case: C14
 async def test_an_embedded_worker_takes_no_signals_and_stops_when_asked(app_factory, engine: sa.Engine) -> None:
-    jobs = Jobs()
+    jobs = JobGroup()
     running = Signal("the handler runs")
 
     @jobs.job(name="waits", max_attempts=3, timeout=5)

@@ -73,13 +73,13 @@ def test_it_answers_while_a_handler_blocks_the_event_loop(kill_kit: Any, engine:
     found = probe.metrics()
     assert found["rowlock_claimed_total blocked block"] == 1
     assert found["rowlock_queue_latency_seconds_bucket blocked block +Inf"] == 1
-    assert found["rowlock_records blocked due"] == len(waits)
-    assert found["rowlock_records blocked running"] == 1
+    assert found["rowlock_jobs blocked due"] == len(waits)
+    assert found["rowlock_jobs blocked running"] == 1
     assert found["rowlock_oldest_due_seconds blocked"] > 0
     assert probe.status("live")[0] == 200
     wait_until(lambda: probe.status("ready")[0] == 503)
     _, said = probe.status("ready")
-    assert f"in task of job 'block', record {blocks.id} at " in said["loops"]["watch"]["error"]
+    assert f"in task of job {blocks.id} ('block') at " in said["loops"]["watch"]["error"]
     assert "/" not in said["loops"]["watch"]["error"]
     kit.release("end")
     wait_until(lambda: probe.status("ready")[0] == 200)
@@ -121,7 +121,7 @@ def test_the_processes_of_a_command_are_added_up(kill_kit: Any, engine: sa.Engin
     kit.wait_for("start", 3)
     wait_until(lambda: probe.metrics().get("rowlock_claimed_total default work") == 3)  # that of the dead one, too
     assert probe.status("ready")[0] == 200
-    wait_until(lambda: probe.metrics().get("rowlock_records default due") == 1, 40)
+    wait_until(lambda: probe.metrics().get("rowlock_jobs default due") == 1, 40)
     kit.release("middle")
     Table(engine).wait(lambda rows: all(row.state == "succeeded" for row in rows), story=kit.story)
     supervisor.term()

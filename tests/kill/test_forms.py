@@ -13,9 +13,7 @@ from support.kill_tables import FAST, TABLES, Rows
 from support.story import complaints, logged
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds records"
-)
+pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds jobs")
 
 
 # contract: C, C4, C6; case: C01

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from rowlock import DatabaseUnavailable
+from rowlock.errors import DatabaseUnavailable
 from support.databases import SQLite
 from support.story import Table, complaints, logged, wait_logged
 from support.waiting import wait_until

@@ -30,7 +30,7 @@ def ended(kit: Any, engine: sa.Engine) -> Any:
     """The only record, once it has ended."""
     Table(engine).wait(lambda rows: all(row.state in {"succeeded", "dead"} for row in rows), story=kit.story)
     [row] = Table(engine).rows()
-    return kit.module.app.records.get(row.id)
+    return kit.module.app.jobs.get(row.id)
 
 
 # contract: R3, R6, P1, P2
@@ -67,11 +67,11 @@ def follow(ctx: Context) -> None:
     rows = Table(engine).rows()
     assert kit.module.encode.result(sent.id) == 4
     assert rows[1].error_summary == "ctx.state was used in job 'follow', whic"
-    wait_until(lambda: kit.module.app.records.get(sent.id).progress)
-    assert kit.module.app.records.get(sent.id).progress.note == "cats"
+    wait_until(lambda: kit.module.app.jobs.get(sent.id).progress)
+    assert kit.module.app.jobs.get(sent.id).progress.note == "cats"
     first, second = kit.effects("encode")
     assert first.pid == second.pid != worker.pid  # it is kept for the next attempt
-    assert f"half of cats [job 'encode', record {sent.id}]" in worker.stderr
+    assert f"half of cats [job {sent.id} ('encode')]" in worker.stderr
     worker.term()
     assert worker.wait() == 0
     assert is_gone(first.pid)
@@ -147,7 +147,7 @@ async def beside(ctx: Context) -> None:
     failing = kit.module.work.enqueue()
     worker = kit.start()
     Table(engine).wait(lambda rows: "dead" in {row.state for row in rows}, story=kit.story)
-    row = kit.module.app.records.get(failing.id)
+    row = kit.module.app.jobs.get(failing.id)
     assert row.error_class.removeprefix(f"{kit.name}.") == error
     assert (row.error_summary or "").endswith(summary or "")
     if summary is None:
@@ -184,14 +184,14 @@ def next_(ctx: Context) -> None:
     )  # fmt: skip
     first, second = kit.module.read.enqueue().id, kit.module.next_.enqueue().id
     worker = kit.start()
-    records = kit.module.app.records
+    records = kit.module.app.jobs
     wait_until(lambda: records.get(second).state == "succeeded", what=kit.story)
     assert (records.get(first).error_class, records.get(first).error_summary) == (
         "FileNotFoundError", "[Errno 2] No such file or directory: '/nowhere'",
     )  # fmt: skip
     assert records.get(second).progress is None
     assert "a word" in worker.stderr
-    assert f"this is odd [job 'read', record {first}]" in worker.stderr
+    assert f"this is odd [job {first} ('read')]" in worker.stderr
 
 
 # contract: R3
@@ -245,7 +245,7 @@ def fork(ctx: Context) -> None:
     kit.start()
     kit.release("middle")
     Table(engine).wait(lambda rows: rows[0].state == "succeeded", story=kit.story)
-    assert (kit.module.app.records.get(work.id).attempt, len(kit.effects("end"))) == (2, 1)
+    assert (kit.module.app.jobs.get(work.id).attempt, len(kit.effects("end"))) == (2, 1)
 
 
 # contract: R3, C4
@@ -303,10 +303,10 @@ app = App(os.environ["ROWLOCK_TEST_URL"])
 def work() -> None: ...
 
 app.migrate()
-if not app.records.list().items:
+if not app.jobs.list().items:
     work.enqueue()
 with app.worker_thread():
-    while app.records.list().items[0].state not in {"dead", "succeeded"}:
+    while app.jobs.list().items[0].state not in {"dead", "succeeded"}:
         time.sleep(0.05)
 """
     )
@@ -339,7 +339,7 @@ def stubborn(ctx: Context) -> None:
     stubborn = kit.module.stubborn.enqueue()
     worker = kit.start()
     [begun] = kit.wait_for("start")
-    kit.module.app.records.cancel(stubborn.id)
+    kit.module.app.jobs.cancel(stubborn.id)
     Table(engine).wait(lambda rows: rows[0].state == "cancelled", story=kit.story)
     wait_until(lambda: is_gone(begun.pid))
     again, polite = kit.module.stubborn.enqueue(), kit.module.polite.enqueue()

@@ -111,7 +111,7 @@ def test_whatever_a_handler_does_the_worker_serves_on(kill_kit, engine: sa.Engin
     kit.release("goes on")
     kit.release("deaf")
     for job in ("swallows", "deaf"):
-        wait_logged(worker, "WARNING", f"{job!r}, record {table.one(job).id}: the handler of attempt 1 ended after")
+        wait_logged(worker, "WARNING", f"job {table.one(job).id} ({job!r}): the handler of attempt 1 ended after")
     assert len(logged([worker], "WARNING")) == 3  # with the one of the first attempt itself
     assert table.ends()["swallows"] == ("succeeded", 2, None)
     assert worker.running

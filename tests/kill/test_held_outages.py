@@ -14,9 +14,7 @@ from support.proxy import Proxy
 from support.story import complaints, logged, wait_logged
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds records"
-)
+pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds jobs")
 QUEUES = """
 most = {"locked": 1, "keyed": 3}  # a key's claim counts, come what may
 for name, claim in (("locked", RowLock()), ("keyed", AdvisoryLock("one-{id}"))):

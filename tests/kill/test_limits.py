@@ -72,7 +72,7 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
         await work(ctx)
     """,
         after=f"""
-    app.limit("partner", at_once={AT_ONCE}, per="{{partner}}")
+    app.limit("partner", concurrency={AT_ONCE}, per="{{partner}}")
     app.limit("mail", rate={RATE}, every={EVERY_S})
     """,
         job={"workers": 10, "poll_ms": 50, "retry_base_ms": 1, "retry_max_ms": 1},
@@ -101,7 +101,7 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
             time.sleep(0.1)
             module.app.queues.resume("default")
         else:
-            module.app.records.replay(state="dead")
+            module.app.jobs.replay(state="dead")
 
     for worker in workers:
         worker.term()
@@ -132,7 +132,7 @@ def test_a_shutdown_that_ends_attempts_frees_their_limit(kill_kit, engine: sa.En
         note("start", ctx)
         await asyncio.sleep(60)
     """,
-        after='app.limit("partner", at_once=3)',
+        after='app.limit("partner", concurrency=3)',
         runtime={"mode": "worker", "shutdown_ms": 300},
         job={"workers": 5, "poll_ms": 50},
     )

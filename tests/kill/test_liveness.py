@@ -59,5 +59,5 @@ async def test_an_invisible_worker_isnt_dead(app_factory: Callable[..., App], da
     hidden = process_name.name_of(2**22 + 1, "hidden")  # not in /proc, as with hidepid=2
     live.store.run(write_alive, hidden, "1.0", {"default": 1}, process_name.pid_namespace())
     async with live.worker():
-        await wait_until_async(lambda: live.app.health()["loops"]["presence"]["beat"])
+        await wait_until_async(lambda: live.app.health()["loops"]["heartbeat"]["beat"])
         assert hidden in {worker.name for worker in await live.app.workers.alist()}

@@ -88,10 +88,10 @@ def test_the_middleware_of_a_factory_runs_in_the_handler_process(kill_kit: Any, 
 
     assert written("events") == [(2, "t-ann"), (4, None), (5, None)]
     assert written("spans") == [
-        (1, "ack"),
+        (1, "succeeded"),
         (2, "failed"),
         (2, "failed"),
-        (3, "ack"),
+        (3, "succeeded"),
         (3, "failed"),
         (4, "dead"),
         (5, "failed"),

@@ -117,7 +117,7 @@ def follow(person: Newcomer) -> None:
     person.sees("packing order 7, attempt 2")
     person.sees("packed")
     assert person.ends(signal.SIGTERM) == 0
-    said = person.types("rowlock records list")
+    said = person.types("rowlock jobs list")
     assert "parcels.pack" in said
     assert "shop.send_invoice" in said
     assert "running" not in said

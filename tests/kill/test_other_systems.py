@@ -24,7 +24,7 @@ def work(ctx: Context) -> None:
 def encode(ctx: Context) -> None:
     hold("encoding", ctx)
 
-Cron("0 3 * * *", zone="Europe/Berlin")
+Cron("0 3 * * *", timezone="Europe/Berlin")
 """
 
 

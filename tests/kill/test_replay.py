@@ -7,8 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from rowlock import App, Done
+from rowlock import App
 from rowlock.store.admin import bulk
+from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import JobTable
 from support.story import mostly_slow
@@ -36,7 +37,7 @@ def test_the_rest_stays_dead_and_the_next_one_completes_it(tmp_path: Path, datab
         def count() -> int:
             return sum(entry.count for entry in app.audit.list().items)
 
-        command = [sys.executable, "-m", "rowlock", "records", "replay", "news:app", "--job", "a", "-y"]
+        command = [sys.executable, "-m", "rowlock", "jobs", "replay", "news:app", "--job", "a", "-y"]
         replay = subprocess.Popen(command, cwd=tmp_path, env={**os.environ, "NEWS_URL": database.url})
         wait_until(lambda: count() >= 2 * bulk.BATCH or replay.poll() is not None)
         replay.kill()
@@ -46,7 +47,7 @@ def test_the_rest_stays_dead_and_the_next_one_completes_it(tmp_path: Path, datab
         assert 0 < done < 6_000
         assert states == ["pending"] * done + ["dead"] * (6_000 - done)  # the oldest first
         assert done == count()
-        assert app.records.replay(state="dead") == Done(6_000 - done, 0, unknown=6_000 - done)
+        assert app.jobs.replay(state="dead") == BulkResult(6_000 - done, 0, unknown=6_000 - done)
         assert {row.state for row in table.rows(ids)} == {"pending"}
         assert table.rows(others) == before
         app.close()

@@ -32,10 +32,10 @@ def test_a_worker_that_dies_before_the_settlement_leaves_no_result(kill_kit: Any
     record = kit.module.count.enqueue().id
     first = kit.start()
     kit.wait_for("ended")
-    assert kit.module.app.records.result(record) is None
+    assert kit.module.app.jobs.result(record) is None
     first.kill()
     for _ in range(2):
         kit.start().ready()
-    wait_until(lambda: kit.module.app.records.get(record).state == "succeeded", 30, kit.story)
+    wait_until(lambda: kit.module.app.jobs.get(record).state == "succeeded", 30, kit.story)
     assert kit.module.count.result(record) == 2
     assert [effect.attempt for effect in kit.effects("start")] == [1, 2]

@@ -24,7 +24,8 @@ from support.waiting import wait_until
 SHOP = """
 import asyncio, contextlib, os, time
 import sqlalchemy as sa
-from rowlock import App, BatchEnded, NotFinished
+from rowlock import App, BatchEnded
+from rowlock.errors import NotFinished
 
 app = App(os.environ["SHOP_URL"])
 engine = sa.create_engine(os.environ["SHOP_ENGINE_URL"], poolclass=sa.NullPool)
@@ -45,7 +46,7 @@ def view(path):
     with app.batch(then=then) as batch:
         note.using(batch=batch).enqueue(f"{path} batch")
     with contextlib.suppress(NotFinished):
-        app.results.wait_sync(note, id, 0.01)
+        app._results.wait_sync(note, id, 0.01)
 
 def wsgi(environ, respond):
     if (path := environ["PATH_INFO"]) != "/":

@@ -40,7 +40,7 @@ def test_what_is_not_due_yet_costs_nothing(app_factory: Callable[..., App], data
     fill(mail, kind="'in'", priority="5", run_at=done, processed_at=done)
     if database.dialect != "sqlite":  # whose planner reads the whole table if it knows how many rows are alike
         mail.execute("ANALYZE TABLE mail" if database.dialect in {"mariadb", "mysql"} else "ANALYZE mail")
-    with Hand(mail, group="in", batch=3) as hand, hand.db.engine().connect() as conn:
+    with Hand(mail, group="in", batch_size=3) as hand, hand.db.engine().connect() as conn:
         db, feed, form = hand.db, hand.feed, hand.form
 
         def read(act: Callable[[], Any]) -> Any:

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Jobs
+from rowlock import JobGroup
 from rowlock.store import schedules, schema
 from support.databases import Database
 from support.jobtable import NOON, JobTable
@@ -34,7 +34,7 @@ def analyze(engine: sa.Engine) -> None:
 @pytest.mark.parametrize("fresh", [False, True], ids=["old statistics", "fresh statistics"])
 def test_a_pass_reads_one_cursor_and_one_record(table: JobTable, engine: sa.Engine, fresh: bool) -> None:
     # contract: S5, T5, T6
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=1, name="n" * 1_000, aliases=("older",), schedule="* * * * *", overlap="skip")
     def tick() -> None: ...

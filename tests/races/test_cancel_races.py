@@ -13,7 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock import State
-from rowlock.model.settlement import Category, Settlement
+from rowlock.model.settlement import ErrorCategory, Settlement
 from rowlock.store import operation
 from rowlock.store.admin import bulk
 from rowlock.store.admin.cancel import cancel_one
@@ -54,7 +54,7 @@ def settlement(hold: LeaseRef, state: State, outcome: str, **values: Any) -> Set
 
 
 def retry(hold: LeaseRef) -> Settlement:
-    return settlement(hold, State.PENDING, "failed", delay_ms=0, category=Category.FAILED)
+    return settlement(hold, State.PENDING, "failed", delay_ms=0, category=ErrorCategory.FAILED)
 
 
 def carried(jobs: JobTable) -> list[int]:
@@ -116,7 +116,7 @@ def test_a_cancel_does_not_wait_for_a_row_that_is_held_past_its_lease(
         if how == "changes it":
             blocker.execute("UPDATE rowlock_job SET headers = '{}' WHERE id = :id", id=hold.id)
         assert cancel(jobs, hold.id) is State.RUNNING
-        mine = settlement(hold, State.CANCELLED, "cancelled", category=Category.CANCELLED)
+        mine = settlement(hold, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
         late = in_background(lambda: jobs.db.run(settle_one, mine))
         wait_for_waiters(database)
         until = jobs.row(hold.id).lease_expires_at
@@ -173,9 +173,9 @@ def test_a_retry_settles_while_the_cancel_is_not_committed(jobs: JobTable, engin
     ("state", "values", "end"),
     [
         (State.SUCCEEDED, {}, "succeeded"),
-        (State.DEAD, {"category": Category.REJECTED}, "dead"),
-        (State.DEAD, {"category": Category.FAILED}, "cancelled"),
-        (State.BLOCKED, {"category": Category.CORRUPT_PAYLOAD, "refund": True}, "cancelled"),
+        (State.DEAD, {"category": ErrorCategory.REJECTED}, "dead"),
+        (State.DEAD, {"category": ErrorCategory.FAILED}, "cancelled"),
+        (State.BLOCKED, {"category": ErrorCategory.CORRUPT_PAYLOAD, "refund": True}, "cancelled"),
     ],
 )
 def test_the_record_ends_while_the_cancel_is_not_committed(

@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from rowlock import App, Context, Enqueued, Jobs, State
+from rowlock import App, Context, Enqueued, JobGroup, State
 from rowlock.store import schema
 from support.databases import Database
 from support.waiting import barrier, in_threads, wait_until
@@ -60,7 +60,7 @@ class Passing:
     @staticmethod
     def row(charge: Any, key: str, now: Any) -> dict[str, Any]:
         return {
-            "job": "charge", "fingerprint": charge.parameters.fingerprint, "payload": "{}", "queue": "default",
+            "job": "charge", "fingerprint": charge._parameters.fingerprint, "payload": "{}", "queue": "default",
             "priority": 100, "run_at": now, "attempt": 1, "max_attempts": 1, "timeout_ms": 30_000, "handed_back": 0,
             "created_at": now, "finished_at": now, "key": key, "state": "succeeded",
         }  # fmt: skip
@@ -212,7 +212,7 @@ def test_while_a_worker_finishes_them_each_key_has_one_record(
     app_factory: AppFactory, database: Database, engine: sa.Engine
 ) -> None:
     # contract: E5
-    jobs, ran = Jobs(), list[int]()
+    jobs, ran = JobGroup(), list[int]()
 
     @jobs.job(max_attempts=3, timeout=30, name="charge", dedupe_for=HOUR)
     def charge(ctx: Context) -> None:

@@ -42,7 +42,7 @@ def renewing(jobs: JobTable, hold: LeaseRef) -> bool:
 
 
 def settling(jobs: JobTable, hold: LeaseRef) -> bool:
-    verdict = jobs.db.run(settle_one, Settlement(hold.id, hold.token, State.SUCCEEDED, "ack"))
+    verdict = jobs.db.run(settle_one, Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded"))
     return {SettleResult.SETTLED: True, SettleResult.LOST: False}[verdict]
 
 
@@ -285,7 +285,7 @@ def test_renewals_settlements_and_claims_cross_without_a_deadlock(jobs: JobTable
         return sum(len(db.run(renew, holds[::order]).lost) for _ in range(10))
 
     def settle_all(db: Store) -> list[SettleResult]:
-        return db.run(settle, [Settlement(h.id, h.token, State.SUCCEEDED, "ack") for h in holds[30:][::-1]])
+        return db.run(settle, [Settlement(h.id, h.token, State.SUCCEEDED, "succeeded") for h in holds[30:][::-1]])
 
     lost, lost_too, verdicts, claimed = in_threads(
         lambda: renew_all(stores[0], 1),

@@ -8,17 +8,18 @@ from collections.abc import Callable
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Done, InvalidState, Jobs, KeyTaken
-from rowlock.errors import EnqueueBusy
+from rowlock import App, JobGroup
+from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.jobs import settle
 from rowlock.store.types import SettleResult
+from rowlock.types import BulkResult
 from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker, in_background, wait_for_waiters
 from support.waiting import barrier, in_threads
 
-jobs = Jobs()
+jobs = JobGroup()
 
 
 @jobs.job(name="a", max_attempts=5, timeout=1)
@@ -35,12 +36,12 @@ def test_replays_of_the_same_records_share_them(app: App, table: JobTable) -> No
     ids = table.dead(600)
     start = barrier(4)
 
-    def replay() -> Done:
+    def replay() -> BulkResult:
         start.wait()
-        return app.records.replay(state="dead")
+        return app.jobs.replay(state="dead")
 
     done = in_threads(*[replay] * 4)
-    left = app.records.replay(state="dead").count  # what one passed over since another had it, that one changed
+    left = app.jobs.replay(state="dead").count  # what one passed over since another had it, that one changed
     assert sum(each.count for each in done) + left == 600
     assert left == 0
     assert set(table.states()) == {"pending"}
@@ -52,14 +53,14 @@ def test_a_replay_and_a_purge_of_the_same_records_share_them(app: App, table: Jo
     table.dead(600)
     start = barrier(2)
 
-    def change(what: Callable[..., Done]) -> Callable[[], Done]:
-        def run() -> Done:
+    def change(what: Callable[..., BulkResult]) -> Callable[[], BulkResult]:
+        def run() -> BulkResult:
             start.wait()
             return what(state="dead")
 
         return run
 
-    replayed, purged = in_threads(change(app.records.replay), change(app.records.purge))
+    replayed, purged = in_threads(change(app.jobs.replay), change(app.jobs.purge))
     assert replayed.count + purged.count == 600
     assert len(table.rows()) == replayed.count
     assert set(table.states()) <= {"pending"}
@@ -75,7 +76,7 @@ def test_a_replay_and_an_enqueue_of_one_key_make_one_active_record(app: App, tab
         def replay(old: int = old, start: threading.Barrier = start) -> str:
             start.wait()
             try:
-                app.records.replay(old)
+                app.jobs.replay(old)
             except (KeyTaken, EnqueueBusy) as refused:
                 return type(refused).__name__
             return "replayed"
@@ -99,7 +100,7 @@ def test_two_replays_of_one_record(app: App, table: JobTable) -> None:  # contra
     def replay() -> str:
         start.wait()
         try:
-            return str(app.records.replay(id_).count)
+            return str(app.jobs.replay(id_).count)
         except InvalidState as refused:
             return type(refused).__name__
 
@@ -121,23 +122,23 @@ def test_a_replay_that_loses_its_key_between_look_and_write(
             f" max_attempts, timeout_ms, created_at, {key})"
             f" VALUES ('a', 'f', 'null', 'default', 1, 'pending', {at}, 0, 5, 1, {at}, 'k')"
         )
-        late = in_background(lambda: app.records.replay(state="dead"))
+        late = in_background(lambda: app.jobs.replay(state="dead"))
         wait_for_waiters(database)
         other.commit()
         done = late.result(20)
-    assert done == Done(1, 1, unknown=1)
+    assert done == BulkResult(1, 1, unknown=1)
     assert tuple(table.states([lost, free])) == ("dead", "pending")
     with pytest.raises(KeyTaken):
-        app.records.replay(lost)
+        app.jobs.replay(lost)
 
 
 def test_a_late_settlement_changes_no_replayed_record(app: App, table: JobTable) -> None:  # contract: O2, L1
     # case: C07
     [hold] = table.running()
     table.change(hold.id, state="dead", lease_expires_at=None, finished_at=table.now())
-    app.records.replay(hold.id)
+    app.jobs.replay(hold.id)
     before = table.row(hold.id)
-    late = [Settlement(hold.id, hold.token, State.SUCCEEDED, "ack")]
+    late = [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded")]
     assert table.db.run(settle.settle, late) == [SettleResult.LOST]
     assert table.row(hold.id) == before
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import Jobs
+from rowlock import JobGroup
 from rowlock.store import operation, schedules
 from rowlock.store.database import Database as Store
 from rowlock.store.schedules import Made
@@ -29,7 +29,7 @@ def table(database: Database) -> Iterator[JobTable]:
 
 
 def job(cron: str = "* * * * *", name: str = "tick", **options: Any) -> Any:
-    @Jobs().job(max_attempts=1, timeout=1, name=name, schedule=cron, **options)
+    @JobGroup().job(max_attempts=1, timeout=1, name=name, schedule=cron, **options)
     def tick() -> None: ...
 
     return tick

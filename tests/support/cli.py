@@ -1,4 +1,4 @@
-"""The command in this process, as a user would call it: `result = cli("records", "list", "--json")`."""
+"""The command in this process, as a user would call it: `result = cli("jobs", "list", "--json")`."""
 
 from __future__ import annotations
 

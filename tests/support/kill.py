@@ -47,11 +47,11 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from rowlock import *
-from rowlock import App, Context, Jobs
+from rowlock import App, Context, JobGroup
 
 from support.effects import ahold, hold, listen, note
 
-jobs = Jobs()
+jobs = JobGroup()
 """
 ELSEWHERE = "from rowlock.worker import process_name\nprocess_name.pid_namespace = lambda: ''\n"
 """Workers wait for the leases of those that were killed, as on another machine."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from rowlock import Jobs
+from rowlock import JobGroup
 from support.jobtable import JobTable
 
 
@@ -19,7 +19,7 @@ class Letter:
     to: str
 
 
-def declared(jobs: Jobs, deliver: Callable[[], object] = lambda: None) -> Any:
+def declared(jobs: JobGroup, deliver: Callable[[], object] = lambda: None) -> Any:
     """The job `post`, once `mail`, whose handler calls `deliver`."""
 
     @jobs.job(name="post", aliases=("mail",), max_attempts=3, timeout=5)
@@ -29,8 +29,8 @@ def declared(jobs: Jobs, deliver: Callable[[], object] = lambda: None) -> Any:
     return post
 
 
-FINGERPRINT = declared(Jobs()).parameters.fingerprint
-NO_ARGUMENTS = Jobs().declare("ping", max_attempts=1, timeout=1).parameters.fingerprint
+FINGERPRINT = declared(JobGroup())._parameters.fingerprint
+NO_ARGUMENTS = JobGroup().declare("ping", max_attempts=1, timeout=1)._parameters.fingerprint
 
 
 def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:

@@ -17,9 +17,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
-from rowlock import App, Enqueued, Jobs
+from rowlock import App, Enqueued, JobGroup
 from rowlock.store import schema
-from rowlock.store.admin.records import Record
+from rowlock.store.admin.records import JobRecord
 from rowlock.worker.monitoring.events import Event
 from support.databases import Database
 from support.waiting import BOUND, wait_until_async
@@ -36,7 +36,7 @@ class Live:
         url: str | None = None, pool: int | None = None, **job: Any,
     ) -> None:  # fmt: skip
         self.database = database
-        self.jobs = Jobs()
+        self.jobs = JobGroup()
         self.app = app_factory(
             self.jobs,
             settings={
@@ -77,18 +77,20 @@ class Live:
         with self.store.engine().connect() as connection:
             connection.execute(schema.job.update().where(schema.job.c.id == id_).values(**columns))
 
-    async def until(self, which: Enqueued | int, fact: Callable[[Record], object], timeout: float = BOUND) -> Record:
+    async def until(
+        self, which: Enqueued | int, fact: Callable[[JobRecord], object], timeout: float = BOUND
+    ) -> JobRecord:
         """The record, once `fact` holds of it."""
         id_ = which if isinstance(which, int) else which.id
-        seen: list[Record] = []
+        seen: list[JobRecord] = []
 
         async def look() -> bool:
-            seen.append(await self.app.records.aget(id_))
+            seen.append(await self.app.jobs.aget(id_))
             return bool(fact(seen[-1]))
 
-        await wait_until_async(look, timeout, lambda: f"record {id_}: {seen[-1] if seen else 'never seen'}")
+        await wait_until_async(look, timeout, lambda: f"job {id_}: {seen[-1] if seen else 'never seen'}")
         return seen[-1]
 
-    async def ended(self, which: Enqueued | int, timeout: float = BOUND) -> Record:
+    async def ended(self, which: Enqueued | int, timeout: float = BOUND) -> JobRecord:
         """The record, once it has ended in whichever way."""
         return await self.until(which, lambda record: record.state in ENDED, timeout)

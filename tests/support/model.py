@@ -13,7 +13,7 @@ MS = 1_000
 BACKOFF_MS, BACKOFF_CAP_MS = 700, 2_000
 FREE_HAND_BACKS = 9
 CURABLE = ("unknown_job", "schema_mismatch", "invalid_policy")
-REFUNDED = ("snooze", "returned", "handed_back", "corrupt_payload", *CURABLE)
+REFUNDED = ("snooze", "interrupted", "handed_back", "corrupt_payload", *CURABLE)
 
 
 @dataclass
@@ -80,7 +80,7 @@ class Model:
         return "renewed"
 
     def settle(self, id_: int, token: str, kind: str, wait_ms: int, *, repeated: bool) -> str:
-        record, decided = self.records.get(id_), kind in ("ack", "drop", "dead", "cancelled")
+        record, decided = self.records.get(id_), kind in ("succeeded", "drop", "dead", "cancelled")
         if not self.owns(id_, token):
             if not repeated or record is None or record.state == "running" or record.token != token:
                 return "lost"
@@ -97,7 +97,7 @@ class Model:
     def _end(self, record: Record, kind: str, wait_ms: int) -> None:
         last = record.attempt >= record.most
         match kind:
-            case "ack" | "drop":
+            case "succeeded" | "drop":
                 self._leave(record, "succeeded", None)
             case "failed" | "timed_out" if last:
                 self._leave(record, "dead", kind)
@@ -115,7 +115,7 @@ class Model:
             case "snooze":
                 record.attempt -= 1
                 self._wait(record, self.now + wait_ms * MS, record.category)
-            case "returned":
+            case "interrupted":
                 record.attempt -= 1
                 self._wait(record, record.due, record.category)
             case "handed_back":

@@ -19,7 +19,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
-from rowlock import AdvisoryLock, Jobs, Lease, QueueTable, RowLock
+from rowlock import AdvisoryLock, JobGroup, Lease, QueueTable, RowLock
 from rowlock.model.backoff import Backoff
 from rowlock.model.settlement import End, Returned, Settlement, decide_row
 from rowlock.store.database import Database as Store
@@ -166,7 +166,7 @@ class Hand:
 
     def __init__(self, queue: Queue, *, clock: Clock = SYSTEM, seconds: float = 30, **options: Any) -> None:
         self.db = Store("default", queue.live.database.url, clock=clock)
-        subscription = Jobs().subscribe(queue.described, **options)(_taker(batch="batch" in options))
+        subscription = JobGroup().subscribe(queue.described, **options)(_taker(batch="batch_size" in options))
         self.feed = feed = TableQueue(self.db, subscription, Given(round(seconds * 1000), 5_000, poll_ms=0))
         self.leased = queue.form == "lease" or not self.db.holds_by_session
         self.form: Any

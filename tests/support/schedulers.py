@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from rowlock import App, Jobs
+from rowlock import App, JobGroup
 from rowlock.store.database import Database
 from rowlock.store.types import Clock
 from rowlock.worker.maintenance.scheduler import Scheduler
@@ -30,7 +30,7 @@ CRONS = {"minutely": "* * * * *", "seventh": "*/7 * * * *", "odd-hours": "1-59/2
 
 
 def scheduled() -> list[Any]:
-    jobs = Jobs()
+    jobs = JobGroup()
     for name, cron in CRONS.items():
 
         @jobs.job(max_attempts=1, timeout=1, name=name, schedule=cron)
@@ -41,9 +41,9 @@ def scheduled() -> list[Any]:
 
 def scheduler(db: Database, jobs: Sequence[Any]) -> Scheduler:
     app = App("sqlite:////nowhere/at/all.db")
-    events = Events(app.hooks)
+    events = Events(app._hooks)
     guard = ServiceHealth(Outage(db, events), Beat("scheduler"))
-    return Scheduler(db, guard, events, app.meter, jobs, on_made=lambda _queues: None, is_draining=lambda: False)
+    return Scheduler(db, guard, events, app._meter, jobs, on_made=lambda _queues: None, is_draining=lambda: False)
 
 
 def fast(began: Path, speed: float, minutes: int) -> Callable[[], datetime]:

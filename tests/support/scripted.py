@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 
-from rowlock import App, Jobs
+from rowlock import App, JobGroup
 from rowlock.model.job import Job
 from rowlock.model.settlement import Settlement
 from rowlock.store.types import Claimed, SettleResult
@@ -89,11 +89,11 @@ class Settled:
 class Lane:
     """The slots of a queue on the running loop with everything around them, and records to hand over to them."""
 
-    def __init__(self, *groups: Jobs, db: Any = None, settler: Any = None, slots: int = 4, **settings: Any) -> None:
+    def __init__(self, *groups: JobGroup, db: Any = None, settler: Any = None, slots: int = 4, **settings: Any) -> None:
         self.app = App("sqlite:///unused.db", include=groups, settings={"job": settings})
         self.db = db or ScriptedDatabase()
         self.health = Health()
-        self.events = Events(self.app.hooks)
+        self.events = Events(self.app._hooks)
         self.loop = asyncio.get_running_loop()
         self.stuck: list[str] = []
         self.floor = WorkerResources(
@@ -124,7 +124,7 @@ class Lane:
     def record(self, job: Job[Any, Any], payload: str = "{}", /, **changes: Any) -> Claimed:
         id_ = next(self._ids)
         record = Claimed(
-            id=id_, job=job.name, fingerprint=job.parameters.fingerprint, payload=payload.encode(), key=None,
+            id=id_, job=job.name, fingerprint=job._parameters.fingerprint, payload=payload.encode(), key=None,
             queue="default",
             priority=100, run_at=NOW, attempt=1, max_attempts=job.max_attempts,
             timeout_ms=round(job.timeout.total_seconds() * 1000), headers=None, token=f"token-{id_}", lease_ms=60_000,

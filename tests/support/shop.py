@@ -48,7 +48,7 @@ def shop(url: str) -> App:
     app = App(url, errors="full")
     soon = Backoff(0.01, 0.01)
 
-    app.limit("partner", at_once=5)
+    app.limit("partner", concurrency=5)
     app.limit("mail", rate=6_000, every="1m")
 
     @app.job(max_attempts=5, timeout=30, name="shop.call_partner", backoff=soon, limit="partner")
@@ -77,7 +77,7 @@ def shop(url: str) -> App:
 
 def lively(app: App) -> None:
     """Let the shop work and fail, and then have more to do."""
-    jobs = app.jobs
+    jobs = app.declared_jobs
     now = quarter_of(datetime.now(UTC))
     day = [
         {"at": now - n * QUARTER, "succeeded": int(900 + 700 * sin(n / 15)), "failed": 0 if n > 9 else 40 - 4 * n}
@@ -86,10 +86,10 @@ def lively(app: App) -> None:
     app.databases["default"].run(lambda conn, _db: conn.execute(schema.history.insert(), day))
     jobs["shop.send_invoice"].enqueue_many(range(1, 41))
     jobs["shop.call_partner"].enqueue_many(range(7700, 7731))
-    wait_until(lambda: all(count.state in {"succeeded", "dead"} for count in app.records.counts()))
+    wait_until(lambda: all(count.state in {"succeeded", "dead"} for count in app.jobs.counts()))
     app.queues.pause("billing", by="ada")
     jobs["shop.export"].enqueue_many([120, 300, 90])
-    wait_until(lambda: len(app.records.list(state="running").items) == 3)
+    wait_until(lambda: len(app.jobs.list(state="running").items) == 3)
     with app.batch(then=jobs["shop.tell_owner"]) as month:
         jobs["shop.send_invoice"].enqueue_many(range(100, 223), batch=month)
     jobs["shop.call_partner"].enqueue_many(
@@ -118,7 +118,7 @@ def pictures(chromium: Any) -> None:
     """Take those of the documentation."""
     with opened(busy=True) as (app, url):
         page = chromium.new_page(viewport={"width": 1240, "height": 640}, device_scale_factor=1.5)
-        [failed] = app.records.list(state="dead", job="shop.send_invoice", limit=1).items
+        [failed] = app.jobs.list(state="dead", job="shop.send_invoice", limit=1).items
         for name, path in (("dashboard", ""), ("dashboard-job", f"jobs/{failed.id}")):
             page.goto(f"{url}/{path}")
             for text in page.locator("pre").all():  # it doesn't matter where this tree is
@@ -134,7 +134,7 @@ def gallery(chromium: Any, folder: Path) -> None:
     for busy in (False, True):
         with opened(busy=busy) as (app, url):
             records = [
-                found.items[0].id for state in ("dead", "running") if (found := app.records.list(state=state)).items
+                found.items[0].id for state in ("dead", "running") if (found := app.jobs.list(state=state)).items
             ]
             for path in (*PAGES, *(f"jobs/{id}" for id in records)):
                 name = re.sub(r"\W+", "-", path) or "overview"

@@ -88,7 +88,7 @@ class Table:
     ) -> Any:
         """What `fact` says of the rows, once it is true."""
         told = story or (lambda: "")
-        return wait_until(lambda: fact(self.rows()), timeout, lambda: f"records: {self.rows()}; {told()}")
+        return wait_until(lambda: fact(self.rows()), timeout, lambda: f"jobs: {self.rows()}; {told()}")
 
 
 class Row(dict[str, Any]):

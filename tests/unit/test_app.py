@@ -16,25 +16,17 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
 
-from rowlock import (
-    AdvisoryLock,
-    App,
+from rowlock import AdvisoryLock, App, Context, Job, JobGroup, Lease, QueueTable, RowLock, State
+from rowlock.errors import (
+    ArgumentError,
     ConnectionTypeError,
-    Context,
     DeclarationError,
     DeclarationTypeError,
     EnqueueValueError,
-    FilterError,
-    Job,
-    Jobs,
-    Lease,
     NotFound,
     NotMigrated,
-    QueueTable,
-    RowLock,
     SettingsError,
     StartRefused,
-    State,
     UnsupportedDatabase,
 )
 from rowlock.testing.routing import other_parts
@@ -58,7 +50,7 @@ class News:
     engine: sa.Engine
 
     def keys(self) -> list[str | None]:
-        return sorted(str(record.key) for record in self.app.records.list().items)
+        return sorted(str(record.key) for record in self.app.jobs.list().items)
 
 
 @pytest.fixture
@@ -83,9 +75,9 @@ def test_an_application_needs_no_database_to_declare() -> None:
     # contract: J11 X5
     app = App()
     job = app.declare("a", input=Publish, **POLICY, aliases=("b",))
-    assert app.jobs == {"a": job, "b": job}
-    assert app.jobs["b"] is job
-    assert "c" not in app.jobs
+    assert app.declared_jobs == {"a": job, "b": job}
+    assert app.declared_jobs["b"] is job
+    assert "c" not in app.declared_jobs
     with pytest.raises(DeclarationError, match=r"'a' .*on the database 'default', but none is configured"):
         job.enqueue(Publish(1))
 
@@ -95,14 +87,14 @@ def test_an_application_needs_no_database_to_declare() -> None:
 )
 def test_a_taken_name_or_alias_is_refused(first: Any, second: Any) -> None:
     # contract: J4 J5 (C58)
-    app, one, other = App(), Jobs(), Jobs()
+    app, one, other = App(), JobGroup(), JobGroup()
     one.declare(first[0], **POLICY, aliases=first[1])
     other.declare("untouched", **POLICY)
     other.declare(second[0], **POLICY, aliases=second[1])
     app.include(one)
     with pytest.raises(DeclarationError, match=r"the name or alias .* belongs to 'a' \(.*test_app.py:\d+\) already"):
         app.include(other)
-    assert "untouched" not in app.jobs  # all or none
+    assert "untouched" not in app.declared_jobs  # all or none
     assert other.app is None
     with pytest.raises(DeclarationError, match="already"):
         app.declare(second[0], **POLICY, aliases=second[1])
@@ -110,7 +102,7 @@ def test_a_taken_name_or_alias_is_refused(first: Any, second: Any) -> None:
 
 def test_a_group_is_included_once(news: News) -> None:
     # contract: J11
-    jobs = Jobs()
+    jobs = JobGroup()
     late = jobs.declare("late", **POLICY)
     news.app.include(jobs, jobs)
     news.app.include(jobs)
@@ -137,7 +129,7 @@ def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
         del sys.modules[module]
 
 
-JOB = "from rowlock import Jobs\njobs = Jobs()\njobs.declare({!r}, max_attempts=1, timeout=1)\n"
+JOB = "from rowlock import JobGroup\njobs = JobGroup()\njobs.declare({!r}, max_attempts=1, timeout=1)\n"
 
 
 def test_modules_are_included_by_name(package: Callable[..., str]) -> None:
@@ -145,7 +137,7 @@ def test_modules_are_included_by_name(package: Callable[..., str]) -> None:
     name = package({"article.py": JOB.format("a"), "other.py": JOB.format("b")})
     app = App(include=[f"{name}.article"])
     app.include(f"{name}.other", f"{name}.other")
-    assert sorted(app.jobs) == ["a", "b"]
+    assert sorted(app.declared_jobs) == ["a", "b"]
 
 
 @pytest.mark.parametrize("folder", ["job", "tasks"])
@@ -161,7 +153,7 @@ def test_a_package_is_included_with_all_its_modules(package: Callable[..., str],
             f"{folder}/without_init/sms.py": JOB.format("sms"),
         }
     )
-    assert sorted(App(include=[f"{name}.{folder}"]).jobs) == ["feed", "mail", "rss", "sms"]
+    assert sorted(App(include=[f"{name}.{folder}"]).declared_jobs) == ["feed", "mail", "rss", "sms"]
 
 
 @pytest.mark.parametrize(
@@ -187,7 +179,7 @@ def test_a_module_beside_a_package_of_its_name_is_a_finding(
 def test_jobs_beside_an_empty_package_are_explained(package: Callable[..., str], tmp_path: Path) -> None:
     # contract: J7
     name = package({"job/__init__.py": "", "job.py": JOB.format("feed")})
-    with pytest.raises(DeclarationError, match=rf"no Jobs group .* Python ignores {tmp_path / name / 'job.py'}"):
+    with pytest.raises(DeclarationError, match=rf"no JobGroup .* Python ignores {tmp_path / name / 'job.py'}"):
         App(include=[f"{name}.job"])
 
 
@@ -195,7 +187,7 @@ def test_jobs_beside_an_empty_package_are_explained(package: Callable[..., str],
     ("files", "module", "words"),
     [
         ({}, ".nowhere", "there is no module '.*nowhere'"),
-        ({"job.py": "x = 1"}, ".job", "has no Jobs group in its namespace"),
+        ({"job.py": "x = 1"}, ".job", "has no JobGroup in its namespace"),
     ],
 )
 def test_a_module_without_jobs_is_refused(
@@ -342,11 +334,11 @@ def test_a_secret_that_is_not_there_is_a_finding() -> None:
 def test_a_group_that_nobody_includes_is_a_finding_of_check_and_no_refusal(news: News) -> None:
     # contract: J11
     gc.collect()  # groups of other tests
-    forgotten = Jobs()
+    forgotten = JobGroup()
     forgotten.declare("a", **POLICY)
     found = [str(each) for each in news.app.findings() if each.line == forgotten.site.line]
     assert found == [f"{__file__}:{forgotten.site.line}: not-included {found[0].partition('not-included ')[2]}"]
-    assert "a Jobs group with 1 job is" in found[0]
+    assert "a JobGroup with 1 job is" in found[0]
     news.app.validate()
 
 
@@ -407,7 +399,7 @@ def test_hooks_are_collected_and_given_back() -> None:
     @app.on("settled")
     def settled(event: Any) -> None: ...
 
-    hooks = app.hooks
+    hooks = app._hooks
     assert hooks.on_failure == [failure]
     assert hooks.events == {"settled": [settled]}
 
@@ -703,7 +695,7 @@ def test_records_are_read(news: News) -> None:
     # contract: O1 S2
     done = news.publish.enqueue_many([news.publish.using(key=str(n)).prepare(Publish(n)) for n in range(3)])
     news.publish.using(delay=60).enqueue(Publish(4))
-    records = news.app.records
+    records = news.app.jobs
     assert (records.get(done[0].id).key, records.get(done[0].id).max_attempts) == ("0", 5)
     with pytest.raises(NotFound):
         records.get(10**6)
@@ -739,10 +731,10 @@ def test_records_are_read(news: News) -> None:
 )
 def test_wrong_filters_are_refused(news: News, wanted: dict[str, Any], words: str) -> None:
     # contract: O1 Z1
-    with pytest.raises(FilterError, match=words):
-        news.app.records.list(**wanted)
+    with pytest.raises(ArgumentError, match=words):
+        news.app.jobs.list(**wanted)
     with pytest.raises(DeclarationError, match="no database 'other' is configured"):
-        news.app.records.list(database="other")
+        news.app.jobs.list(database="other")
 
 
 def test_an_application_works_embedded(news: News) -> None:

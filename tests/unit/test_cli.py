@@ -16,11 +16,13 @@ from typing import Any, get_args
 import pytest
 import sqlalchemy as sa
 
-from rowlock import Action, DeclarationError, Jobs
+from rowlock import JobGroup
 from rowlock.cli import output, records
 from rowlock.cli.audit import Actions
 from rowlock.cli.failing import CommandError
 from rowlock.cli.lookup import VARIABLE
+from rowlock.errors import DeclarationError
+from rowlock.types import Action
 from support.cli import Result, commands
 from support.zygote import run_python
 
@@ -40,9 +42,9 @@ COMMANDS = [
     ["migrate"],
     ["settings"],
     ["demo"],
-    ["records", "list"],
-    ["records", "show"],
-    ["records", "counts"],
+    ["jobs", "list"],
+    ["jobs", "show"],
+    ["jobs", "counts"],
     ["schedules", "list"],
     ["schedules", "accept"],
     ["schedules", "forget"],
@@ -98,7 +100,7 @@ def test_a_shell_can_complete_it() -> None:
     env = {**os.environ, "_ROWLOCK_COMPLETE": "complete_bash", "COMP_WORDS": "rowlock rec", "COMP_CWORD": "1"}
     command = [sys.executable, "-c", "from rowlock.cli import main; main()"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
-    assert done.stdout.split() == ["records"]
+    assert done.stdout.split() == ["jobs"]
 
 
 # --- finding the application ---------------------------------------------------------------------------------
@@ -133,7 +135,7 @@ def test_a_module_with_one_application_is_enough(cli: Cli, folder: Path) -> None
         ("nowhere.at.all:app", "APP 'nowhere.at.all:app': there is no module 'nowhere' in "),
         ("news:ap", "the module news has no 'ap'; write news:app or news:other"),
         ("news:hello", "'news:hello' is of type rowlock.model.job.Job, not a rowlock.App"),
-        ("news:app.jobs", "is of type builtins.mappingproxy, not a rowlock.App"),
+        ("news:app.declared_jobs", "is of type builtins.mappingproxy, not a rowlock.App"),
     ],
 )
 def test_a_wrong_reference_is_one_sentence(cli: Cli, reference: str, says: str) -> None:
@@ -141,7 +143,7 @@ def test_a_wrong_reference_is_one_sentence(cli: Cli, reference: str, says: str) 
 
 
 def test_without_any_reference_it_says_where_one_can_stand(cli: Cli) -> None:
-    said = cli("records", "counts").sentence
+    said = cli("jobs", "counts").sentence
     assert "give APP" in said
     assert "$ROWLOCK_APP" in said
     assert "[tool.rowlock] in pyproject.toml" in said
@@ -221,11 +223,11 @@ def test_a_program_that_only_consumes_a_table_of_its_own_is_a_worker(cli: Cli, f
 def test_check_prints_a_line_for_each_finding(cli: Cli, folder: Path) -> None:
     # contract: J6, J11, M2
     (folder / "bad.py").write_text(
-        "from rowlock import App, Jobs\n"
-        "jobs = Jobs(database='reports')\n"
+        "from rowlock import App, JobGroup\n"
+        "jobs = JobGroup(database='reports')\n"
         "@jobs.job(max_attempts=3, timeout=5)\n"
         "def report() -> None: ...\n"
-        "forgotten = Jobs()\n"
+        "forgotten = JobGroup()\n"
         "@forgotten.job(max_attempts=3, timeout=5)\n"
         "def lost() -> None: ...\n"
         "app = App('sqlite:///a.db', include=[jobs], settings={'job': {'queues': {'mail': 2}}})\n"
@@ -302,7 +304,7 @@ def test_what_the_docs_call_missing_is_refused(cli: Cli) -> None:
         assert "No such" in done.err, f"{command} is built: it has no place in that table"
     for name, value in re.findall(r'`(\w+)="(\w+)"`', missing):
         with pytest.raises(DeclarationError, match=name):
-            Jobs().declare("job", max_attempts=1, timeout=1, **{name: value})
+            JobGroup().declare("job", max_attempts=1, timeout=1, **{name: value})
 
 
 def test_check_reports_what_a_declaration_refuses_where_it_stands(cli: Cli, folder: Path) -> None:

@@ -35,8 +35,8 @@ def test_a_line_has_its_time_in_utc_and_the_handlers_record() -> None:
     # contract: H5
     start = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z WARNING "
     assert re.fullmatch(start + "shop: 3 orders", Lines().format(record("%d orders", 3)))
-    fields = {"rowlock_job": "shop.pay", "rowlock_record": 42}
-    assert Lines().format(record("paid", **fields)).endswith(" shop: paid [job 'shop.pay', record 42]")
+    fields = {"rowlock_job": "shop.pay", "rowlock_job_id": 42}
+    assert Lines().format(record("paid", **fields)).endswith(" shop: paid [job 42 ('shop.pay')]")
 
 
 def test_an_exception_has_its_text_and_its_traceback() -> None:
@@ -54,8 +54,8 @@ def test_json_is_one_object_per_line() -> None:
     assert (told["level"], told["logger"], told["message"]) == ("WARNING", "shop", "it failed")
     assert told["exception"].endswith("ValueError: 404")
     # A field of the program's own can't take the place of the job.
-    told = json.loads(JsonLines().format(record("a\nb", rowlock_job="pay", rowlock_record=7, job="x", order=object)))
-    assert (told["message"], told["job"], told["record"], told["order"]) == ("a\nb", "pay", 7, "<class 'object'>")
+    told = json.loads(JsonLines().format(record("a\nb", rowlock_job="pay", rowlock_job_id=7, job="x", order=object)))
+    assert (told["message"], told["job"], told["job_id"], told["order"]) == ("a\nb", "pay", 7, "<class 'object'>")
 
 
 def test_a_programs_own_configuration_stays(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
@@ -82,20 +82,20 @@ def test_above_fifty_a_second_ended_attempts_are_summed_up(
         nonlocal now
         tell = AttemptLog()
         tell(Event("settled", 7, "pay", "default", 2, "failed", 0.25, "pending"))
-        tell(Event("settled", 8, "pay", "default", 1, "returned", None, "pending"))  # it never started
+        tell(Event("settled", 8, "pay", "default", 1, "interrupted", None, "pending"))  # it never started
         for _ in range(1_059):
-            tell(Event("settled", 9, "pay", "default", 1, "ack", 0.001, "succeeded"))
+            tell(Event("settled", 9, "pay", "default", 1, "succeeded", 0.001, "succeeded"))
         assert len(caplog.messages) == 50
         now += 1.5
-        tell(Event("settled", 9, "pay", "default", 1, "ack", 0.001, "succeeded"))
+        tell(Event("settled", 9, "pay", "default", 1, "succeeded", 0.001, "succeeded"))
 
     asyncio.run(scenario())
-    assert caplog.messages[0] == "job 'pay', record 7: attempt 2 failed after 0.250 s; the record is pending"
+    assert caplog.messages[0] == "job 7 ('pay'): attempt 2 failed after 0.250 s; the job is pending"
     assert caplog.messages[50:] == [
         "1,010 more attempts ended: 1,010 succeeded",
-        "job 'pay', record 9: attempt 1 succeeded after 0.001 s",
+        "job 9 ('pay'): attempt 1 succeeded after 0.001 s",
     ]
-    assert caplog.records[0].__dict__["rowlock_record"] == 7
+    assert caplog.records[0].__dict__["rowlock_job_id"] == 7
 
 
 @pytest.mark.databases("sqlite", reason="H5: it is about the log")
@@ -117,6 +117,6 @@ async def test_what_a_handler_logs_carries_its_job_and_record(
         made = [job.enqueue().id for job in jobs]
         assert await t.adrain() == 2
     log.info("outside")
-    fields = [(line.__dict__.get("rowlock_job"), line.__dict__.get("rowlock_record")) for line in caplog.records]
+    fields = [(line.__dict__.get("rowlock_job"), line.__dict__.get("rowlock_job_id")) for line in caplog.records]
     assert sorted(fields[:2], key=str) == sorted(zip(["pay", "apay"], made, strict=True), key=str)
     assert fields[2] == (None, None)

@@ -81,7 +81,7 @@ def test_the_file_is_what_the_command_shows_and_what_an_object_would_be(
     ],
     ids=["unknown key", "null", "out of bounds", "missing secret", "no JSON"],
 )
-@pytest.mark.parametrize("command", [["check"], ["migrate"], ["records", "list"], ["run", "--no-wait"]], ids=" ".join)
+@pytest.mark.parametrize("command", [["check"], ["migrate"], ["jobs", "list"], ["run", "--no-wait"]], ids=" ".join)
 def test_a_file_that_is_wrong_stops_every_command_with_its_path(
     folder: Path, write: Callable[[Any], None], cli: Cli, command: list[str], change: Any, says: str
 ) -> None:

@@ -22,7 +22,7 @@ async def test_with_many_open_batches_a_look_takes_longer_and_there_are_fewer(mo
     monkeypatch.setattr(closing, "monotonic", partial(next, count(0.0, 0.02)))  # what 10,000 open batches take
     db: Any = ScriptedDatabase(end_batches=lambda _after: Look([], 0))
     events, meter = Events(Hooks()), object()
-    guard = ServiceHealth(Outage(db, events), Health().beat("closer"))
+    guard = ServiceHealth(Outage(db, events), Health().beat("batches"))
     closer: Any = closing.Closer(db, guard, events, meter, on_made=lambda _: None)  # type: ignore[arg-type]
     loop, pauses = asyncio.get_running_loop(), list[float]()
     for _ in range(2):

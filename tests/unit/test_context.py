@@ -129,7 +129,7 @@ def test_a_lost_hold_can_be_asked_for() -> None:
     ctx._stop(StopReason.SHUTDOWN)
     ctx.raise_if_lost()
     ctx._stop(StopReason.LOST)
-    with pytest.raises(LeaseLost, match=r"record 7 of job 'news\.publish': attempt 2"):
+    with pytest.raises(LeaseLost, match=r"job 7 \('news\.publish'\): attempt 2"):
         ctx.raise_if_lost()
 
 

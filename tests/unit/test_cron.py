@@ -11,7 +11,8 @@ from zoneinfo import ZoneInfo
 import pytest
 from cronsim import CronSim
 
-from rowlock import Cron, CronError, CronTypeError, RowlockError
+from rowlock import Cron, RowlockError
+from rowlock.errors import CronError, CronTypeError
 from rowlock.model.cron.parser import FIELDS
 
 MINUTE = timedelta(minutes=1)
@@ -65,7 +66,7 @@ REFUSED = [
     ("@daily", "0 0 * * *"),
     ("@REBOOT", "macro"),
     ("@hourly", "0 \\* \\* \\* \\*"),
-    ("TZ=Europe/Berlin 0 9 * * *", 'give it separately: Cron.*zone="Europe/Berlin"'),
+    ("TZ=Europe/Berlin 0 9 * * *", 'give it separately: Cron.*timezone="Europe/Berlin"'),
     ("*/90 * * * *", "minute is '\\*/90'.*60 values has no step of 90; write 0 alone"),
     ("0 */25 * * *", "24 values has no step of 25"),
     ("0 9-17/10 * * *", "9 values has no step of 10; write 9 alone"),
@@ -397,7 +398,7 @@ def test_years_pass_quickly() -> None:
 
 def local(cron: Cron, after: str, count: int) -> list[str]:
     """The next runs after a time in UTC, as the zone's clocks and UTC show them."""
-    return [f"{run.astimezone(ZoneInfo(cron.zone)):%d %H:%M} {run:%H:%M}Z" for run in cron.next(at(after), count)]
+    return [f"{run.astimezone(ZoneInfo(cron.timezone)):%d %H:%M} {run:%H:%M}Z" for run in cron.next(at(after), count)]
 
 
 @pytest.mark.parametrize(
@@ -418,7 +419,7 @@ def local(cron: Cron, after: str, count: int) -> list[str]:
 )  # fmt: skip
 def test_both_days_on_which_the_clock_changes(text: str, march: list[str], october: list[str]) -> None:
     # contract: T1; case: U19
-    cron = Cron(text, zone="Europe/Berlin")
+    cron = Cron(text, timezone="Europe/Berlin")
     assert local(cron, "2027-03-26 23:00", len(march)) == march
     assert local(cron, "2027-10-29 22:00", len(october)) == october
 
@@ -447,7 +448,7 @@ def test_zones_agree_with_another_library_and_with_every_minute_looked_at(zone: 
             continue
         if any(first == last for first, last in re.findall(r"(\d+)-(\d+)/", cron.text)):
             continue
-        zoned = Cron(cron.text, zone=zone)
+        zoned = Cron(cron.text, timezone=zone)
         start = rng.choice(changes or hours) - timedelta(minutes=rng.randint(0, 1500))
         end = start + timedelta(days=2)
         expected: list[datetime] = []
@@ -473,14 +474,14 @@ def test_zones_agree_with_another_library_and_with_every_minute_looked_at(zone: 
 
 def test_a_zone_is_part_of_the_fingerprint() -> None:
     # contract: T3: an existing schedule in UTC keeps its own
-    plain, berlin = Cron("0 9 * * 1-5"), Cron("0 9 * * 1-5", zone="Europe/Berlin")
-    assert Cron("0 9 * * 1-5", zone="UTC") == plain
-    assert Cron("0 9 * * 1-5", zone="UTC").fingerprint == plain.fingerprint
-    assert berlin == Cron("00 9 * * 1,2-5", zone="Europe/Berlin")
-    assert len({plain, berlin, Cron("0 9 * * 1-5", zone="Europe/Paris")}) == 3
+    plain, berlin = Cron("0 9 * * 1-5"), Cron("0 9 * * 1-5", timezone="Europe/Berlin")
+    assert Cron("0 9 * * 1-5", timezone="UTC") == plain
+    assert Cron("0 9 * * 1-5", timezone="UTC").fingerprint == plain.fingerprint
+    assert berlin == Cron("00 9 * * 1,2-5", timezone="Europe/Berlin")
+    assert len({plain, berlin, Cron("0 9 * * 1-5", timezone="Europe/Paris")}) == 3
     # The same minutes on most days, but not when the clock changes.
-    assert Cron("0 * * * *", zone="Europe/Berlin") != Cron("0 0-23 * * *", zone="Europe/Berlin")
-    assert repr(berlin) == "Cron('0 9 * * 1-5', zone='Europe/Berlin')"
+    assert Cron("0 * * * *", timezone="Europe/Berlin") != Cron("0 0-23 * * *", timezone="Europe/Berlin")
+    assert repr(berlin) == "Cron('0 9 * * 1-5', timezone='Europe/Berlin')"
     assert str(berlin) == "0 9 * * 1-5 in Europe/Berlin"
     assert berlin.describe() == "at 09:00 on Monday to Friday (Europe/Berlin)"
 
@@ -493,13 +494,13 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
 def test_an_unknown_zone_is_refused(zone: Any, says: str) -> None:
     # contract: T1
     with pytest.raises(CronError, match=says):
-        Cron("0 9 * * *", zone=zone)
+        Cron("0 9 * * *", timezone=zone)
 
 
 def test_the_calendar_ends_in_zones_too() -> None:
     # contract: T1; case: C65
     for zone in ("Asia/Tokyo", "America/New_York"):
-        every = Cron("* * * * *", zone=zone)
+        every = Cron("* * * * *", timezone=zone)
         with pytest.raises(CronError, match="calendar ends"):
             every.next(datetime.max.replace(tzinfo=UTC))
         with pytest.raises(CronError, match="calendar begins"):

@@ -52,7 +52,7 @@ def test_every_link_stays_below_the_prefix(tmp_path: Path, mount: Callable[[App]
             links = {link.replace("&amp;", "&") for kind, link in found if kind != "action"}
             waiting += links - seen - set(waiting)
     assert f"/ops/jobs/jobs/{id}" in seen
-    assert "1 record cancelled" in ada.told(ada.post("/change", action="cancel", id=id))
+    assert "1 job cancelled" in ada.told(ada.post("/change", action="cancel", id=id))
     assert all(cookie.path == "/ops/jobs/" for cookie in ada.client.cookies.jar)
     app.close()
 
@@ -107,7 +107,7 @@ assert client.post("/jobs/change", data=form).status_code == 403
 cancelled = client.post("/jobs/change", data={**form, "token": token})
 assert (cancelled.status_code, cancelled.headers["location"]) == (303, f"/jobs/jobs/{id}")
 assert client.get(f"/jobs/jobs/{id}").status_code == 200
-assert app.records.get(id).state == "cancelled"
+assert app.jobs.get(id).state == "cancelled"
 assert app.audit.list().items[0].by == "ann"
 app.close()
 """

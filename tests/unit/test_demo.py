@@ -26,11 +26,11 @@ SOURCE = {
 PLAIN = """\
 Rowlock's newsroom: # articles, two workers, one SQLite file
   # s  every article written in one transaction with its publish job; one rolled back
-  # s  the payload of record # damaged by plain SQL
+  # s  the payload of job # damaged by plain SQL
   # s  two workers ready: A (pid #) and B (pid #)
-  # s  the source of record # failed twice; attempt # published it
-  # s  X (pid #) killed with SIGKILL, in the middle of record #
-  # s  X (pid #) took record # over, # s after the kill (the lease is # s)
+  # s  the source of job # failed twice; attempt # published it
+  # s  X (pid #) killed with SIGKILL, in the middle of job #
+  # s  X (pid #) took job # over, # s after the kill (the lease is # s)
   # s  # of # articles published
   # s  front page written; X drained on SIGTERM, exit code #
 
@@ -38,11 +38,11 @@ What the tables say
   ok      every article is published                # of #
   ok      each page is by the attempt that settled  # of # pages agree with their rows
   ok      no embargo was broken                     # with an embargo, # early
-  ok      a source that failed twice was retried    record #: # attempts failed, # published
-  ok      a damaged payload was set aside           record #: corrupt_payload, # attempts spent
-  ok      X took over what X held                   record #: attempt # died, # published; takeover in # s
-  ok      of a rollback nothing is left             # articles, # records
-  ok      the front page is written                 record #: succeeded
+  ok      a source that failed twice was retried    job #: # attempts failed, # published
+  ok      a damaged payload was set aside           job #: corrupt_payload, # attempts spent
+  ok      X took over what X held                   job #: attempt # died, # published; takeover in # s
+  ok      of a rollback nothing is left             # articles, # jobs
+  ok      the front page is written                 job #: succeeded
   ok      nothing is left undone                    # succeeded, # blocked
 
 The pages: HOME/pages/index.html

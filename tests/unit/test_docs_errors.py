@@ -6,14 +6,13 @@ import re
 from pathlib import Path
 
 from rowlock import errors
-from rowlock.model import outcomes
 
 PAGE = Path(__file__).parents[2] / "docs" / "errors.md"
 
 
 def test_the_page_on_errors_is_complete() -> None:
     # contract: Z1
-    there = {name for module in (errors, outcomes) for name, value in vars(module).items() if _is_error(value)}
+    there = {name for name, value in vars(errors).items() if _is_error(value)}
     rows = [line.split("|")[1] for line in PAGE.read_text().splitlines() if line.startswith("| `")]
     told = {name for row in rows for name in re.findall(r"`(\w+)`", row)}
     assert told == there - {"RowlockError"}

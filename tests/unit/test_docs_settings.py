@@ -9,7 +9,8 @@ import msgspec
 import pytest
 from msgspec.inspect import IntType
 
-from rowlock import EnqueueOptions, JobOptions, Settings
+from rowlock import Settings
+from rowlock.types import EnqueueOptions, JobOptions
 
 PAGE = Path(__file__).parents[2] / "docs" / "settings.md"
 

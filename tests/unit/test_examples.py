@@ -22,7 +22,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 PROGRAMS = sorted(path.stem for path in EXAMPLES.glob("*.py") if not path.stem.startswith("test_"))
 SAYS = {
     "mailer": ["To ann@example.org: Welcome", "To bob@example.org: Welcome", "All letters are sent."],
-    "outbox": [" once more, known already", "delivery of record 2: receipt for shop-2"],
+    "outbox": [" once more, known already", "delivery of job 2: receipt for shop-2"],
     "reports": ["Sales: page 5 of 5 (attempt 1)", "All reports are ready."],
     "transcoding": ["account-1: Cat 1 is done", "account-2: Cat 2 is done", "All videos can be watched."],
 }

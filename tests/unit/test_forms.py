@@ -14,7 +14,8 @@ from uuid import UUID
 
 import pytest
 
-from rowlock import AdvisoryLock, DeclarationError, DeclarationTypeError, Lease
+from rowlock import AdvisoryLock, Lease
+from rowlock.errors import DeclarationError, DeclarationTypeError
 
 MILLISECOND = timedelta(milliseconds=1)
 

@@ -15,26 +15,28 @@ from rowlock import (
     App,
     Backoff,
     Context,
-    CorruptPayload,
     Dead,
-    DeclarationError,
-    DeclarationTypeError,
-    DirectCall,
     Drop,
-    EncodeError,
-    EncodeTypeError,
     Enqueued,
-    EnqueueTypeError,
-    EnqueueValueError,
     Id,
     Job,
-    Jobs,
-    NotIncluded,
+    JobGroup,
     Outcome,
     Retry,
     RowlockError,
     Secret,
     State,
+)
+from rowlock.errors import (
+    CorruptPayload,
+    DeclarationError,
+    DeclarationTypeError,
+    DirectCall,
+    EncodeError,
+    EncodeTypeError,
+    EnqueueTypeError,
+    EnqueueValueError,
+    NotIncluded,
 )
 from rowlock.model.enqueue_options import EnqueueRequest
 
@@ -60,14 +62,14 @@ POLICY: dict[str, Any] = {"max_attempts": 5, "timeout": 30}
 class Host:
     """An application that only notes what it is asked to write."""
 
-    payload_max = 1000
+    _payload_max = 1000
 
     def __init__(self) -> None:
         self.jobs: list[Job[Any, Any]] = []
         self.written: list[EnqueueRequest] = []
         self.calls = 0
 
-    def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+    def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         self.jobs += jobs
 
     def enqueue_many(self, calls: Any, connection: Any = None) -> list[Enqueued]:
@@ -80,19 +82,19 @@ class Host:
 
 
 @pytest.fixture
-def jobs() -> Jobs:
-    return Jobs()
+def jobs() -> JobGroup:
+    return JobGroup()
 
 
 @pytest.fixture
-def host(jobs: Jobs) -> Host:
+def host(jobs: JobGroup) -> Host:
     host = Host()
-    jobs.include_in(host)
+    jobs._include_in(host)
     return host
 
 
 @pytest.fixture
-def publish(jobs: Jobs, host: Host) -> Job[Publish, Any]:
+def publish(jobs: JobGroup, host: Host) -> Job[Publish, Any]:
     @jobs.job(**POLICY, name="news.publish", priority=7, queue="news")
     def publish(input: Publish) -> None: ...
 
@@ -104,13 +106,13 @@ def declared(text: str, **options: Any) -> Job[Any, Any]:
     names = {"__name__": "newsroom.job", "Publish": Publish, "OldPublish": OldPublish, "Note": Note, "Context": Context}
     names |= {"Any": Any, "Retry": Retry, "Dead": Dead, "functools": functools}
     exec(text, names)
-    return Jobs().job(**{**POLICY, **options})(names["handler"])
+    return JobGroup().job(**{**POLICY, **options})(names["handler"])
 
 
 # --- options (J1, J4) ----------------------------------------------------------------------------------------
 
 
-def test_defaults_are_those_of_the_contract(jobs: Jobs) -> None:
+def test_defaults_are_those_of_the_contract(jobs: JobGroup) -> None:
     # contract: J1
     @jobs.job(max_attempts=5, timeout=30)
     def job(input: Publish) -> None: ...
@@ -121,7 +123,7 @@ def test_defaults_are_those_of_the_contract(jobs: Jobs) -> None:
     assert job.dedupe_for == timedelta(0)
 
 
-def test_every_option_is_kept(jobs: Jobs) -> None:
+def test_every_option_is_kept(jobs: JobGroup) -> None:
     # contract: J1 J4
     backoff = Backoff(base=1, cap=2)
 
@@ -183,7 +185,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
     # contract: J1 J4 J5 M2
     with pytest.raises(DeclarationError, match=words) as caught:
 
-        @Jobs().job(**{**POLICY, **options})
+        @JobGroup().job(**{**POLICY, **options})
         def refused() -> None: ...
 
     assert not isinstance(caught.value, TypeError)
@@ -216,7 +218,7 @@ def test_a_wrong_kind_of_value_is_refused(options: dict[str, Any], words: str) -
     # contract: J1 J5 Z1
     with pytest.raises(DeclarationTypeError, match=words):
 
-        @Jobs().job(**{**POLICY, **options})
+        @JobGroup().job(**{**POLICY, **options})
         def refused() -> None: ...
 
 
@@ -226,19 +228,19 @@ def blocks() -> None: ...
 async def awaits() -> None: ...
 
 
-def test_a_process_of_its_own_is_for_functions_that_block(jobs: Jobs) -> None:  # contract: R3
+def test_a_process_of_its_own_is_for_functions_that_block(jobs: JobGroup) -> None:  # contract: R3
     def local() -> None: ...
 
-    assert jobs.job(**POLICY, executor="process")(blocks).in_process
+    assert jobs.job(**POLICY, executor="process")(blocks).executor == "process"
     for handler, more, why in (
         (awaits, {}, "an async one is cancelled"),
         (blocks, {"transactional": True}, "can't be combined with transactional=True"),
         (local, {}, "at the top of a module"),
     ):
         with pytest.raises(DeclarationError, match=why):
-            Jobs().job(**POLICY, **more, executor="process")(handler)
+            JobGroup().job(**POLICY, **more, executor="process")(handler)
     with pytest.raises(DeclarationError, match="declare it there"):
-        Jobs().declare("elsewhere", **POLICY, executor="process")
+        JobGroup().declare("elsewhere", **POLICY, executor="process")
 
 
 @pytest.mark.parametrize(
@@ -260,12 +262,12 @@ def test_a_result_that_cannot_be_kept_is_refused_at_the_declaration(returns: Any
 
     handler.__annotations__["return"] = returns
     with pytest.raises(DeclarationError, match=words):
-        Jobs().job(**POLICY, keep_result=keep)(handler)
+        JobGroup().job(**POLICY, keep_result=keep)(handler)
     with pytest.raises(DeclarationError, match="lives in another program"):
-        Jobs().declare("elsewhere", **POLICY, keep_result="1h")  # type: ignore[call-overload]
+        JobGroup().declare("elsewhere", **POLICY, keep_result="1h")  # type: ignore[call-overload]
 
 
-def test_asking_for_nothing_of_what_is_not_built_is_harmless(jobs: Jobs) -> None:
+def test_asking_for_nothing_of_what_is_not_built_is_harmless(jobs: JobGroup) -> None:
     # contract: J1
     @jobs.job(**POLICY, schedule=None, executor="thread", overlap=None)
     def job() -> None: ...
@@ -277,7 +279,7 @@ def test_a_message_names_job_place_parameter_value_and_rule() -> None:
     # contract: J5
     with pytest.raises(DeclarationError) as caught:
 
-        @Jobs().job(name="news.publish", max_attempts=0, timeout=1)
+        @JobGroup().job(name="news.publish", max_attempts=0, timeout=1)
         def refused() -> None: ...
 
     message = str(caught.value)
@@ -302,7 +304,7 @@ def test_a_program_that_is_run_names_its_jobs_as_those_who_import_it(module: dic
     # contract: J4
     names: dict[str, Any] = {"__name__": "__main__", **module}
     exec("def handler() -> None: ...", names)
-    assert Jobs().job(**POLICY)(names["handler"]).name == name
+    assert JobGroup().job(**POLICY)(names["handler"]).name == name
 
 
 # --- signatures (J3) -----------------------------------------------------------------------------------------
@@ -329,12 +331,12 @@ def test_a_program_that_is_run_names_its_jobs_as_those_who_import_it(module: dic
 def test_a_handler_takes_nothing_an_input_a_context_or_both(kind: str, text: str, arguments: tuple[str, ...]) -> None:
     # contract: J3
     job = declared(text.replace("def handler", f"{kind}def handler"))
-    assert job.parameters.call(lambda *args: args, dict.fromkeys(job.parameters.names, "input"), "ctx") == arguments
+    assert job._parameters.call(lambda *args: args, dict.fromkeys(job._parameters.names, "input"), "ctx") == arguments
     assert job.wants_context == ("ctx" in arguments)
     assert job.is_async == bool(kind)
 
 
-def test_the_input_may_be_a_single_value(jobs: Jobs, host: Host) -> None:
+def test_the_input_may_be_a_single_value(jobs: JobGroup, host: Host) -> None:
     # contract: J3 W1 W4; case: U17
     class Invoice:
         id: int
@@ -362,7 +364,7 @@ def test_the_input_may_be_a_single_value(jobs: Jobs, host: Host) -> None:
         '{"pairs":[["a","1.50"]]}',
         '{"pairs":null}',
     ]
-    assert send_invoice.decode(send_invoice.fingerprints[0], b'{"order":7}') == {"order": 7}
+    assert send_invoice._decode(send_invoice.fingerprints[0], b'{"order":7}') == {"order": 7}
     assert jobs.declare("remote", signature=send_invoice.handler, **POLICY).fingerprints == send_invoice.fingerprints
     assert len({job.fingerprints for job in (send_invoice, by_id, by_customer)}) == 3, "ids of two models are two types"
     with pytest.raises(EncodeTypeError, match="parameter order: needs an int, not a value of type str"):
@@ -373,7 +375,7 @@ def test_the_input_may_be_a_single_value(jobs: Jobs, host: Host) -> None:
         send_invoice.enqueue(2**63)
 
 
-def test_a_tuple_among_many_is_the_first_argument(jobs: Jobs, host: Host) -> None:
+def test_a_tuple_among_many_is_the_first_argument(jobs: JobGroup, host: Host) -> None:
     # contract: J3 E1
     @jobs.job(**POLICY)
     def move(to: tuple[int, int]) -> None: ...
@@ -382,16 +384,16 @@ def test_a_tuple_among_many_is_the_first_argument(jobs: Jobs, host: Host) -> Non
     assert [(each.payload, each.key) for each in host.written] == [('{"to":[3,4]}', None), ('{"to":[5,6]}', "k")]
 
 
-def test_an_earlier_input_may_become_a_single_value(jobs: Jobs) -> None:
+def test_an_earlier_input_may_become_a_single_value(jobs: JobGroup) -> None:
     # contract: J10 J3
     upgrades: Any = ((OldPublish, lambda old: old.article), (str, lambda old: old))
     job = jobs.declare("news.publish", input=int, **POLICY, accepts=upgrades)
-    assert job.decode(job.fingerprints[1], b'{"old":{"article":1}}') == {"_input": 1}
+    assert job._decode(job.fingerprints[1], b'{"old":{"article":1}}') == {"_input": 1}
     with pytest.raises(TypeError, match=r"must return .* first argument: .* needs an int, not a value of type s"):
-        job.decode(job.fingerprints[2], b'{"old":"1"}')
+        job._decode(job.fingerprints[2], b'{"old":"1"}')
 
 
-def test_types_may_be_local_to_a_function(jobs: Jobs) -> None:
+def test_types_may_be_local_to_a_function(jobs: JobGroup) -> None:
     # contract: J3
     @dataclass
     class Inner:
@@ -404,7 +406,7 @@ def test_types_may_be_local_to_a_function(jobs: Jobs) -> None:
     @jobs.job(**POLICY)
     def job(input: Local, ctx: Context) -> Retry | None: ...
 
-    assert job.fields == ("input", "inner")
+    assert job._template_fields == ("input", "inner")
 
 
 def test_types_may_come_from_the_handlers_closure() -> None:
@@ -419,7 +421,7 @@ def test_types_may_come_from_the_handlers_closure() -> None:
 
         return handler
 
-    assert Jobs().job(**POLICY)(make()).parameters.names
+    assert JobGroup().job(**POLICY)(make())._parameters.names
 
 
 @pytest.mark.parametrize(
@@ -435,7 +437,7 @@ def test_it_returns_none_or_outcomes(annotation: Any) -> None:
     def handler() -> None: ...
 
     handler.__annotations__["return"] = annotation
-    assert Jobs().job(**POLICY)(handler)
+    assert JobGroup().job(**POLICY)(handler)
 
 
 @pytest.mark.parametrize("annotation", [int, str | None, Retry | int, object, Any, list[Retry], dict, "Unknown"])
@@ -444,7 +446,7 @@ def test_any_other_return_annotation_is_accepted(annotation: Any) -> None:
     def handler() -> None: ...
 
     handler.__annotations__["return"] = annotation
-    assert Jobs().job(**POLICY)(handler).kept_result is None
+    assert JobGroup().job(**POLICY)(handler)._kept_result is None
 
 
 @pytest.mark.parametrize(
@@ -475,7 +477,7 @@ def test_other_handlers_are_refused(text: str, words: str) -> None:
     assert "'news.refused'" in str(caught.value)
 
 
-def test_a_decorated_handler_is_read_through_its_wrapper(jobs: Jobs) -> None:
+def test_a_decorated_handler_is_read_through_its_wrapper(jobs: JobGroup) -> None:
     # contract: J3
     def traced(function: Any) -> Any:
         @functools.wraps(function)
@@ -488,7 +490,7 @@ def test_a_decorated_handler_is_read_through_its_wrapper(jobs: Jobs) -> None:
     @traced
     def job(ctx: Context, input: Publish) -> None: ...
 
-    assert (job.caller(100)({"input": 1}, 2), job.wants_context, job.is_async) == (None, True, False)
+    assert (job._caller(100)({"input": 1}, 2), job.wants_context, job.is_async) == (None, True, False)
 
     async def later(input: Publish) -> None: ...
 
@@ -515,7 +517,7 @@ def test_words_of_other_libraries_lead_to_enqueue(publish: Any, host: Host, word
     assert host.calls == 0
 
 
-@pytest.mark.parametrize("owner", [Jobs(), App("sqlite:///unused.db")])
+@pytest.mark.parametrize("owner", [JobGroup(), App("sqlite:///unused.db")])
 def test_other_ways_to_declare_a_job_lead_to_the_right_one(owner: Any) -> None:
     # contract: J1; case: U23
     def clean() -> None: ...
@@ -528,7 +530,7 @@ def test_other_ways_to_declare_a_job_lead_to_the_right_one(owner: Any) -> None:
         owner.task(bind=True)
 
 
-def test_the_handler_is_the_plain_function(jobs: Jobs) -> None:
+def test_the_handler_is_the_plain_function(jobs: JobGroup) -> None:
     # contract: J2
     def handler(input: Publish) -> None: ...
 
@@ -541,7 +543,7 @@ def test_a_job_shows_its_name_and_place_and_is_equal_to_itself_only(publish: Job
     assert {publish: 1}[publish] == 1
 
 
-def test_a_declared_job_has_the_same_limits_and_fingerprint(jobs: Jobs, publish: Job[Publish, Any]) -> None:
+def test_a_declared_job_has_the_same_limits_and_fingerprint(jobs: JobGroup, publish: Job[Publish, Any]) -> None:
     # contract: J8
     remote = jobs.declare("media.render", signature=publish.handler, **POLICY)
     assert remote.fingerprints == publish.fingerprints
@@ -550,7 +552,7 @@ def test_a_declared_job_has_the_same_limits_and_fingerprint(jobs: Jobs, publish:
         _ = remote.handler
     with pytest.raises(DeclarationError, match=r"job 'media.render' \(.*test_job.py:\d+\): max_attempts is 0"):
         jobs.declare("media.render", input=Publish, max_attempts=0, timeout=1)
-    assert not jobs.declare("media.clock", **POLICY).parameters.names
+    assert not jobs.declare("media.clock", **POLICY)._parameters.names
 
 
 # --- groups (J11) --------------------------------------------------------------------------------------------
@@ -558,25 +560,25 @@ def test_a_declared_job_has_the_same_limits_and_fingerprint(jobs: Jobs, publish:
 
 def test_a_group_gives_its_database() -> None:
     # contract: J11
-    jobs = Jobs(database="reports")
+    jobs = JobGroup(database="reports")
     assert jobs.declare("a", **POLICY).database == "reports"
     assert jobs.declare("b", **POLICY, database="other").database == "other"
     with pytest.raises(DeclarationError, match="database is ''"):
-        Jobs(database="")
+        JobGroup(database="")
 
 
-def test_a_group_belongs_to_one_application(jobs: Jobs) -> None:
+def test_a_group_belongs_to_one_application(jobs: JobGroup) -> None:
     # contract: J11
     job = jobs.declare("a", **POLICY)
     first = Host()
-    jobs.include_in(first)
-    jobs.include_in(first)
+    jobs._include_in(first)
+    jobs._include_in(first)
     assert first.jobs == [job]
     with pytest.raises(DeclarationError, match="belongs to another application"):
-        jobs.include_in(Host())
+        jobs._include_in(Host())
 
 
-def test_jobs_declared_after_the_inclusion_join_too(jobs: Jobs, host: Host) -> None:
+def test_jobs_declared_after_the_inclusion_join_too(jobs: JobGroup, host: Host) -> None:
     # contract: J11
     assert host.jobs == []
     assert host.jobs == [jobs.declare("late", **POLICY)]
@@ -586,7 +588,7 @@ async def _aenqueue(job: Job[Any, Any]) -> None:
     await job.aenqueue(Publish(1))
 
 
-def test_enqueueing_before_the_inclusion_says_what_is_missing(jobs: Jobs) -> None:
+def test_enqueueing_before_the_inclusion_says_what_is_missing(jobs: JobGroup) -> None:
     # contract: J11 J5
     job = jobs.declare("news.late", input=Publish, **POLICY)
     for enqueue in (lambda: job.enqueue(Publish(1)), lambda: job.enqueue_many([])):
@@ -600,26 +602,26 @@ def test_enqueueing_before_the_inclusion_says_what_is_missing(jobs: Jobs) -> Non
 
 
 def accepting(upgrade: Any, old: Any = OldPublish) -> Job[Any, Any]:
-    return Jobs().declare("news.publish", input=Publish, **POLICY, accepts=((old, upgrade),))
+    return JobGroup().declare("news.publish", input=Publish, **POLICY, accepts=((old, upgrade),))
 
 
 def test_an_earlier_payload_is_decoded_and_brought_to_the_present_type() -> None:
     # contract: J10
     job = accepting(lambda old: Publish(old.article, "old"))
     present, earlier = job.fingerprints
-    assert [job.knows(each, {}) for each in (present, earlier, "0" * 64)] == [True, True, False]
-    assert job.decode(earlier, b'{"old":{"article":1}}') == {"_input": Publish(1, "old")}
-    assert job.decode(present, '{"_input":{"article":1,"channel":"new"}}') == {"_input": Publish(1, "new")}
+    assert [job._knows(each, {}) for each in (present, earlier, "0" * 64)] == [True, True, False]
+    assert job._decode(earlier, b'{"old":{"article":1}}') == {"_input": Publish(1, "old")}
+    assert job._decode(present, '{"_input":{"article":1,"channel":"new"}}') == {"_input": Publish(1, "new")}
     with pytest.raises(CorruptPayload):
-        job.decode(earlier, b'{"input":{"article":1,"channel":"web"}}')
+        job._decode(earlier, b'{"input":{"article":1,"channel":"web"}}')
     with pytest.raises(LookupError):
-        job.decode("0" * 64, b"{}")
+        job._decode("0" * 64, b"{}")
 
 
 def test_a_job_may_once_have_had_no_input() -> None:
     # contract: J10
     job = accepting(lambda _: Publish(0), old=None)
-    assert job.decode(job.fingerprints[1], b"{}") == {"_input": Publish(0)}
+    assert job._decode(job.fingerprints[1], b"{}") == {"_input": Publish(0)}
 
 
 def test_a_failing_upgrade_passes_its_error_on() -> None:
@@ -629,14 +631,14 @@ def test_a_failing_upgrade_passes_its_error_on() -> None:
 
     job = accepting(upgrade)
     with pytest.raises(ZeroDivisionError):
-        job.decode(job.fingerprints[1], b'{"old":{"article":1}}')
+        job._decode(job.fingerprints[1], b'{"old":{"article":1}}')
 
 
 def test_an_upgrade_to_something_else_is_an_error() -> None:
     # contract: J10
     job = accepting(lambda old: old)
     with pytest.raises(TypeError, match=r"must return .* first argument: .* needs a Publish, not .* OldPublish"):
-        job.decode(job.fingerprints[1], b'{"old":{"article":1}}')
+        job._decode(job.fingerprints[1], b'{"old":{"article":1}}')
 
 
 @dataclass
@@ -664,7 +666,7 @@ async def _upgrade_later(old: OldPublish) -> Publish:
 def test_bad_earlier_inputs_are_refused(accepts: Any, words: str) -> None:
     # contract: J10 J5
     with pytest.raises(DeclarationError, match=f"job 'news.publish'.*{words}"):
-        Jobs().declare("news.publish", input=Publish, **POLICY, accepts=accepts)
+        JobGroup().declare("news.publish", input=Publish, **POLICY, accepts=accepts)
 
 
 # --- what one enqueue asks for (E1, E4, E6) ------------------------------------------------------------------
@@ -675,7 +677,7 @@ def test_a_plain_enqueue_takes_the_jobs_own_policy(publish: Job[Publish, Any], h
     assert publish.enqueue(Publish(1)) == Enqueued(1, True, State.PENDING)
     (request,) = host.written
     assert request == EnqueueRequest(
-        '{"input":{"article":1,"channel":"web"}}', publish.parameters.fingerprint, None, None, None, 7, "news", None
+        '{"input":{"article":1,"channel":"web"}}', publish._parameters.fingerprint, None, None, None, 7, "news", None
     )
 
 
@@ -830,7 +832,7 @@ def test_a_payload_is_bounded_in_bytes(publish: Job[Publish, Any], host: Host) -
     assert host.calls == 1
 
 
-def test_a_job_without_input_takes_none(jobs: Jobs, host: Host) -> None:
+def test_a_job_without_input_takes_none(jobs: JobGroup, host: Host) -> None:
     # contract: E1 J3
     job = jobs.declare("clean", **POLICY)
     job.enqueue()

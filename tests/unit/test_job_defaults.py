@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Backoff, Jobs, Lease, Retry, Snooze
+from rowlock import App, Backoff, JobGroup, Lease, Retry, Snooze
 from rowlock.errors import DeclarationError
 from rowlock.testing import TestApp
 
@@ -19,7 +19,7 @@ def nothing() -> None: ...
 
 def test_the_job_wins_over_its_group_and_that_over_the_application() -> None:
     # contract: J1
-    group = Jobs(timeout="2m")
+    group = JobGroup(timeout="2m")
     jobs = [group.job(name="a")(nothing), group.job(name="b", timeout=1, max_attempts=2)(nothing)]
     app = App(URL, max_attempts=5, timeout="30s", include=[group])
     jobs += [app.job(name="c")(nothing), group.declare("d")]
@@ -30,7 +30,7 @@ def test_the_job_wins_over_its_group_and_that_over_the_application() -> None:
 def test_none_is_refused_everywhere(option: str) -> None:
     # contract: J1
     app = App(URL, max_attempts=5, timeout=30)
-    for make in (App, Jobs, lambda **given: app.job(**given)(nothing)):
+    for make in (App, JobGroup, lambda **given: app.job(**given)(nothing)):
         with pytest.raises(DeclarationError, match=option):
             make(**{option: None})
 
@@ -45,14 +45,14 @@ def test_a_setting_lifts_the_caps(options: dict[str, Any]) -> None:
     with TestApp(app) as t:
         id = job.enqueue().id
         t.drain()
-        assert t.records.get(id).state == "succeeded"
+        assert t.jobs.get(id).state == "succeeded"
 
 
 @pytest.mark.parametrize("value", [90, 90.0, timedelta(seconds=90), "90", "90s", "1.5m", "1m 30s", "90000ms"])
 def test_every_duration_is_written_alike(value: Any) -> None:
     # contract: J1
     options = dict.fromkeys(("timeout", "lease", "overrun", "dedupe_for", "backoff"), value)
-    job = Jobs().job(**options)(nothing)
+    job = JobGroup().job(**options)(nothing)
     spans = {job.timeout, job.lease, job.overrun, job.dedupe_for, job.backoff.delay(1), job.backoff.delay(9)}
     assert spans | {Retry(value).after, Snooze(value).delay, Backoff(base=value).cap} == {timedelta(seconds=90)}
     assert Lease(value).seconds == 90
@@ -61,7 +61,7 @@ def test_every_duration_is_written_alike(value: Any) -> None:
 @pytest.mark.parametrize("wrong", ["ValueError", ValueError(), (ValueError, int)])
 def test_retry_on_takes_exception_classes(wrong: Any) -> None:
     with pytest.raises(DeclarationError, match="give exception classes"):
-        Jobs().job(retry_on=wrong)(nothing)
+        JobGroup().job(retry_on=wrong)(nothing)
 
 
 def test_a_drain_can_leave_out_other_jobs_and_schedules() -> None:

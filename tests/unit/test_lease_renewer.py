@@ -8,10 +8,11 @@ from typing import Any, cast
 
 import pytest
 
-from rowlock import Context, Jobs, Progress
+from rowlock import Context, JobGroup
 from rowlock.model.context import StopReason
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import Renewal
+from rowlock.types import Progress
 from rowlock.worker import fault_points
 from rowlock.worker.clock import monotonic
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
@@ -20,8 +21,8 @@ from support.scripted import Lane, ScriptedDatabase
 from support.waiting import wait_until_async
 
 
-def group() -> tuple[Jobs, Any, threading.Event]:
-    jobs, go_on = Jobs(), threading.Event()
+def group() -> tuple[JobGroup, Any, threading.Event]:
+    jobs, go_on = JobGroup(), threading.Event()
 
     @jobs.job(max_attempts=2, timeout=5)
     def works(ctx: Context) -> None:

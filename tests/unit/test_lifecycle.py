@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.model.durations import show
 from rowlock.model.retention.lifecycle import (
     CLASSES,

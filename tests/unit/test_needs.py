@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import AdvisoryLock, App, Lease, QueueTable, RowLock, StartRefused
+from rowlock import AdvisoryLock, App, Lease, QueueTable, RowLock
+from rowlock.errors import StartRefused
 from rowlock.worker.connection_budget import needs_of
 
 SERVER = "postgresql://db.example/shop"

@@ -13,15 +13,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rowlock.errors import RowlockError, SafeError
+from rowlock.errors import OutcomeError, OutcomeTypeError, RowlockError, SafeError
 from rowlock.model.backoff import Backoff
 from rowlock.model.error_text import clean_summary, error_class, safe_summary
-from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, OutcomeError, OutcomeTypeError, Retry, Snooze
+from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, Retry, Snooze
 from rowlock.model.settlement import (
     Blocked,
     Cancelled,
-    Category,
     End,
+    ErrorCategory,
     GivenBack,
     Raised,
     Returned,
@@ -60,7 +60,7 @@ def pending(outcome: str, **more: object) -> Settlement:
     ("outcome", "settlement"),
     [
         (None, success(7, "t")),
-        (Ack(), Settlement(7, "t", State.SUCCEEDED, "ack")),
+        (Ack(), Settlement(7, "t", State.SUCCEEDED, "succeeded")),
         (Drop(), Settlement(7, "t", State.SUCCEEDED, "drop")),
         (Retry(), pending("retry", delay_ms=0)),
         (Retry(0), pending("retry", delay_ms=0)),
@@ -72,9 +72,9 @@ def pending(outcome: str, **more: object) -> Settlement:
         (Snooze(0), pending("snooze", delay_ms=0, refund=True)),
         (
             Dead("card refused"),
-            Settlement(7, "t", State.DEAD, "dead", category=Category.REJECTED, summary="card refused"),
+            Settlement(7, "t", State.DEAD, "dead", category=ErrorCategory.REJECTED, summary="card refused"),
         ),
-        (Dead(""), Settlement(7, "t", State.DEAD, "dead", category=Category.REJECTED)),
+        (Dead(""), Settlement(7, "t", State.DEAD, "dead", category=ErrorCategory.REJECTED)),
     ],
 )
 def test_an_outcome_means_the_same_returned_or_raised(outcome: Outcome | None, settlement: Settlement) -> None:
@@ -89,7 +89,7 @@ def test_an_outcome_means_the_same_returned_or_raised(outcome: Outcome | None, s
 @pytest.mark.parametrize("attempt", [3, 4])
 def test_retry_on_the_last_attempt_is_dead(outcome: Outcome, attempt: int) -> None:
     # contract: R6
-    dead = Settlement(7, "t", State.DEAD, "retry", category=Category.ATTEMPTS_EXHAUSTED)
+    dead = Settlement(7, "t", State.DEAD, "retry", category=ErrorCategory.ATTEMPTS_EXHAUSTED)
     assert settle(Returned(outcome), attempt) == settle(Raised(outcome), attempt) == dead
     assert settle(Returned(outcome), 2).state is State.PENDING
 
@@ -129,7 +129,7 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
     assert isinstance(caught.value, RowlockError)
     assert not isinstance(caught.value, TypeError)
     assert settle(Raised(caught.value)) == pending(
-        "failed", delay_ms=1000, category=Category.FAILED, error_class="rowlock.model.outcomes.OutcomeError"
+        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.model.outcomes.OutcomeError"
     )
 
 
@@ -187,11 +187,11 @@ class UnfinishedDead(Dead):
         pass
 
 
-@pytest.mark.parametrize("value", [0, False, "", "ack", Ack, Retry, [], object(), ValueError("S3CR3T")])
+@pytest.mark.parametrize("value", [0, False, "", "succeeded", Ack, Retry, [], object(), ValueError("S3CR3T")])
 def test_anything_else_that_is_returned_is_a_failure(value: object) -> None:
     # contract: R6
     assert settle(Returned(value)) == pending(
-        "failed", delay_ms=1000, category=Category.FAILED, error_class="rowlock.model.outcomes.OutcomeTypeError"
+        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.model.outcomes.OutcomeTypeError"
     )
 
 
@@ -203,8 +203,8 @@ def test_a_proxy_that_is_not_bound_is_a_failure() -> None:
 @pytest.mark.parametrize("value", [Own(), UnfinishedSnooze(), UnfinishedDead()])
 def test_an_outcome_that_says_nothing_is_a_failure(value: Outcome) -> None:
     # contract: R6
-    assert settle(Returned(value)).category is Category.FAILED
-    assert settle(Raised(value)).category is Category.FAILED
+    assert settle(Returned(value)).category is ErrorCategory.FAILED
+    assert settle(Raised(value)).category is ErrorCategory.FAILED
     assert repr(value)
 
 
@@ -251,9 +251,9 @@ def test_a_failure_waits_by_the_backoff(attempt: int, delay_ms: int) -> None:
     # contract: R1
     # case: C65
     assert settle(Raised(KeyError("S3CR3T")), attempt, 100) == pending(
-        "failed", delay_ms=delay_ms, category=Category.FAILED, error_class="KeyError"
+        "failed", delay_ms=delay_ms, category=ErrorCategory.FAILED, error_class="KeyError"
     )
-    assert settle(TimedOut(), attempt, 100) == pending("timed_out", delay_ms=delay_ms, category=Category.TIMED_OUT)
+    assert settle(TimedOut(), attempt, 100) == pending("timed_out", delay_ms=delay_ms, category=ErrorCategory.TIMED_OUT)
 
 
 def test_a_failure_takes_the_jitter() -> None:
@@ -270,12 +270,12 @@ def test_the_last_failure_is_the_records_category(attempt: int) -> None:
         "t",
         State.DEAD,
         "failed",
-        category=Category.FAILED,
+        category=ErrorCategory.FAILED,
         error_class="rowlock.errors.SafeError",
         summary="no route",
     )
-    assert settle(Returned(5), attempt).category is Category.FAILED
-    assert settle(TimedOut(), attempt) == Settlement(7, "t", State.DEAD, "timed_out", category=Category.TIMED_OUT)
+    assert settle(Returned(5), attempt).category is ErrorCategory.FAILED
+    assert settle(TimedOut(), attempt) == Settlement(7, "t", State.DEAD, "timed_out", category=ErrorCategory.TIMED_OUT)
 
 
 @pytest.mark.parametrize(
@@ -293,30 +293,30 @@ def test_the_last_failure_is_the_records_category(attempt: int) -> None:
 def test_whatever_is_raised_is_a_failure_of_its_class(error: BaseException, path: str) -> None:
     # contract: R4, S6
     # case: C62, C64
-    assert settle(Raised(error)) == pending("failed", delay_ms=1000, category=Category.FAILED, error_class=path)
+    assert settle(Raised(error)) == pending("failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class=path)
 
 
-@pytest.mark.parametrize("category", list(Category)[-4:])
-def test_blocked_gives_the_attempt_back(category: Category) -> None:
+@pytest.mark.parametrize("category", list(ErrorCategory)[-4:])
+def test_blocked_gives_the_attempt_back(category: ErrorCategory) -> None:
     # contract: S4
     assert settle(Blocked(category), 3) == Settlement(7, "t", State.BLOCKED, "blocked", refund=True, category=category)
 
 
 def test_given_back_is_not_spent_and_keeps_its_place() -> None:
     # contract: C3, M6
-    assert settle(GivenBack(), 3) == pending("returned", refund=True)
-    assert settle(GivenBack(started=True), 3) == pending("returned", refund=True, handed_back=True)
+    assert settle(GivenBack(), 3) == pending("interrupted", refund=True)
+    assert settle(GivenBack(started=True), 3) == pending("interrupted", refund=True, handed_back=True)
 
 
 def test_cancelled() -> None:
     # contract: O4
-    assert settle(Cancelled()) == Settlement(7, "t", State.CANCELLED, "cancelled", category=Category.CANCELLED)
+    assert settle(Cancelled()) == Settlement(7, "t", State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
 
 
 def test_the_words_of_states_and_categories() -> None:
     # contract: S3, R2, S4
     assert [str(s) for s in State] == ["pending", "running", "succeeded", "dead", "blocked", "cancelled"]
-    assert [str(c) for c in Category] == [
+    assert [str(c) for c in ErrorCategory] == [
         "failed",
         "timed_out",
         "attempts_exhausted",
@@ -402,7 +402,7 @@ def test_only_a_safe_errors_own_text_is_kept(error: BaseException, summary: str 
     # case: C64
     settlement = settle(Raised(error))
     assert settlement.summary == summary
-    assert settlement.category is Category.FAILED
+    assert settlement.category is ErrorCategory.FAILED
     assert "S3CR3T" not in repr(settlement)
 
 
@@ -437,7 +437,7 @@ def test_the_error_class_is_a_dotted_path() -> None:
 def test_a_metaclass_can_not_end_a_settlement() -> None:
     # contract: S6, R4
     assert error_class(Masked()).endswith("Masked")
-    assert settle(Returned(Masked)).category is Category.FAILED
+    assert settle(Returned(Masked)).category is ErrorCategory.FAILED
 
 
 def test_outcomes_that_say_the_same_are_equal() -> None:  # contract: R6

@@ -17,7 +17,7 @@ from rowlock.worker.process.signals import Signals
 def test_every_public_name_is_there_and_is_what_a_type_checker_sees() -> None:
     tree = ast.parse(Path(public.__file__).read_text(encoding="utf-8"))
     typed = {name.asname for node in tree.body if isinstance(node, ast.ImportFrom) for name in node.names}
-    assert len(typed) > 80
+    assert len(typed) <= 40
     assert set(rowlock.__all__) == typed
     for name in rowlock.__all__:
         assert getattr(rowlock, name).__name__ == name

@@ -11,7 +11,8 @@ from sqlalchemy import Column, Index, Integer, MetaData, Table, UniqueConstraint
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 from sqlalchemy.types import TypeDecorator
 
-from rowlock import AdvisoryLock, DeclarationError, DeclarationTypeError, Lease, QueueTable, RowLock
+from rowlock import AdvisoryLock, Lease, QueueTable, RowLock
+from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.model.queue_table.roles import ROLES
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import Jobs
+from rowlock import JobGroup
 from rowlock.worker.attempts.deadlines import DeadlineTimer
 from support.scripted import Lane
 
@@ -86,7 +86,7 @@ def test_it_rings_for_nobody_once_and_then_waits_for_those_that_are_there(now: l
 
 def test_an_attempt_and_its_task_are_freed_when_they_end_without_the_collector() -> None:
     # contract: H3
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=timedelta(hours=1))
     async def works() -> None:

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from rowlock import Ack, Context, Dead, Drop, Jobs, Retry, SafeError, Snooze
+from rowlock import Ack, Context, Dead, Drop, JobGroup, Retry, SafeError, Snooze
 from rowlock.model.context import StopReason
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.worker import clock, fault_points
 from rowlock.worker.attempts import attempt, stray_tasks
 from support.middleware import after, before
@@ -38,7 +38,7 @@ def contained() -> Iterator[None]:
 
 
 async def test_a_sync_and_an_async_handler_succeed_and_free_their_slots() -> None:
-    jobs, threads = Jobs(), []
+    jobs, threads = JobGroup(), []
 
     @jobs.job(max_attempts=1, timeout=5)
     async def in_loop(input: Input) -> None:
@@ -61,7 +61,7 @@ async def test_a_sync_and_an_async_handler_succeed_and_free_their_slots() -> Non
 @pytest.mark.parametrize("kind", ["async", "sync"])
 async def test_outcomes_mean_the_same_returned_or_raised(way: str, kind: str) -> None:
     """contract: R6"""
-    jobs, say = Jobs(), list[Any]()
+    jobs, say = JobGroup(), list[Any]()
 
     def answer() -> Any:
         if way == "raised":
@@ -83,7 +83,7 @@ async def test_outcomes_mean_the_same_returned_or_raised(way: str, kind: str) ->
         settlement = await lane.run(in_loop if kind == "async" else in_thread)
         got.append((settlement.outcome, settlement.state, settlement.delay_ms, settlement.refund))
     assert got == [
-        ("ack", State.SUCCEEDED, None, False),
+        ("succeeded", State.SUCCEEDED, None, False),
         ("drop", State.SUCCEEDED, None, False),
         ("retry", State.PENDING, 3_000, False),
         ("snooze", State.PENDING, 60_000, True),
@@ -96,7 +96,7 @@ async def test_outcomes_mean_the_same_returned_or_raised(way: str, kind: str) ->
 @pytest.mark.parametrize("kind", ["async", "sync"])
 async def test_whatever_a_handler_raises_is_a_failed_attempt(error: type[BaseException], kind: str) -> None:
     """contract: R4"""
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5)
     async def in_loop() -> None:
@@ -108,7 +108,7 @@ async def test_whatever_a_handler_raises_is_a_failed_attempt(error: type[BaseExc
 
     lane = Lane(jobs)
     settlement = await lane.run(in_loop if kind == "async" else in_thread)
-    assert (settlement.state, settlement.category, settlement.delay_ms) == (State.PENDING, Category.FAILED, 1_000)
+    assert (settlement.state, settlement.category, settlement.delay_ms) == (State.PENDING, ErrorCategory.FAILED, 1_000)
     assert settlement.error_class is not None
     assert settlement.error_class.endswith(error.__name__)
     lane.close()
@@ -117,7 +117,7 @@ async def test_whatever_a_handler_raises_is_a_failed_attempt(error: type[BaseExc
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit])
 async def test_a_task_that_a_handler_started_can_not_end_the_loop(error: type[BaseException]) -> None:
     """contract: R4"""
-    jobs, told = Jobs(), list[Any]()
+    jobs, told = JobGroup(), list[Any]()
 
     async def stray() -> None:
         raise error
@@ -136,7 +136,7 @@ async def test_a_task_that_a_handler_started_can_not_end_the_loop(error: type[Ba
 
 async def test_a_cancel_that_the_library_did_not_send_is_a_failure() -> None:
     """contract: R4"""
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5)
     async def awaits_a_cancelled_task() -> None:
@@ -145,12 +145,12 @@ async def test_a_cancel_that_the_library_did_not_send_is_a_failure() -> None:
         await task
 
     lane = Lane(jobs)
-    assert (await lane.run(awaits_a_cancelled_task)).category is Category.FAILED
+    assert (await lane.run(awaits_a_cancelled_task)).category is ErrorCategory.FAILED
 
 
 async def test_the_deadline_cancels_and_says_why_before() -> None:
     """contract: R3, R7"""
-    jobs, reasons = Jobs(), list[Any]()
+    jobs, reasons = JobGroup(), list[Any]()
 
     @jobs.job(max_attempts=1, timeout=0.02)
     async def slow(ctx: Context) -> None:
@@ -161,13 +161,13 @@ async def test_the_deadline_cancels_and_says_why_before() -> None:
 
     lane = Lane(jobs)
     settlement = await lane.run(slow)
-    assert (settlement.state, settlement.category) == (State.DEAD, Category.TIMED_OUT)
+    assert (settlement.state, settlement.category) == (State.DEAD, ErrorCategory.TIMED_OUT)
     assert reasons == [(True, StopReason.DEADLINE)]
 
 
 async def test_what_a_late_handler_returns_does_not_count() -> None:
     """contract: R3"""
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=0.02)
     async def swallows() -> None:
@@ -177,24 +177,24 @@ async def test_what_a_late_handler_returns_does_not_count() -> None:
             return
 
     lane = Lane(jobs)
-    assert (await lane.run(swallows)).category is Category.TIMED_OUT
+    assert (await lane.run(swallows)).category is ErrorCategory.TIMED_OUT
 
 
 async def test_a_handler_that_blocks_the_loop_past_its_deadline_is_timed_out() -> None:
     """contract: R3"""
-    jobs, blocked = Jobs(), threading.Event()
+    jobs, blocked = JobGroup(), threading.Event()
 
     @jobs.job(max_attempts=1, timeout=0.02)
     async def blocks() -> None:
         blocked.wait(0.05)
 
     lane = Lane(jobs)
-    assert (await lane.run(blocks)).category is Category.TIMED_OUT
+    assert (await lane.run(blocks)).category is ErrorCategory.TIMED_OUT
 
 
 async def test_after_the_overrun_it_is_settled_while_its_slot_stays_taken(caplog: pytest.LogCaptureFixture) -> None:
     """contract: R3, H1"""
-    jobs, go_on = Jobs(), threading.Event()
+    jobs, go_on = JobGroup(), threading.Event()
 
     @jobs.job(max_attempts=2, timeout=0.02, overrun=0.02)
     def hangs() -> None:
@@ -203,7 +203,7 @@ async def test_after_the_overrun_it_is_settled_while_its_slot_stays_taken(caplog
     lane = Lane(jobs, slots=1)
     lane.start(lane.record(hangs))
     await wait_until_async(lambda: lane.settler.given)
-    assert lane.settler.given[0].category is Category.TIMED_OUT
+    assert lane.settler.given[0].category is ErrorCategory.TIMED_OUT
     assert len(lane.slots.running) == 1
     assert len(lane.stuck) == 1, "every slot of the queue is held by a handler past its overrun"
     with caplog.at_level(logging.WARNING, "rowlock"):
@@ -216,7 +216,7 @@ async def test_after_the_overrun_it_is_settled_while_its_slot_stays_taken(caplog
 
 async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
     """contract: L3"""
-    jobs, started, reasons = Jobs(), asyncio.Event(), list[Any]()
+    jobs, started, reasons = JobGroup(), asyncio.Event(), list[Any]()
 
     @jobs.job(max_attempts=2, timeout=5)
     async def works(ctx: Context) -> None:
@@ -241,7 +241,7 @@ async def test_after_a_freeze_the_first_question_says_that_the_record_is_lost(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """contract: L3; case: U4, U10"""
-    jobs, effects = Jobs(), list[str]()
+    jobs, effects = JobGroup(), list[str]()
 
     @jobs.job(max_attempts=2, timeout=5)
     def works(ctx: Context) -> None:
@@ -263,7 +263,7 @@ async def test_after_a_freeze_the_first_question_says_that_the_record_is_lost(
 
 async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_process() -> None:
     """contract: L3"""
-    jobs, go_on = Jobs(), threading.Event()
+    jobs, go_on = JobGroup(), threading.Event()
 
     @jobs.job(max_attempts=5, timeout=5)
     def works() -> None:
@@ -275,38 +275,38 @@ async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_pro
     attempt.lose()
     lane.start(record._replace(token="another", attempt=2))
     [given] = lane.settler.given
-    assert (given.outcome, given.refund, given.token) == ("returned", True, "another")
+    assert (given.outcome, given.refund, given.token) == ("interrupted", True, "another")
     assert given.delay_ms, "not at once, or it would come straight back"
     go_on.set()
     await lane.ended()
     lane.start(record._replace(token="third", attempt=2))
     await lane.ended()
-    assert lane.settler.outcomes() == ["returned", "ack"]
+    assert lane.settler.outcomes() == ["interrupted", "succeeded"]
     lane.close()
 
 
 async def test_a_record_that_can_not_be_run_is_blocked_and_keeps_its_attempt() -> None:
     """contract: S4, W5"""
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5)
     async def takes(input: Input) -> None: ...
 
     lane = Lane(jobs)
     cases = {
-        Category.UNKNOWN_JOB: await lane.run(takes, job="another"),
-        Category.SCHEMA_MISMATCH: await lane.run(takes, fingerprint="f" * 64),
-        Category.CORRUPT_PAYLOAD: await lane.run(takes, '{"input":{"n":"one"}}'),
-        Category.INVALID_POLICY: await lane.run(takes, '{"input":{"n":1}}', timeout_ms=4_000_000),
+        ErrorCategory.UNKNOWN_JOB: await lane.run(takes, job="another"),
+        ErrorCategory.SCHEMA_MISMATCH: await lane.run(takes, fingerprint="f" * 64),
+        ErrorCategory.CORRUPT_PAYLOAD: await lane.run(takes, '{"input":{"n":"one"}}'),
+        ErrorCategory.INVALID_POLICY: await lane.run(takes, '{"input":{"n":1}}', timeout_ms=4_000_000),
     }
     for category, settlement in cases.items():
         assert (settlement.state, settlement.category, settlement.refund) == (State.BLOCKED, category, True)
-    assert (await lane.run(takes, "[" * 100_000)).category is Category.CORRUPT_PAYLOAD
+    assert (await lane.run(takes, "[" * 100_000)).category is ErrorCategory.CORRUPT_PAYLOAD
 
 
 async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
     """contract: R4, J10"""
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @dataclass(frozen=True)
     class Old:
@@ -320,12 +320,12 @@ async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
 
     lane = Lane(jobs)
     settlement = await lane.run(takes, '{"input":{"text":"x"}}', fingerprint=takes.fingerprints[1])
-    assert (settlement.category, settlement.error_class) == (Category.FAILED, "SystemExit")
+    assert (settlement.category, settlement.error_class) == (ErrorCategory.FAILED, "SystemExit")
 
 
 async def test_the_log_has_the_traceback_and_the_record_only_what_is_safe(caplog: pytest.LogCaptureFixture) -> None:
     """contract: S6; case: U9"""
-    jobs, live = Jobs(), list[Any]()
+    jobs, live = JobGroup(), list[Any]()
 
     @jobs.job(max_attempts=1, timeout=5)
     async def fails(input: Input) -> None:
@@ -343,7 +343,7 @@ async def test_the_log_has_the_traceback_and_the_record_only_what_is_safe(caplog
     assert (settlement.error_class, settlement.summary) == ("ValueError", None)
     assert safe.summary == "the upstream said no\\x00"
     [line] = [each for each in caplog.records if each.exc_info and each.exc_info[1] is live[0][0]]
-    assert (line.__dict__["rowlock_job"], line.__dict__["rowlock_record"]) == (fails.name, live[0][1])
+    assert (line.__dict__["rowlock_job"], line.__dict__["rowlock_job_id"]) == (fails.name, live[0][1])
     assert "in fails\n" in caplog.text
     assert "ValueError: secret 4711" in caplog.text
     assert str(live[0][0]) == "secret 4711", "the hook gets the live exception"
@@ -351,7 +351,7 @@ async def test_the_log_has_the_traceback_and_the_record_only_what_is_safe(caplog
 
 async def test_middleware_runs_on_the_handlers_thread() -> None:
     """contract: H2"""
-    jobs, seen = Jobs(), list[Any]()
+    jobs, seen = JobGroup(), list[Any]()
 
     @jobs.job(max_attempts=2, timeout=5)
     def works() -> None:
@@ -365,17 +365,17 @@ async def test_middleware_runs_on_the_handlers_thread() -> None:
 
     lane = Lane(jobs)
     lane.floor.middleware = (before(note), after(note))
-    assert (await lane.run(works)).outcome == "ack"
+    assert (await lane.run(works)).outcome == "succeeded"
     assert len(seen) == 3
     assert len(set(seen)) == 1
     lane.floor.middleware = (before(leaves),)
-    assert (await lane.run(works)).category is Category.FAILED, "R4 counts what would have ended the process"
+    assert (await lane.run(works)).category is ErrorCategory.FAILED, "R4 counts what would have ended the process"
     lane.close()
 
 
 async def test_a_handover_that_fails_gives_every_record_back_unspent() -> None:
     """contract: C3"""
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5)
     async def works() -> None: ...
@@ -383,14 +383,14 @@ async def test_a_handover_that_fails_gives_every_record_back_unspent() -> None:
     lane = Lane(jobs)
     fault_points.arm("claimed", RuntimeError("armed"))
     assert not lane.slots.hand_over([lane.record(works) for _ in range(3)], lane.loop.time())
-    assert lane.settler.outcomes() == ["returned"] * 3
+    assert lane.settler.outcomes() == ["interrupted"] * 3
     assert all(each.refund and each.delay_ms is None for each in lane.settler.given)
     assert not lane.slots.running
 
 
 async def test_what_has_not_started_when_the_worker_drains_goes_back_unspent() -> None:
     """contract: M6"""
-    jobs, ran = Jobs(), list[Any]()
+    jobs, ran = JobGroup(), list[Any]()
 
     @jobs.job(max_attempts=2, timeout=5)
     async def in_loop() -> None:
@@ -402,13 +402,13 @@ async def test_what_has_not_started_when_the_worker_drains_goes_back_unspent() -
     lane.start(lane.record(in_loop))
     await lane.ended()
     assert ran == []
-    assert lane.settler.outcomes() == ["returned", "returned"]
+    assert lane.settler.outcomes() == ["interrupted", "interrupted"]
     assert not any(each.handed_back for each in lane.settler.given), "they were not running"
 
 
 async def test_at_the_end_of_the_shutdown_running_attempts_are_handed_back() -> None:
     """contract: M6"""
-    jobs, reasons, release = Jobs(), list[Any](), threading.Event()
+    jobs, reasons, release = JobGroup(), list[Any](), threading.Event()
 
     @jobs.job(max_attempts=2, timeout=5)
     async def ends_when_cancelled(ctx: Context) -> None:
@@ -450,6 +450,6 @@ async def test_at_the_end_of_the_shutdown_running_attempts_are_handed_back() -> 
     by_id = {each.id: each for each in lane.settler.given}
     handed = [by_id[attempt.id].handed_back for attempt in attempts]
     assert handed == [True, True, False, True]
-    assert by_id[attempts[2].id].outcome == "ack"
+    assert by_id[attempts[2].id].outcome == "succeeded"
     assert reasons == [StopReason.SHUTDOWN]
     lane.close()

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from rowlock import Jobs
+from rowlock import JobGroup
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.stray_tasks import current
@@ -34,7 +34,7 @@ class Transaction:
 
 @pytest.mark.parametrize("seen_by", ["the renewal", "the settlement", "nobody"])
 async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(seen_by: str) -> None:
-    jobs = Jobs()
+    jobs = JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5, transactional=True)
     def adds() -> None:
@@ -55,10 +55,10 @@ async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(
     await lane.ended()
     if seen_by == "nobody":
         assert transaction.committed
-        assert lane.outcomes == {"ack": 3}
+        assert lane.outcomes == {"succeeded": 3}
         assert lane.held == {}
     else:
         assert not transaction.committed
-        assert [(each.id, each.outcome) for each in lane.settler.given] == [(1, "returned"), (3, "returned")]
+        assert [(each.id, each.outcome) for each in lane.settler.given] == [(1, "interrupted"), (3, "interrupted")]
         assert lane.lost == 1
     lane.close()

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from sqlalchemy.exc import DBAPIError
 
-from rowlock import App, Jobs
+from rowlock import App, JobGroup
 from rowlock.errors import DatabaseUnavailable
 from rowlock.worker import fault_points
 from rowlock.worker.attempts import stray_tasks
@@ -270,7 +270,7 @@ def test_a_fault_is_raised_once_and_only_where_it_was_armed() -> None:
 
 async def test_what_a_program_knows_is_said_at_the_start_and_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     """contract: S7"""
-    jobs, clock = Jobs(), [1_000.0]
+    jobs, clock = JobGroup(), [1_000.0]
     jobs.declare("elsewhere", max_attempts=1, timeout=1)
     answers = dict.fromkeys(("announce", "strangers", "runnable_blocked", "paused"), lambda *_: [])
     db = ScriptedDatabase(**answers)

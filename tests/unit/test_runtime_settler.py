@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import Jobs
+from rowlock import JobGroup
 from rowlock.errors import DatabaseUnavailable
 from rowlock.model.settlement import Settlement, success
 from rowlock.store.jobs.leases import JobLeases
@@ -24,7 +24,7 @@ from support.waiting import wait_until_async
 
 @asynccontextmanager
 async def settling(**answers: Any) -> AsyncIterator[tuple[Lane, Settler]]:
-    jobs, db = Jobs(), ScriptedDatabase(**answers)
+    jobs, db = JobGroup(), ScriptedDatabase(**answers)
 
     @jobs.job(max_attempts=2, timeout=5)
     async def works() -> None: ...
@@ -66,7 +66,7 @@ async def test_what_collects_while_a_statement_is_under_way_goes_with_the_next()
         await flushed(settler)
         assert [len(args[0]) for args in lane.db.called("settle")] == [1, 500, 200]
         assert lane.held == {}
-        assert lane.outcomes["ack"] == 701
+        assert lane.outcomes["succeeded"] == 701
 
 
 async def test_a_lost_verdict_is_told_for_that_record_alone() -> None:
@@ -82,7 +82,7 @@ async def test_a_lost_verdict_is_told_for_that_record_alone() -> None:
         await lane.ended()
         await flushed(settler)
         assert [event.id for event in told] == [2]
-        assert lane.outcomes["ack"] == 2
+        assert lane.outcomes["succeeded"] == 2
         assert lane.held == {}
 
 
@@ -119,7 +119,7 @@ async def test_one_settlement_that_can_not_be_written_does_not_stop_the_others()
 
     async with settling(settle=refuses_the_third) as (lane, _):
         lane.start(*(lane.record(lane.job) for _ in range(8)))
-        await wait_until_async(lambda: lane.outcomes["ack"] == 7)
+        await wait_until_async(lambda: lane.outcomes["succeeded"] == 7)
         assert [attempt.id for attempt in lane.held.values()] == [3]
 
 
@@ -139,13 +139,13 @@ async def test_a_locked_row_delays_only_its_own_settlement() -> None:
 
     async with settling(settle=some_are_busy, settle_one=waits) as (lane, settler):
         lane.start(*(lane.record(lane.job) for _ in range(6)))
-        await wait_until_async(lambda: lane.outcomes["ack"] == 2)
+        await wait_until_async(lambda: lane.outcomes["succeeded"] == 2)
         lane.start(lane.record(lane.job))
-        await wait_until_async(lambda: lane.outcomes["ack"] == 3)
+        await wait_until_async(lambda: lane.outcomes["succeeded"] == 3)
         assert len(lane.db.called("settle_one")) <= 2, "the others are tried again with the batch"
         unlocked.set()
         await flushed(settler)
-        assert lane.outcomes["ack"] == 7
+        assert lane.outcomes["succeeded"] == 7
 
 
 async def test_what_waits_for_a_locked_row_is_given_up_when_its_hold_is_lost() -> None:
@@ -172,7 +172,7 @@ async def test_a_defect_in_the_loop_loses_no_settlement() -> None:
             lane.start(lane.record(lane.job))
             await lane.ended()
             await flushed(settler)
-        assert lane.outcomes["ack"] == 2
+        assert lane.outcomes["succeeded"] == 2
         assert lane.health.beat("settler").failures == 2
         assert lane.stuck == []
 

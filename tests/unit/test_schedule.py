@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Context, Cron, DeclarationError, DeclarationTypeError, Jobs
+from rowlock import App, Context, Cron, JobGroup
+from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.model.cron.catch_up import Plan, plan
 from rowlock.model.cron.schedule import Schedule, read_schedule
 
@@ -17,7 +18,7 @@ NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
 
 def declared(**options: Any) -> Any:
-    @Jobs().job(**POLICY, **options)
+    @JobGroup().job(**POLICY, **options)
     def job(ctx: Context) -> None: ...
 
     return job
@@ -89,7 +90,7 @@ def test_a_job_with_an_input_has_no_schedule() -> None:
 
     with pytest.raises(DeclarationError, match=r"schedule='\* \* \* \* \*' calls .* parameter 'input' is missing"):
 
-        @Jobs().job(**POLICY, schedule="* * * * *")
+        @JobGroup().job(**POLICY, schedule="* * * * *")
         def job(input: Input) -> None: ...
 
 

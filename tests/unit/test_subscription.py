@@ -16,25 +16,10 @@ from sqlalchemy import Column, Integer, MetaData, String, Table
 from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, column_property, mapped_column, reconstructor, relationship
 
-from rowlock import (
-    Ack,
-    AdvisoryLock,
-    Backoff,
-    Context,
-    CorruptPayload,
-    Dead,
-    DeclarationError,
-    DeclarationTypeError,
-    DirectCall,
-    Drop,
-    Job,
-    Jobs,
-    Lease,
-    QueueTable,
-    Retry,
-    Subscription,
-)
+from rowlock import Ack, AdvisoryLock, Backoff, Context, Dead, Drop, Job, JobGroup, Lease, QueueTable, Retry
+from rowlock.errors import CorruptPayload, DeclarationError, DeclarationTypeError, DirectCall
 from rowlock.model.queue_table.subscription import refuse_twice
+from rowlock.types import Subscription
 
 
 class Base(DeclarativeBase):
@@ -97,16 +82,16 @@ ROWS = QueueTable(MailJob, id="id")
 class Host:
     """An application that only notes what it is given."""
 
-    payload_max = 1000
+    _payload_max = 1000
 
     def __init__(self) -> None:
         self.jobs: list[Job[Any, Any]] = []
         self.subscriptions: list[Subscription[Any]] = []
 
-    def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+    def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         self.jobs += jobs
 
-    def adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
+    def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         for new in subscriptions:
             refuse_twice(new, self.subscriptions)
         self.subscriptions += subscriptions
@@ -116,8 +101,8 @@ class Host:
 
 
 @pytest.fixture
-def jobs() -> Jobs:
-    return Jobs()
+def jobs() -> JobGroup:
+    return JobGroup()
 
 
 def taking(annotation: Any, table: QueueTable = PAYLOAD, **options: Any) -> Subscription[Any]:
@@ -126,7 +111,7 @@ def taking(annotation: Any, table: QueueTable = PAYLOAD, **options: Any) -> Subs
     def handler(input: Any) -> None: ...
 
     handler.__annotations__["input"] = annotation
-    return Jobs().subscribe(table, **options)(handler)
+    return JobGroup().subscribe(table, **options)(handler)
 
 
 def subscribed(table: QueueTable = GROUPED, **options: Any) -> Subscription[Any]:
@@ -136,13 +121,13 @@ def subscribed(table: QueueTable = GROUPED, **options: Any) -> Subscription[Any]
 # --- what it is ----------------------------------------------------------------------------------------------
 
 
-def test_defaults_are_those_of_the_contract(jobs: Jobs) -> None:
+def test_defaults_are_those_of_the_contract(jobs: JobGroup) -> None:
     # contract: Q5 Q7
     @jobs.subscribe(GROUPED)
     def send(input: Mail) -> None: ...
 
     assert (send.name, send.table, send.group, send.database) == ("mail", GROUPED, None, "default")
-    assert (send.workers, send.batch, send.max_attempts, send.dead_letter) == (None, None, None, None)
+    assert (send.workers, send.batch_size, send.max_attempts, send.dead_letter) == (None, None, None, None)
     assert (send.timeout, send.backoff, send.poll, send.overrun) == (timedelta(hours=1), None, None, None)
     assert (send.on_decode_error, send.transactional, send.fifo) == ("retry", False, False)
     assert (send.is_async, send.wants_context, send.takes_row) == (False, False, False)
@@ -163,19 +148,19 @@ def test_every_option_is_kept() -> None:
     assert (send.timeout, send.backoff, send.poll) == (timedelta(milliseconds=1), backoff, timedelta(minutes=1))
     assert (send.on_decode_error, send.transactional, send.fifo) == ("retry", True, True)
     assert (send.overrun, send.database) == (timedelta(hours=2), "other")
-    assert taking(list[Mail], batch=1000, poll=0.001).batch == 1000
+    assert taking(list[Mail], batch_size=1000, poll=0.001).batch_size == 1000
 
 
 def test_none_is_as_good_as_nothing_said() -> None:
     # contract: Q5
-    names = "group", "workers", "batch", "max_attempts", "dead_letter", "timeout", "backoff", "poll"
+    names = "group", "workers", "batch_size", "max_attempts", "dead_letter", "timeout", "backoff", "poll"
     send = subscribed(**dict.fromkeys((*names, "on_decode_error", "overrun", "database")))
     assert (send.timeout, send.on_decode_error, send.database) == (timedelta(hours=1), "retry", "default")
 
 
 def test_the_database_is_the_groups() -> None:
     # contract: J11
-    jobs = Jobs(database="reports")
+    jobs = JobGroup(database="reports")
 
     @jobs.subscribe(ROWS)
     def send() -> None: ...
@@ -183,7 +168,7 @@ def test_the_database_is_the_groups() -> None:
     assert send.database == "reports"
 
 
-def test_a_subscription_is_no_function(jobs: Jobs) -> None:
+def test_a_subscription_is_no_function(jobs: JobGroup) -> None:
     # contract: J2
     @jobs.subscribe(GROUPED)
     def send(input: Mail) -> None:
@@ -325,8 +310,8 @@ def test_a_dead_letter_that_would_lose_or_repeat_rows_is_refused(
     [
         ({"workers": 0}, r"workers is 0, outside 1\.\.256"),
         ({"workers": 257}, "workers is 257"),
-        ({"batch": 0}, r"batch is 0, outside 1\.\.1,000"),
-        ({"batch": 1001}, "batch is 1001"),
+        ({"batch_size": 0}, r"batch_size is 0, outside 1\.\.1,000"),
+        ({"batch_size": 1001}, "batch_size is 1001"),
         ({"max_attempts": 101, "dead_letter": "a"}, r"max_attempts is 101, outside 1\.\.100"),
         ({"timeout": 0}, "timeout is 0 s"),
         ({"timeout": 86_401}, r"timeout is 86401 s, .*1 ms to 1 d"),
@@ -347,14 +332,14 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
     ("options", "words"),
     [
         ({"workers": True}, "workers is True, not an int"),
-        ({"batch": "5"}, "batch is '5', not an int"),
+        ({"batch_size": "5"}, "batch_size is '5', not an int"),
         ({"timeout": b"5"}, "timeout is of type .*, not a timedelta"),
         ({"backoff": [5]}, "backoff is of type list"),
         ({"transactional": None}, "transactional is None"),
         ({"fifo": 1}, "fifo is 1"),
         ({"database": 5}, "database is 5"),
         ({"worker": 5}, r"there is no option worker; did you mean workers\?"),
-        ({"schedule": "* * * * *"}, "there is no option schedule; the options are backoff, batch,"),
+        ({"schedule": "* * * * *"}, "there is no option schedule; the options are backoff, batch_size,"),
     ],
 )
 def test_a_wrong_kind_of_value_is_refused(options: dict[str, Any], words: str) -> None:
@@ -369,9 +354,9 @@ def test_fifo_needs_groups_and_goes_one_by_one() -> None:
         subscribed(PAYLOAD, fifo=True)
     with pytest.raises(DeclarationError, match=r"fifo=True runs one row of a group.*partition has nothing to order"):
         subscribed(QueueTable(MailJob, id="id", group="kind", partition="owner_id", payload="body"), fifo=True)
-    with pytest.raises(DeclarationError, match=r"fifo=True runs one row of a group.*batch=2 would take several"):
-        taking(list[Mail], GROUPED, fifo=True, batch=2)
-    assert taking(list[Mail], GROUPED, fifo=True, batch=1).fifo
+    with pytest.raises(DeclarationError, match=r"fifo=True runs one row of a group.*batch_size=2 would take several"):
+        taking(list[Mail], GROUPED, fifo=True, batch_size=2)
+    assert taking(list[Mail], GROUPED, fifo=True, batch_size=1).fifo
 
 
 def test_a_group_needs_its_role() -> None:
@@ -381,7 +366,7 @@ def test_a_group_needs_its_role() -> None:
 
 
 @pytest.mark.parametrize("wrong", [MailJob, MailJob.__table__, None, "mail"])
-def test_only_a_described_table_is_subscribed_to(jobs: Jobs, wrong: Any) -> None:
+def test_only_a_described_table_is_subscribed_to(jobs: JobGroup, wrong: Any) -> None:
     # contract: Q1 Z1
     with pytest.raises(DeclarationTypeError, match=r"subscribe \(.*:\d+\): .* isn't a QueueTable; describe"):
         jobs.subscribe(wrong)
@@ -390,7 +375,7 @@ def test_only_a_described_table_is_subscribed_to(jobs: Jobs, wrong: Any) -> None
 # --- handlers (J3, Q4) ---------------------------------------------------------------------------------------
 
 
-def test_a_handler_takes_input_and_context_in_either_order(jobs: Jobs) -> None:
+def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> None:
     # contract: J3 Q4
     @jobs.subscribe(GROUPED, group="a")
     def one(input: Mail, ctx: Context) -> None: ...
@@ -404,10 +389,10 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: Jobs) -> None:
     @jobs.subscribe(GROUPED, group="d")
     def nothing() -> None: ...
 
-    @jobs.subscribe(GROUPED, group="e", batch=2)
+    @jobs.subscribe(GROUPED, group="e", batch_size=2)
     async def many(input: list[Mail], ctx: Context) -> list[Ack | Retry | None]: ...
 
-    @jobs.subscribe(GROUPED, group="f", batch=2)
+    @jobs.subscribe(GROUPED, group="f", batch_size=2)
     def many_at_once(ctx: Context, input: list[Annotated[Mail, "annotated"]]) -> list[Drop] | Retry | None: ...
 
     assert [each.arguments("input", "context") for each in jobs.subscriptions] == [
@@ -425,25 +410,29 @@ def refused(text: str, table: QueueTable = PAYLOAD, **options: Any) -> str:
     names |= {"Any": Any, "Sequence": Sequence, "Mapping": Mapping, "UUID": UUID}
     exec(text, names)
     with pytest.raises(DeclarationError) as caught:
-        Jobs().subscribe(table, **options)(names["handler"])
+        JobGroup().subscribe(table, **options)(names["handler"])
     return str(caught.value)
 
 
 @pytest.mark.parametrize(
     ("text", "options", "words"),
     [
-        ("def handler(input: list[Mail]): ...", {}, "'input' is a list, but without batch=.*; write batch=16"),
-        ("def handler(input: list): ...", {}, "'input' is a list, but without batch="),
+        (
+            "def handler(input: list[Mail]): ...",
+            {},
+            "'input' is a list, but without batch_size=.*; write batch_size=16",
+        ),
+        ("def handler(input: list): ...", {}, "'input' is a list, but without batch_size="),
         (
             "def handler(input: Mail): ...",
-            {"batch": 5},
-            "'input' is Mail, but with batch=.*; annotate it.*list[Mail]",
+            {"batch_size": 5},
+            "'input' is Mail, but with batch_size=.*; annotate it.*list[Mail]",
         ),
-        ("def handler(input: list): ...", {"batch": 5}, "'input' is list, but with batch="),
-        ("def handler(input: Sequence[Mail]): ...", {"batch": 5}, "but with batch= the handler takes a list"),
+        ("def handler(input: list): ...", {"batch_size": 5}, "'input' is list, but with batch_size="),
+        ("def handler(input: Sequence[Mail]): ...", {"batch_size": 5}, "but with batch_size= the handler takes a list"),
         ("def handler(input: Mail) -> list[Ack]: ...", {}, "the return annotation has list[rowlock.*Ack] in it"),
-        ("def handler(input: list[Mail]) -> list[int]: ...", {"batch": 5}, "the return annotation has int in it"),
-        ("def handler(input: list[Mail]) -> int: ...", {"batch": 5}, "has int in it.*or a list with one for each"),
+        ("def handler(input: list[Mail]) -> list[int]: ...", {"batch_size": 5}, "the return annotation has int in it"),
+        ("def handler(input: list[Mail]) -> int: ...", {"batch_size": 5}, "has int in it.*or a list with one for each"),
         ("def handler(input: Mail, other: Mail): ...", {}, "are 2 inputs"),
         ("def handler(input): ...", {}, "has no annotation"),
         ("def handler(input: MailJob): ...", {}, "is the mapped class MailJob, .*column 'body' of 'mail'; annotate"),
@@ -584,7 +573,7 @@ def test_a_row_is_of_the_class_that_its_table_says(engine: sa.Engine) -> None:
         assert (trip.goal, trip.loud) == ("home", "TRIP")
 
 
-def test_a_model_may_name_classes_that_are_not_there_yet(jobs: Jobs) -> None:
+def test_a_model_may_name_classes_that_are_not_there_yet(jobs: JobGroup) -> None:
     # contract: Q1 Q4
     class Early(DeclarativeBase):
         pass
@@ -608,14 +597,14 @@ def test_a_model_may_name_classes_that_are_not_there_yet(jobs: Jobs) -> None:
 # --- applications (J11, Q3) ----------------------------------------------------------------------------------
 
 
-def test_an_application_gets_the_subscriptions_of_before_and_after(jobs: Jobs) -> None:
+def test_an_application_gets_the_subscriptions_of_before_and_after(jobs: JobGroup) -> None:
     # contract: J11
     @jobs.subscribe(GROUPED, group="a")
     def first(input: Mail) -> None: ...
 
     host = Host()
-    jobs.include_in(host)
-    jobs.include_in(host)
+    jobs._include_in(host)
+    jobs._include_in(host)
 
     @jobs.subscribe(GROUPED, group="b")
     def second(input: Mail) -> None: ...
@@ -623,7 +612,7 @@ def test_an_application_gets_the_subscriptions_of_before_and_after(jobs: Jobs) -
     assert host.subscriptions == jobs.subscriptions == [first, second]
 
 
-def test_a_table_and_group_is_subscribed_to_once(jobs: Jobs) -> None:
+def test_a_table_and_group_is_subscribed_to_once(jobs: JobGroup) -> None:
     # contract: Q3
     jobs.subscribe(GROUPED, group="a")(idle)
     jobs.subscribe(GROUPED, group="b")(idle)
@@ -638,19 +627,19 @@ def test_a_table_and_group_is_subscribed_to_once(jobs: Jobs) -> None:
 def idle() -> None: ...
 
 
-def test_one_without_a_group_takes_all_over_groups_of_jobs(jobs: Jobs) -> None:
+def test_one_without_a_group_takes_all_over_groups_of_jobs(jobs: JobGroup) -> None:
     # contract: Q3
     host = Host()
-    jobs.include_in(host)
+    jobs._include_in(host)
     everything = jobs.subscribe(GROUPED)(idle)
     refuse_twice(everything, host.subscriptions)
-    other = Jobs()
+    other = JobGroup()
     other.subscribe(GROUPED, group="a")(idle)
     with pytest.raises(DeclarationError, match="takes the same rows as 'mail'"):
-        other.include_in(host)
+        other._include_in(host)
     assert other.app is None
-    late = Jobs()
-    late.include_in(host)
+    late = JobGroup()
+    late._include_in(host)
     with pytest.raises(DeclarationError, match="takes the same rows as 'mail'"):
         late.subscribe(GROUPED, group="a")(idle)
     assert late.subscriptions == []

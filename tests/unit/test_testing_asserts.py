@@ -10,7 +10,8 @@ import msgspec
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, CorruptPayload
+from rowlock import App
+from rowlock.errors import CorruptPayload
 from rowlock.testing import KitTypeError, KitValueError, TestApp
 
 app = App("sqlite:////nowhere/at/all.db")
@@ -132,13 +133,13 @@ def test_a_miss_shows_what_comes_near(t: TestApp) -> None:
         t.assert_enqueued(notify, where={"article": 2, "channel": "mail"}, state="pending")
     assert str(failure.value) == says(
         """
-        expected at least one record of job 'notify' with article=2, channel='mail', state 'pending', but found none
+        expected at least one job named 'notify' with article=2, channel='mail', state 'pending', but found none
           closest:
             #2 pending, due in 0:01:30, queue 'default': Notify(article=2, channel='web')
               channel is 'web', not 'mail'
             #1 succeeded, queue 'default', key 'k': Notify(article=1, channel='mail')
               state is 'succeeded', not 'pending'; article is 1, not 2
-          records of other jobs: charge (2)
+          other jobs: charge (2)
         """
     )
 
@@ -152,13 +153,13 @@ def test_a_wrong_count_shows_what_matches(t: TestApp) -> None:
         t.assert_enqueued(charge, count=2)
     assert str(failure.value) == says(
         """
-        expected 2 records of job 'charge', but found 1
+        expected 2 jobs named 'charge', but found 1
           found:
             #2 dead, failed, queue 'default': None
-          records of other jobs: notify (1)
+          other jobs: notify (1)
         """
     )
-    with pytest.raises(AssertionError, match="expected 0 records of job 'charge', but found 1"):
+    with pytest.raises(AssertionError, match="expected 0 jobs named 'charge', but found 1"):
         t.assert_enqueued(charge, count=0)
 
 
@@ -168,8 +169,8 @@ def test_nothing_at_all_is_said_too(t: TestApp) -> None:
         t.assert_enqueued(charge)
     assert str(failure.value) == says(
         """
-        expected at least one record of job 'charge', but found none
-          records of other jobs: none
+        expected at least one job named 'charge', but found none
+          other jobs: none
         """
     )
 
@@ -182,7 +183,7 @@ def test_a_refutation_shows_what_is_there(t: TestApp) -> None:
         t.refute_enqueued(notify, where={"article": 2})
     assert str(failure.value) == says(
         """
-        expected no record of job 'notify' with article=2, but found 1:
+        expected no job named 'notify' with article=2, but found 1:
             #2 pending, due now, queue 'default': Notify(article=2, channel='web')
         """
     )
@@ -204,7 +205,7 @@ def test_a_payload_that_can_not_be_read_is_a_miss(t: TestApp) -> None:
     [found] = t.assert_enqueued(notify)
     with pytest.raises(CorruptPayload):
         _ = found.input
-    with pytest.raises(AssertionError, match=r"its input can't be read \(CorruptPayload\)"):
+    with pytest.raises(AssertionError, match=r"its arguments can't be read \(CorruptPayload\)"):
         t.assert_enqueued(notify, where={"article": 1})
     with t.engine().begin() as connection:
         connection.execute(sa.text("UPDATE rowlock_job SET fingerprint = 'another'"))

@@ -14,8 +14,8 @@ import sqlalchemy as sa
 from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from rowlock import App, Context, DirectCall, Job, MissingDriver, State
-from rowlock.errors import WrongDatabase
+from rowlock import App, Context, Job, State
+from rowlock.errors import DirectCall, MissingDriver, WrongDatabase
 from rowlock.testing import KitError, TestApp
 
 
@@ -145,7 +145,7 @@ def test_outside_of_its_block_a_case_is_closed(app: App) -> None:
     # contract: X1, Z1
     job = chain(app)
     t = TestApp(app)
-    for use in (t.drain, lambda: t.enqueued(job), t.engine, lambda: t.records):
+    for use in (t.drain, lambda: t.enqueued(job), t.engine, lambda: t.jobs):
         with pytest.raises(KitError, match="with TestApp"):
             use()
     with t, pytest.raises(KitError, match="open already"):

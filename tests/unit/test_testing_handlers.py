@@ -7,7 +7,7 @@ from uuid import UUID
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context, Jobs, QueueTable, StopReason
+from rowlock import App, Context, JobGroup, QueueTable, StopReason
 from rowlock.testing import KitValueError, context, fault
 from rowlock.worker import fault_points
 
@@ -50,7 +50,7 @@ def test_a_context_of_a_subscription_has_what_it_says() -> None:
     table = sa.Table(
         "mails", sa.MetaData(), sa.Column("id", sa.Uuid, primary_key=True), sa.Column("attempt", sa.Integer)
     )
-    queue, jobs = QueueTable(table, id="id", attempt="attempt"), Jobs()
+    queue, jobs = QueueTable(table, id="id", attempt="attempt"), JobGroup()
 
     @jobs.subscribe(queue, timeout=90, max_attempts=5, dead_letter="dead_mails")
     def send(row: dict[str, Any], ctx: Context) -> None:
@@ -68,7 +68,7 @@ def test_a_row_without_a_cap_may_be_at_any_attempt() -> None:
     # contract: R7, Q6
     table = sa.Table("mails", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
 
-    @Jobs().subscribe(QueueTable(table, id="id"))
+    @JobGroup().subscribe(QueueTable(table, id="id"))
     def send(row: dict[str, Any]) -> None: ...
 
     assert context(send, attempt=1_000).attempt == 1_000

@@ -9,7 +9,7 @@ from sqlalchemy.engine import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from rowlock import AdvisoryLock, App, Context, Jobs, Lease, QueueTable, Retry, RowLock
+from rowlock import AdvisoryLock, App, Context, JobGroup, Lease, QueueTable, Retry, RowLock
 
 
 @dataclass(frozen=True)
@@ -22,7 +22,7 @@ class Other:
     article: int
 
 
-jobs = Jobs()
+jobs = JobGroup()
 app = App()
 
 
@@ -112,15 +112,15 @@ print(publish.enqueue(Publish(1)).identity)  # error
 
 # --- operations --------------------------------------------------------------------------------------------
 
-app.records.replay("42")  # error
-app.records.replay(state="dead", older="1d")  # error
-app.records.purge(queue=1)  # error
+app.jobs.replay("42")  # error
+app.jobs.replay(state="dead", older="1d")  # error
+app.jobs.purge(queue=1)  # error
 app.queues.pause()  # error
 
 
 async def operates(session: Session) -> None:
-    await app.records.areplay(42, connection=session)  # error
-    app.records.areplay(42)  # error
+    await app.jobs.areplay(42, connection=session)  # error
+    app.jobs.areplay(42)  # error
     await app.queues.apause("billing", connection=session)  # error
 
 
@@ -142,7 +142,7 @@ AdvisoryLock()  # error
 jobs.subscribe(plain)  # error
 jobs.subscribe(mails, worker=4)  # error
 jobs.subscribe(mails, workers="4")  # error
-jobs.subscribe(mails, batch="16")  # error
+jobs.subscribe(mails, batch_size="16")  # error
 jobs.subscribe(mails, on_decode_error="delete")  # error
 jobs.subscribe(mails, max_attempts=5, dead_letter=5.5)  # error
 jobs.subscribe(mails, schedule="* * * * *")  # error
@@ -170,15 +170,15 @@ def takes_two(input: Publish, other: Other) -> None: ...
 def takes_keywords(*, input: Publish) -> None: ...
 
 
-@jobs.subscribe(mails, batch=16)  # error
+@jobs.subscribe(mails, batch_size=16)  # error
 def takes_one_of_many(input: Publish) -> None: ...
 
 
-@jobs.subscribe(mails, batch=16)  # error
+@jobs.subscribe(mails, batch_size=16)  # error
 async def answers_numbers(input: list[Publish]) -> list[int]: ...
 
 
-@jobs.subscribe(mails, batch=16)
+@jobs.subscribe(mails, batch_size=16)
 def takes_many(input: list[Publish], ctx: Context) -> None: ...
 
 

@@ -16,36 +16,38 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scop
 
 from rowlock import (
     Ack,
-    Action,
     AdvisoryLock,
     App,
-    AuditEntry,
-    AuditPage,
     Backoff,
     BatchEnded,
-    BatchStatus,
     Context,
     Cron,
     Dead,
-    Done,
     Drop,
     Enqueued,
-    EnqueueOptions,
     Event,
     Id,
     Job,
-    Jobs,
+    JobGroup,
+    JobRecord,
     Lease,
+    QueueTable,
+    Retry,
+    RowLock,
+    Snooze,
+    State,
+)
+from rowlock.types import (
+    Action,
+    AuditEntry,
+    AuditPage,
+    BatchStatus,
+    BulkResult,
+    EnqueueOptions,
     Page,
     Progress,
     QueueInfo,
-    QueueTable,
-    Record,
-    Retry,
-    RowLock,
     ScheduleInfo,
-    Snooze,
-    State,
     Subscription,
 )
 
@@ -73,7 +75,7 @@ class Notify(TypedDict):
     user: int
 
 
-jobs = Jobs(database="default")
+jobs = JobGroup(database="default")
 
 
 @jobs.job(max_attempts=5, timeout=30, name="news.publish", aliases=("publish",), backoff=Backoff(base=1, cap=300))
@@ -218,27 +220,27 @@ def report(exc: BaseException, ctx: Context) -> None: ...
 
 async def cancels(session: Session, asession: AsyncSession) -> None:
     """One answers the state that it left, many how many they were."""
-    assert_type(app.records.cancel(1, by="ann", connection=session), State)
-    assert_type(app.records.cancel(job="publish", older_than=timedelta(days=1), limit=5, dry_run=True), Done)
-    assert_type(await app.records.acancel(1, connection=asession), State)
-    assert_type(await app.records.acancel(state="pending"), Done)
+    assert_type(app.jobs.cancel(1, by="ann", connection=session), State)
+    assert_type(app.jobs.cancel(job="publish", older_than=timedelta(days=1), limit=5, dry_run=True), BulkResult)
+    assert_type(await app.jobs.acancel(1, connection=asession), State)
+    assert_type(await app.jobs.acancel(state="pending"), BulkResult)
 
 
 async def runs() -> None:
     app.migrate()
     app.queue("billing", workers=2)
     async with app.worker():
-        assert_type(app.records.get(1), Record)
-        assert_type(app.records.list(state="dead", limit=10), Page)
+        assert_type(app.jobs.get(1), JobRecord)
+        assert_type(app.jobs.list(state="dead", limit=10), Page)
     with app.worker_thread():
         app.stop()
 
 
 def operates(session: Session) -> None:
-    assert_type(app.records.replay(42, connection=session), Done)
-    assert_type(app.records.replay(state="dead", older_than="1d", limit=10, dry_run=True, by="ann"), Done)
-    assert_type(app.records.purge(state=State.BLOCKED, older_than=timedelta(days=90)), Done)
-    assert_type(app.records.counts()[0].estimated, bool)
+    assert_type(app.jobs.replay(42, connection=session), BulkResult)
+    assert_type(app.jobs.replay(state="dead", older_than="1d", limit=10, dry_run=True, by="ann"), BulkResult)
+    assert_type(app.jobs.purge(state=State.BLOCKED, older_than=timedelta(days=90)), BulkResult)
+    assert_type(app.jobs.counts()[0].estimated, bool)
     assert_type(app.queues.pause("billing", connection=session), bool)
     assert_type(app.queues.list()[0], QueueInfo)
     assert_type(app.audit.list(action="purge", limit=5).items[0], AuditEntry)
@@ -246,8 +248,8 @@ def operates(session: Session) -> None:
 
 
 async def operates_async(session: AsyncSession) -> None:
-    assert_type(await app.records.areplay(42, connection=session), Done)
-    assert_type(await app.records.apurge(key="k", by="ann"), Done)
+    assert_type(await app.jobs.areplay(42, connection=session), BulkResult)
+    assert_type(await app.jobs.apurge(key="k", by="ann"), BulkResult)
     assert_type(await app.queues.aresume("billing", connection=session), bool)
     assert_type(await app.audit.alist(), AuditPage)
 
@@ -265,12 +267,12 @@ async def summary(order: int) -> Publish | Retry | None: ...
 async def results(done: Enqueued) -> None:
     """What a handler returns comes back with its type, without the outcomes."""
     assert_type(measure.result(done.id), list[int])
-    assert_type(await measure.wait(done.id, timeout=60), list[int])
+    assert_type(await measure.await_result(done.id, timeout=60), list[int])
     assert_type(summary.result(done.id), Publish | None)
-    assert_type(await summary.wait(done.id, timeout=timedelta(minutes=1)), Publish | None)
-    assert_type(await tick.wait(done.id, timeout=1), None)
+    assert_type(await summary.await_result(done.id, timeout=timedelta(minutes=1)), Publish | None)
+    assert_type(await tick.await_result(done.id, timeout=1), None)
     assert_type(render.result(done.id), None)
-    assert_type(app.records.get(done.id).progress, Progress | None)
+    assert_type(app.jobs.get(done.id).progress, Progress | None)
 
 
 @jobs.job(max_attempts=3, timeout=30, schedule="0 * * * *", catch_up="latest", overlap="skip")
@@ -278,7 +280,7 @@ def hourly() -> None: ...
 
 
 @jobs.job(
-    max_attempts=3, timeout=30, schedule=Cron("30 4 * * 1-5", zone="Europe/Berlin"), catch_up_max=timedelta(days=1)
+    max_attempts=3, timeout=30, schedule=Cron("30 4 * * 1-5", timezone="Europe/Berlin"), catch_up_max=timedelta(days=1)
 )
 async def nightly(ctx: Context) -> None:
     assert_type(ctx.run_at, datetime)
@@ -326,15 +328,15 @@ def notes(ctx: Context, input: Notify) -> None: ...
 def texts(input: str) -> Ack | Drop: ...
 
 
-@jobs.subscribe(mails, group="many", batch=16)
+@jobs.subscribe(mails, group="many", batch_size=16)
 async def many(messages: list[Render], ctx: Context) -> list[Ack | Retry | Drop]: ...
 
 
-@jobs.subscribe(mails, group="more", batch=16)
+@jobs.subscribe(mails, group="more", batch_size=16)
 def more(ctx: Context, messages: list[bytes]) -> list[Retry | None] | Dead | None: ...
 
 
-@jobs.subscribe(mails, group="quiet", batch=16)
+@jobs.subscribe(mails, group="quiet", batch_size=16)
 def quiet(messages: list[Render]) -> None: ...
 
 
@@ -346,7 +348,7 @@ async def mail_row(row: MailJob) -> None: ...
 def any_row(row: Mapping[str, Any], ctx: Context) -> None: ...
 
 
-@jobs.subscribe(accounts, batch=5)
+@jobs.subscribe(accounts, batch_size=5)
 async def some_rows(rows: list[dict[str, Any]]) -> Snooze | None: ...
 
 
@@ -359,7 +361,7 @@ async def alarm() -> NoReturn:
     raise Retry(5)
 
 
-async def subscriptions(ctx: Context, listed: Jobs) -> None:
+async def subscriptions(ctx: Context, listed: JobGroup) -> None:
     """The plain functions keep their types, and the names of their parameters."""
     assert_type(await welcome.handler(input=Publish(1), ctx=ctx), Retry | None)
     assert_type(await many.handler([Render(page=1)], ctx), list[Ack | Retry | Drop])

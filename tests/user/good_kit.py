@@ -10,8 +10,8 @@ import pytest
 from sqlalchemy import Column, Connection, Engine, MetaData, String, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from rowlock import App, Context, QueueTable, Record, State, StopReason
-from rowlock.testing import EnqueuedRecord, TestApp, assert_idempotent, context, fault
+from rowlock import App, Context, JobRecord, QueueTable, State, StopReason
+from rowlock.testing import EnqueuedJob, TestApp, assert_idempotent, context, fault
 
 app = App("sqlite:///news.db")
 
@@ -41,11 +41,11 @@ def test_publishes(rowlock_test: TestApp) -> None:
     assert_type(rowlock_test.advance(60), datetime)
     rowlock_test.drain(limit=10)
     found = rowlock_test.assert_enqueued(publish, where={"article": 1}, count=1, key="k", queue="q", state="dead")
-    assert_type(found, list[EnqueuedRecord])
+    assert_type(found, list[EnqueuedJob])
     assert_type(rowlock_test.enqueued(publish)[0].arguments, dict[str, Any])
     rowlock_test.refute_enqueued(cleanup, state=State.DEAD)
     for record, exception in rowlock_test.failures:
-        assert_type(record, Record)
+        assert_type(record, JobRecord)
         assert_type(exception, BaseException)
     assert_type(rowlock_test.now, datetime)
     with rowlock_test.worker(timeout=5):
@@ -53,7 +53,7 @@ def test_publishes(rowlock_test: TestApp) -> None:
     assert_idempotent(publish, Publish(1), lambda: [1])
     assert_idempotent(cleanup, None, list)
     assert_type(rowlock_test.engine(), Engine)
-    rowlock_test.records.list(state="dead")
+    rowlock_test.jobs.list(state="dead")
 
 
 @pytest.mark.rowlock("postgresql")

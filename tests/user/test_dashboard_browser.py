@@ -60,7 +60,7 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
     page.on("dialog", lambda dialog: wrong.append(dialog.message) or dialog.dismiss())
 
     with shop.worker_thread(), served(shop.dashboard()) as url:
-        wait_until(lambda: len(shop.records.list(state="dead").items) == 3)
+        wait_until(lambda: len(shop.jobs.list(state="dead").items) == 3)
         page.goto(url)
         page.get_by_label("Your name").fill("ann")
         page.get_by_label("Password").fill("not the password")
@@ -70,7 +70,7 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         page.get_by_label("Your name").fill("ann")
         page.get_by_label("Password").fill(PASSWORD)
         page.get_by_role("button", name="Log in").click()
-        assert page.get_by_role("heading", level=1).inner_text() == "3 records failed for good"
+        assert page.get_by_role("heading", level=1).inner_text() == "3 jobs are dead or blocked"
 
         # One of them: read its error, look at its input, run it again, and see it succeed without a reload.
         page.get_by_role("link", name="Jobs").click()
@@ -83,18 +83,18 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         assert HOSTILE in page.locator("pre.stored").inner_text()
         bank[0] = "open"
         page.get_by_role("button", name="Replay").click()
-        assert page.get_by_role("status").inner_text() == "1 record will run again."
+        assert page.get_by_role("status").inner_text() == "1 job replayed."
         page.get_by_text("It succeeded at").wait_for(timeout=15_000)
-        assert shop.records.get(first).state == "succeeded"
+        assert shop.jobs.get(first).state == "succeeded"
 
         # The others: chosen on their page, counted, then run.
         page.get_by_role("link", name="Jobs").click()
-        page.get_by_role("link", name=re.compile("Failed")).click()
+        page.get_by_role("link", name=re.compile("Dead")).click()
         page.get_by_label("Choose all on this page").check()
         page.get_by_role("button", name="Replay…").click()
-        assert page.get_by_role("heading", level=1).inner_text() == "Replay 2 records?"
-        page.get_by_role("button", name="Replay 2 records").click()
-        wait_until(lambda: not shop.records.list(state="dead").items)
+        assert page.get_by_role("heading", level=1).inner_text() == "Replay 2 jobs?"
+        page.get_by_role("button", name="Replay 2 jobs").click()
+        wait_until(lambda: not shop.jobs.list(state="dead").items)
 
         page.get_by_role("link", name="Queues").click()
         page.get_by_role("button", name="Pause").click()

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 import rowlock
-from rowlock import App, Context, Jobs
+from rowlock import App, Context, JobGroup
 
 pytestmark = pytest.mark.rest
 
@@ -113,7 +113,7 @@ def test_what_is_wrong_is_a_type_error_before_a_write_too(line: str, tmp_path: P
     class Other:
         article: int
 
-    jobs, app = Jobs(), App(f"sqlite:///{tmp_path}/bad.db")
+    jobs, app = JobGroup(), App(f"sqlite:///{tmp_path}/bad.db")
 
     @jobs.job(max_attempts=5, timeout=30)
     def publish(input: Publish, ctx: Context) -> None: ...
@@ -136,11 +136,11 @@ def test_what_is_wrong_is_a_type_error_before_a_write_too(line: str, tmp_path: P
     app.include(jobs)
     app.migrate()
     try:
-        with pytest.raises((TypeError, rowlock.DeclarationError)):
+        with pytest.raises((TypeError, rowlock.errors.DeclarationError)):
             eval(line, names)
         if ".enqueue" in line:
             with pytest.raises(TypeError):
                 asyncio.run(eval(line.replace(".enqueue", ".aenqueue"), names))
-        assert app.records.list().items == []
+        assert app.jobs.list().items == []
     finally:
         app.close()

@@ -30,5 +30,5 @@ def show_export(id):
     export = db.get_or_404(Export, id)
     if export.text is not None:
         return {"state": "succeeded", "text": export.text}
-    job = jobs.records.get(export.job_id)
+    job = jobs.jobs.get(export.job_id)
     return {"state": job.state, "done": job.progress.done if job.progress else 0}

@@ -1,1 +1,1 @@
-"""What operators ask for: records, queues, schedules, retention and the audit."""
+"""What operators ask for: jobs, queues, schedules, retention and the audit."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.admin.filters import checked_after, checked_by, checked_limit
 from rowlock.databases import pick
-from rowlock.errors import FilterError
+from rowlock.errors import ArgumentError
 from rowlock.model.validation import shown
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
@@ -15,7 +15,7 @@ from rowlock.worker.application import Program
 class Audit:
     """What operators did in the last 90 days: when, what, how many, and by whom if that was given.
 
-    `database` is as in `app.records`. If there is a database named `telemetry`, it has the entries of all databases.
+    `database` is as in `app.jobs`. If there is a database named `telemetry`, it has the entries of all databases.
     """
 
     def __init__(self, program: Program) -> None:
@@ -68,5 +68,5 @@ class Audit:
 
 def _checked_action(action: Action | str | None) -> str | None:
     if action is not None and action not in tuple(Action):
-        raise FilterError(f"action is {shown(action)}; the actions are {', '.join(Action)}")
+        raise ArgumentError(f"action is {shown(action)}; the actions are {', '.join(Action)}")
     return None if action is None else Action(action).value

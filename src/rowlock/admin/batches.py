@@ -16,7 +16,7 @@ class Batches:
         self._program = program
 
     def get(self, id: int, *, database: str | None = None) -> BatchStatus:
-        """Return one batch, with the number of its records in each state.
+        """Return one batch, with the number of its jobs in each state.
 
         Args:
             id: The batch's id.

@@ -1,4 +1,4 @@
-"""Find what a deploy has left stuck: pending records that no program knows, and schedules that have changed."""
+"""Find what a deploy has left stuck: pending jobs that no program knows, and schedules that have changed."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from datetime import timedelta
 from typing import TypedDict
 
-from rowlock.errors import FilterError, FilterTypeError
+from rowlock.errors import ArgumentError, ArgumentTypeError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.settlement import State
 from rowlock.model.validation import QUEUE_BYTES, Refusals, check_int, check_span, check_text, shown
@@ -14,11 +14,11 @@ from rowlock.store.admin.records import MAX_ID, Filter
 
 LIMIT_MAX = 1_000
 BY_BYTES = 255
-_REFUSE = Refusals(FilterError, FilterTypeError)
+_REFUSE = Refusals(ArgumentError, ArgumentTypeError)
 
 
-class RecordFilter(TypedDict, total=False):
-    """Filters that choose records. Every given filter must match."""
+class JobFilter(TypedDict, total=False):
+    """Filters that choose jobs. Every given filter must match."""
 
     state: State | str | None
     job: str | None
@@ -28,7 +28,7 @@ class RecordFilter(TypedDict, total=False):
     error: str | None
     """The class of the last exception, as `error_class` has it, for example "httpx.ConnectError"."""
     older_than: Duration | None
-    """The least age since the record's creation: a timedelta, seconds, or a text such as "12h" or "1d"."""
+    """The least age since the job's creation: a timedelta, seconds, or a text such as "12h" or "1d"."""
 
 
 class ActionOptions(TypedDict, total=False):
@@ -40,13 +40,13 @@ class ActionOptions(TypedDict, total=False):
     """The name of the database. It can be left out if there is only one, and for the one named "default"."""
 
 
-class ChangeOptions(RecordFilter, ActionOptions, total=False):
-    """The options of all changes of records."""
+class ChangeOptions(JobFilter, ActionOptions, total=False):
+    """The options of all changes of jobs."""
 
     ids: Collection[int] | None
     """Change only jobs with these ids. Pass the `ids` of a dry run to change nothing that it didn't count."""
     limit: int | None
-    """The most records to change, the oldest first. The default is all."""
+    """The most jobs to change, the oldest first. The default is all."""
     dry_run: bool
     """Change nothing, and return what would be changed."""
 
@@ -61,15 +61,15 @@ def checked_filter(
     error: str | None = None,
     older_than: Duration | None = None,
 ) -> Filter:
-    """Check the filters. Raises FilterError."""
+    """Check the filters. Raises ArgumentError."""
     texts = {"state": state, "job": job, "queue": queue, "category": category, "key": key, "error": error}
     for name, value in texts.items():
         if value is not None and not isinstance(value, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise FilterTypeError(f"{name} is {shown(value)}, not a str; give the text to look for")
+            raise ArgumentTypeError(f"{name} is {shown(value)}, not a str; give the text to look for")
         if value is not None and ("\0" in value or not _is_utf8(value)):  # some drivers would raise their own error
-            raise FilterError(f"{name} is {shown(value)}, with a NUL or a lone surrogate in it; no record has one")
+            raise ArgumentError(f"{name} is {shown(value)}, with a NUL or a lone surrogate in it; no job has one")
     if state is not None and state not in tuple(State):
-        raise FilterError(f"state is {shown(state)}; the states are {', '.join(State)}")
+        raise ArgumentError(f"state is {shown(state)}; the states are {', '.join(State)}")
     age = None if older_than is None else _age(older_than)
     return Filter(
         state=None if state is None else State(state), job=job, queue=queue, category=category, key=key, error=error,
@@ -95,9 +95,9 @@ def checked_after(after: int | None) -> int | None:
 
 
 def checked_id(id: int) -> int:
-    """Check a record's id."""
+    """Check a job's id."""
     if type(id) is not int:
-        raise FilterTypeError(f"id is {shown(id)}, not an int; give the id that the enqueue returned")
+        raise ArgumentTypeError(f"id is {shown(id)}, not an int; give the id that the enqueue returned")
     return id
 
 
@@ -106,17 +106,17 @@ def checked_ids(ids: Collection[int] | None) -> tuple[int, ...] | None:
     if ids is None:
         return None
     if not isinstance(ids, Collection):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise FilterTypeError(f"ids is {shown(ids)}; give a list of job ids")
+        raise ArgumentTypeError(f"ids is {shown(ids)}; give a list of job ids")
     return tuple(sorted({check_int(id, what="an id", low=0, high=MAX_ID, refuse=_REFUSE) for id in ids}))
 
 
 def checked_limit(limit: int) -> int:
-    """Check how many records a page has."""
+    """Check how many jobs a page has."""
     return check_int(limit, what="limit", low=1, high=LIMIT_MAX, refuse=_REFUSE)
 
 
 def checked_most(limit: int | None) -> int | None:
-    """Check the most records to change. None means all."""
+    """Check the most jobs to change. None means all."""
     return None if limit is None else check_int(limit, what="limit", low=1, high=MAX_ID, refuse=_REFUSE)
 
 

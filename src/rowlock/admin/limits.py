@@ -8,8 +8,8 @@ from typing import Unpack
 from rowlock.admin.filters import ActionOptions, checked_by, checked_number
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
-from rowlock.errors import FilterError
-from rowlock.model.limits import AT_ONCE_MAX, RATE_MAX
+from rowlock.errors import ArgumentError
+from rowlock.model.limits import CONCURRENCY_MAX, RATE_MAX
 from rowlock.store.admin import limits
 from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.database import Database
@@ -17,7 +17,7 @@ from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import Program
 
-_DECLARED = {"set_at_once": None, "set_rate": None}
+_DECLARED = {"set_concurrency": None, "set_rate": None}
 
 
 class Limits:
@@ -39,10 +39,10 @@ class Limits:
         return await pick(self._program.databases, database).aread(in_snapshot(limits.list_))
 
     def set(
-        self, name: str, *, at_once: int | None = None, rate: int | None = None, connection: Sync | None = None,
+        self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Sync | None = None,
         **options: Unpack[ActionOptions],
     ) -> None:  # fmt: skip
-        """Change how many records of a limit can be in work at once, or start in its window. 0 lets none start.
+        """Change how many jobs of a limit can be in work at once, or start in its window. 0 lets none start.
 
         This counts for all workers from their next claim on, and outlives deploys, until `reset`.
 
@@ -57,14 +57,14 @@ class Limits:
             NotFound: No worker has declared this limit.
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        run(*self._set(name, at_once, rate, **options), connection, who="limits.set")
+        run(*self._set(name, concurrency, rate, **options), connection, who="limits.set")
 
     async def aset(
-        self, name: str, *, at_once: int | None = None, rate: int | None = None, connection: Async | None = None,
+        self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Async | None = None,
         **options: Unpack[ActionOptions],
     ) -> None:  # fmt: skip
         """`set` from a coroutine."""
-        await arun(*self._set(name, at_once, rate, **options), connection, who="limits.aset")
+        await arun(*self._set(name, concurrency, rate, **options), connection, who="limits.aset")
 
     def reset(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
         """Let the declared numbers of a limit count again.
@@ -84,16 +84,16 @@ class Limits:
         await arun(*self._change(name, _DECLARED, **options), connection, who="limits.areset")
 
     def _set(
-        self, name: str, at_once: int | None, rate: int | None, **options: Unpack[ActionOptions]
+        self, name: str, concurrency: int | None, rate: int | None, **options: Unpack[ActionOptions]
     ) -> tuple[Database, Operation[None]]:
-        given = {"at_once": (at_once, AT_ONCE_MAX), "rate": (rate, RATE_MAX)}
+        given = {"concurrency": (concurrency, CONCURRENCY_MAX), "rate": (rate, RATE_MAX)}
         numbers = {
             f"set_{what}": checked_number(number, what=what, high=high)
             for what, (number, high) in given.items()
             if number is not None
         }
         if not numbers:
-            raise FilterError(f"limit {name!r}: nothing to set; give at_once, rate or both")
+            raise ArgumentError(f"limit {name!r}: nothing to set; give concurrency, rate or both")
         return self._change(name, numbers, **options)
 
     def _change(

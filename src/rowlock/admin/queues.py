@@ -31,7 +31,7 @@ class QueueInfo:
     workers: int | None
     """How many attempts one process of this program runs at once. None if this program doesn't serve the queue."""
     counts: tuple[Count, ...]
-    """Its number of records in each state, as in `records.counts()`."""
+    """Its number of jobs in each state, as in `jobs.counts()`."""
     table: str | None = None
     """For a subscription, the name of its queue table. Rows of queue tables aren't counted. None for jobs."""
 
@@ -43,7 +43,7 @@ class Queues:
         self._program = program
 
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """Stop all workers from claiming records of a queue, until it is resumed. Attempts in work go on to their end.
+        """Stop all workers from claiming jobs of a queue, until it is resumed. Attempts in work go on to their end.
 
         Args:
             name: The queue's name. It can belong to another program.
@@ -83,7 +83,7 @@ class Queues:
         return await arun(*self._change(pause.resume, name, **options), connection, who="queues.aresume")
 
     def list(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[QueueInfo, ...]:
-        """Return the queues that this program serves, that have records or are paused, and its subscriptions.
+        """Return the queues that this program serves, that have jobs or are paused, and its subscriptions.
 
         Args:
             states: The states whose jobs are counted, by default all.
@@ -105,7 +105,7 @@ class Queues:
 
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
         program = self._program
-        jobs = {job.queue for job in program.jobs.values() if job.database == db.name and job.has_handler}
+        jobs = {job.queue for job in program.declared_jobs.values() if job.database == db.name and job.has_handler}
         consumed = {each.name for each in program.subscriptions}
         served = jobs | set(program.declared_queues) | (set(program.settings.job.queues) - consumed)
         paused = pause.paused(conn, db)

@@ -1,4 +1,4 @@
-"""What operators ask about records, and do to them: `app.records`."""
+"""What operators ask about jobs, and do to them: `app.jobs`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, Unpack, overload
 
 from rowlock.admin.filters import (
     ChangeOptions,
-    RecordFilter,
+    JobFilter,
     checked_after,
     checked_by,
     checked_filter,
@@ -19,17 +19,17 @@ from rowlock.admin.filters import (
 )
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
-from rowlock.errors import FilterError
+from rowlock.errors import ArgumentError
 from rowlock.model.settlement import State
 from rowlock.model.validation import shown
 from rowlock.store.admin import bulk, records
 from rowlock.store.admin.audit import Action
-from rowlock.store.admin.bulk import Done
+from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.cancel import cancel_all, cancel_one
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.admin.explain import Explanation, explain
 from rowlock.store.admin.failures import Failure, failures
-from rowlock.store.admin.records import Filter, Page, Record
+from rowlock.store.admin.records import Filter, JobRecord, Page
 from rowlock.store.admin.release import Known, Release
 from rowlock.store.admin.replay import Purge, Replay
 from rowlock.store.database import Database
@@ -43,7 +43,7 @@ from rowlock.worker.application import Program
 from rowlock.worker.registry import KnownPairs
 
 
-class Records:
+class StoredJobs:
     """The stored jobs of an application: `app.jobs`.
 
     `replay`, `purge`, `release` and `cancel` take one job by its `id`, or all that match every given filter, oldest
@@ -53,8 +53,8 @@ class Records:
     def __init__(self, program: Program) -> None:
         self._program = program
 
-    def get(self, id: int, *, database: str | None = None) -> Record:
-        """Return one record, without its payload.
+    def get(self, id: int, *, database: str | None = None) -> JobRecord:
+        """Return one job, without its payload.
 
         Args:
             id: The job's id, as in `Enqueued`.
@@ -65,12 +65,12 @@ class Records:
         """
         return self._database(database).run(in_snapshot(records.get), checked_id(id))
 
-    async def aget(self, id: int, *, database: str | None = None) -> Record:
+    async def aget(self, id: int, *, database: str | None = None) -> JobRecord:
         """`get` from a coroutine."""
         return await self._database(database).aread(in_snapshot(records.get), checked_id(id))
 
     def payload(self, id: int, *, database: str | None = None) -> bytes:
-        """Return one record's payload as it is stored. It may contain secrets.
+        """Return one job's payload as it is stored. It may contain secrets.
 
         Args:
             id: The job's id, as in `Enqueued`.
@@ -86,7 +86,7 @@ class Records:
         return await self._database(database).aread(records.payload, checked_id(id))
 
     def result(self, id: int, *, database: str | None = None) -> bytes | None:
-        """Return one record's result as it is stored, None if there is none. It may contain secrets.
+        """Return one job's result as it is stored, None if there is none. It may contain secrets.
 
         `job.result(id)` returns it with its type.
 
@@ -104,9 +104,9 @@ class Records:
         return await self._database(database).aread(stored, checked_id(id))
 
     def list(
-        self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[RecordFilter]
+        self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[JobFilter]
     ) -> Page:
-        """Return a page of the records that match every given filter, newest first.
+        """Return a page of the jobs that match every given filter, newest first.
 
         Args:
             limit: The size of the page, 1..1,000.
@@ -124,16 +124,16 @@ class Records:
         return self._database(database).run(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     async def alist(
-        self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[RecordFilter]
+        self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[JobFilter]
     ) -> Page:
         """`list` from a coroutine."""
         wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
         return await self._database(database).aread(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
-        """Return how many records each queue has in each of these states. Pending ones that are due are counted apart.
+        """Return how many jobs each queue has in each of these states. Pending ones that are due are counted apart.
 
-        More than 10,000 succeeded or cancelled records are estimated. `count.estimated` says so.
+        More than 10,000 succeeded or cancelled jobs are estimated. `count.estimated` says so.
 
         Args:
             states: The states to count, by default all.
@@ -202,10 +202,10 @@ class Records:
 
     def replay(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
-    ) -> Done:
-        """Run dead and blocked records again: they become pending, with all their attempts, and due now.
+    ) -> BulkResult:
+        """Run dead and blocked jobs again: they become pending, with all their attempts, and due now.
 
-        Id, key, queue, priority and headers stay. The last failure stays visible until the record ends again.
+        Id, key, queue, priority and headers stay. The last failure stays visible until the job ends again.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
@@ -223,15 +223,17 @@ class Records:
             InvalidState: The state of the job with this `id` doesn't allow it.
             KeyTaken: Another active job has the key of the job with this `id`.
         """
-        return run(*self._change(Action.REPLAY, id, **options), connection, who="records.replay")
+        return run(*self._change(Action.REPLAY, id, **options), connection, who="jobs.replay")
 
     async def areplay(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
-    ) -> Done:
+    ) -> BulkResult:
         """`replay` from a coroutine."""
-        return await arun(*self._change(Action.REPLAY, id, **options), connection, who="records.areplay")
+        return await arun(*self._change(Action.REPLAY, id, **options), connection, who="jobs.areplay")
 
-    def purge(self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> Done:
+    def purge(
+        self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+    ) -> BulkResult:
         """Delete dead and blocked jobs.
 
         Args:
@@ -247,18 +249,18 @@ class Records:
             NotFound: There is no job with this `id`.
             InvalidState: The state of the job with this `id` doesn't allow it.
         """
-        return run(*self._change(Action.PURGE, id, **options), connection, who="records.purge")
+        return run(*self._change(Action.PURGE, id, **options), connection, who="jobs.purge")
 
     async def apurge(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
-    ) -> Done:
+    ) -> BulkResult:
         """`purge` from a coroutine."""
-        return await arun(*self._change(Action.PURGE, id, **options), connection, who="records.apurge")
+        return await arun(*self._change(Action.PURGE, id, **options), connection, who="jobs.apurge")
 
     def release(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
-    ) -> Done:
-        """Make blocked records pending again that this program can run now. They are due now and lose no attempt.
+    ) -> BulkResult:
+        """Make blocked jobs pending again that this program can run now. They are due now and lose no attempt.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters, or all without any.
@@ -274,26 +276,26 @@ class Records:
             InvalidState: The state of the job with this `id` doesn't allow it.
             KeyTaken: Another active job has the key of the job with this `id`.
         """
-        return run(*self._change(Action.RELEASE, id, **options), connection, who="records.release")
+        return run(*self._change(Action.RELEASE, id, **options), connection, who="jobs.release")
 
     async def arelease(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
-    ) -> Done:
+    ) -> BulkResult:
         """`release` from a coroutine."""
-        return await arun(*self._change(Action.RELEASE, id, **options), connection, who="records.arelease")
+        return await arun(*self._change(Action.RELEASE, id, **options), connection, who="jobs.arelease")
 
     @overload
     def cancel(self, id: int, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> State: ...
     @overload
-    def cancel(self, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> Done: ...
+    def cancel(self, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> BulkResult: ...
     def cancel(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
-    ) -> State | Done:
-        """Cancel pending and running records.
+    ) -> State | BulkResult:
+        """Cancel pending and running jobs.
 
-        A pending record is cancelled at once, and its key is free. For a running one, its worker is asked to stop the
+        A pending job is cancelled at once, and its key is free. For a running one, its worker is asked to stop the
         handler. It sees this within one poll: `ctx.stopping` is set, and an async handler is cancelled at its next
-        await. The record is then cancelled and never tried again, unless the handler has completed its work.
+        await. The job is then cancelled and never tried again, unless the handler has completed its work.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.
@@ -309,17 +311,17 @@ class Records:
             NotFound: There is no job with this `id`.
             InvalidState: The state of the job with this `id` doesn't allow it.
         """
-        return run(*self._change(Action.CANCEL, id, **options), connection, who="records.cancel")
+        return run(*self._change(Action.CANCEL, id, **options), connection, who="jobs.cancel")
 
     @overload
     async def acancel(self, id: int, *, connection: Async | None = None, **options: Unpack[ChangeOptions]) -> State: ...
     @overload
-    async def acancel(self, *, connection: Async | None = None, **options: Unpack[ChangeOptions]) -> Done: ...
+    async def acancel(self, *, connection: Async | None = None, **options: Unpack[ChangeOptions]) -> BulkResult: ...
     async def acancel(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
-    ) -> State | Done:
+    ) -> State | BulkResult:
         """`cancel` from a coroutine."""
-        return await arun(*self._change(Action.CANCEL, id, **options), connection, who="records.acancel")
+        return await arun(*self._change(Action.CANCEL, id, **options), connection, who="jobs.acancel")
 
     # --- inside -------------------------------------------------------------------------------------------
 
@@ -341,18 +343,18 @@ class Records:
         dry_run: bool = False,
         by: str | None = None,
         database: str | None = None,
-        **filter: Unpack[RecordFilter],
+        **filter: Unpack[JobFilter],
     ) -> tuple[Database, Operation[Any]]:
         """Check the options that all changes share. Returns the operation, and the database that it is for."""
         db, wanted = self._database(database), replace(checked_filter(**filter), ids=checked_ids(ids))
         by, limit = checked_by(by), checked_most(limit)
         if id is not None and (wanted != Filter() or limit is not None):
-            raise FilterError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")
+            raise ArgumentError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")
         if id is None and wanted == Filter() and action is not Action.RELEASE:
             # An id that is None by mistake must not stand for all records.
             state = State.PENDING if action is Action.CANCEL else State.DEAD
-            raise FilterError(
-                f"{action} is given neither an id nor a filter; for all {state} records, say state={state.value!r}"
+            raise ArgumentError(
+                f"{action} is given neither an id nor a filter; for all {state} jobs, say state={state.value!r}"
             )
         if action is Action.CANCEL:
             if id is None:

@@ -1,4 +1,4 @@
-"""What jobs have returned. Programs call `job.result` and `job.wait`, which are typed."""
+"""What jobs have returned. Programs call `job.result` and `job.wait_result`, which are typed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextvars import copy_context
 from typing import Any
 
 from rowlock.admin.filters import checked_id, checked_timeout
-from rowlock.admin.records import Records
+from rowlock.admin.records import StoredJobs
 from rowlock.databases import pick
 from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
 from rowlock.model.durations import Duration
@@ -31,15 +31,15 @@ class Results:
 
     def __init__(self, program: Program) -> None:
         self._program = program
-        self._records = Records(program)
+        self._records = StoredJobs(program)
 
     def get(self, job: Job[Any, Any], id: int) -> Any:
-        """Return what the handler returned for this record. See `Job.result`."""
+        """Return what the handler returned for this job. See `Job.result`."""
         db = self._database(job, id)
         return self._answer(db, job, id, db.run(find, id), explain=True)
 
     async def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
-        """Wait until the job has ended, and return its result. See `Job.wait`."""
+        """Wait until the job has ended, and return its result. See `Job.wait_result`."""
         timeout_s = checked_timeout(timeout).total_seconds()
         with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
             return await asyncio.wait_for(asyncio.wrap_future(answer), timeout_s + GRACE_S)
@@ -63,7 +63,7 @@ class Results:
         """Return the result that was found, or raise why there is none. A failure is always explained."""
         while _own(job, id, found).state not in (State.SUCCEEDED, None):
             if found.state in UNFINISHED and not explain:
-                raise NotFinished(f"record {id} of job {job.name!r} is {found.state}, so it has no result yet")
+                raise NotFinished(f"job {id} ({job.name!r}) is {found.state}, so it has no result yet")
             # This is a later read. If the job has succeeded or was deleted by now, begin again.
             with suppress(NotFound):
                 why = self._records.explain(id, database=job.database)
@@ -84,27 +84,27 @@ class Results:
 
 
 def _own(job: Job[Any, Any], id: int, found: Found) -> Found:
-    """Return what was found, if the record is one of this job. Raises NotFound."""
+    """Return what was found, if it belongs to this declaration. Raises NotFound."""
     if found.job is not None and found.job not in job.names:
-        raise NotFound(f"record {id} isn't one of job {job.name!r}, but of {found.job!r}; ask that job")
+        raise NotFound(f"job {id} is a call of {found.job!r}, not of {job.name!r}; ask that job")
     if found.state is None and found.value is None:
         raise _not_found(job, id)
     return found
 
 
 def _value(job: Job[Any, Any], id: int, found: Found) -> Any:
-    if job.kept_result is None:
+    if job._kept_result is None:
         return None
     if found.value is None:
         raise ResultExpired(
-            f"record {id} of job {job.name!r} has succeeded, but there is no result: its time is over, or the handler "
+            f"job {id} ({job.name!r}) has succeeded, but there is no result: its time is over, or the handler "
             f"returned an outcome, or it ran in a program without keep_result"
         )
-    return job.kept_result.decode(found.value)
+    return job._kept_result.decode(found.value)
 
 
 def _nothing(job: Job[Any, Any], why: Explanation) -> JobFailed | NotFinished:
-    message = f"record {why.id} of job {job.name!r} is {why.state}, so it has no result: {why.sentence}"
+    message = f"job {why.id} ({job.name!r}) is {why.state}, so it has no result: {why.sentence}"
     if why.state in UNFINISHED:
         return NotFinished(message)
     return JobFailed(
@@ -114,9 +114,9 @@ def _nothing(job: Job[Any, Any], why: Explanation) -> JobFailed | NotFinished:
 
 def _not_found(job: Job[Any, Any], id: int) -> NotFound:
     return NotFound(
-        f"job {job.name!r} has no record {id}: it was deleted, or the transaction that enqueued it isn't committed yet"
+        f"there is no job {id} ({job.name!r}): it was deleted, or the transaction that enqueued it isn't committed yet"
     )
 
 
 def _no_answer(job: Job[Any, Any], id: int) -> DatabaseUnavailable:
-    return DatabaseUnavailable(f"database {job.database!r} didn't answer in time whether record {id} has a result")
+    return DatabaseUnavailable(f"database {job.database!r} didn't answer in time whether job {id} has a result")

@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class ScheduleState(StrEnum):
-    """Whether a schedule agrees with its cursor, the row that says up to which minute its records were made."""
+    """Whether a schedule agrees with its cursor, the row that says up to which minute its jobs were made."""
 
     OK = "ok"
     NEW = "new"
@@ -36,7 +36,7 @@ class ScheduleState(StrEnum):
     CHANGED = "changed"
     """Its cron text has changed. No worker starts before the new one is accepted."""
     PAUSED = "paused"
-    """It makes no records until somebody resumes it."""
+    """It makes no jobs until somebody resumes it."""
     GONE = "gone"
     """Only its cursor is left. The schedule was removed, or belongs to another program."""
 
@@ -52,14 +52,14 @@ class ScheduleInfo:
     cron: str | None
     """Its cron text, or None if it is gone."""
     last: datetime | None
-    """The minute of its last record, or None."""
+    """The minute of its last job, or None."""
     next: datetime | None
-    """The minute of its next record, or None if it is gone, changed or paused."""
+    """The minute of its next job, or None if it is gone, changed or paused."""
     lag: timedelta
-    """How late its next record is. Zero, or a few milliseconds, while a worker runs."""
+    """How late its next job is. Zero, or a few milliseconds, while a worker runs."""
     last_minute: datetime | None
-    """Every minute up to this one is done: its record was made, or it was skipped."""
-    zone: str = "UTC"
+    """Every minute up to this one is done: its job was made, or it was skipped."""
+    timezone: str = "UTC"
     """The time zone of its cron text."""
 
 
@@ -141,7 +141,7 @@ class Schedules:
         return await arun(*self._change(self._run_now, name, by), connection, who="schedules.arun")
 
     def pause(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
-        """Stop a schedule for all workers, until it is resumed. Records that are there already still run.
+        """Stop a schedule for all workers, until it is resumed. Jobs that are there already still run.
 
         Args:
             name: The name of the scheduled job.
@@ -183,19 +183,19 @@ class Schedules:
     # --- inside -------------------------------------------------------------------------------------------
 
     def _run_now(self, db: Database, job: Job[Any, Any], by: str | None) -> Operation[int]:
-        events = Events(self._program.hooks)
+        events = Events(self._program._hooks)
         request = events.enqueuing(job.prepare())
         made = yield from schedules.run_now(db, job, request, by)
-        events.enqueued(self._program.meter, job.name, db.name, [request], [made])
+        events.enqueued(self._program._meter, job.name, db.name, [request], [made])
         db.wakeups.enqueued([request], [made])
         return made.id
 
     def _change(
         self, change: Callable[[Database, Job[Any, Any], str | None], Operation[T]], name: str, by: str | None
     ) -> tuple[Database, Operation[T]]:
-        job = self._program.jobs.get(job_name(name, what="schedule"))
+        job = self._program.declared_jobs.get(job_name(name, what="schedule"))
         if job is None or job.schedule is None:
-            scheduled = [job.name for job in self._program.jobs.values() if job.schedule is not None]
+            scheduled = [job.name for job in self._program.declared_jobs.values() if job.schedule is not None]
             hint = did_you_mean(name, scheduled) or "; `rowlock schedules list` shows what there is"
             raise NotFound(f"the application has no schedule {shown(name)}{hint}")
         db = self._program.databases[job.database]
@@ -204,7 +204,7 @@ class Schedules:
     def _forget(
         self, name: str, *, by: str | None = None, database: str | None = None
     ) -> tuple[Database, Operation[None]]:
-        job = self._program.jobs.get(job_name(name, what="schedule"))
+        job = self._program.declared_jobs.get(job_name(name, what="schedule"))
         if job is not None and job.schedule is not None:
             raise InvalidState(
                 f"schedule {shown(name)} isn't gone: {job!r} has it, and a worker would create its cursor again; "
@@ -227,7 +227,7 @@ def _info(db: Database, job: Job[Any, Any], look: Look) -> ScheduleInfo:
     if not there:
         following = next(cron.between(look.now, None), None)
         return ScheduleInfo(
-            job.name, db.name, ScheduleState.NEW, cron.text, None, following, timedelta(0), None, cron.zone
+            job.name, db.name, ScheduleState.NEW, cron.text, None, following, timedelta(0), None, cron.timezone
         )
     last = schedules.last_of(there)
     if schedules.is_changed(job, there):
@@ -238,7 +238,7 @@ def _info(db: Database, job: Job[Any, Any], look: Look) -> ScheduleInfo:
         state, following = ScheduleState.OK, due_at(schedule, last.last_minute)
     lag = timedelta(0) if following is None else max(look.now - following, timedelta(0))
     return ScheduleInfo(
-        job.name, db.name, state, cron.text, last.last_run_at, following, lag, last.last_minute, cron.zone
+        job.name, db.name, state, cron.text, last.last_run_at, following, lag, last.last_minute, cron.timezone
     )
 
 

@@ -16,15 +16,15 @@ log = logging.getLogger("rowlock")
 MOST = 50
 """The most lines about ended attempts in one second."""
 _ENDS = {
-    "ack": "succeeded",
-    "drop": "succeeded, its record was dropped",
+    "succeeded": "succeeded",
+    "drop": "succeeded, its job was dropped",
     "retry": "asked for another attempt",
     "snooze": "snoozed",
     "dead": "gave up",
     "timed_out": "timed out",
     "blocked": "was blocked",
     "cancelled": "was cancelled",
-    "returned": "was cut off by the shutdown",
+    "interrupted": "was cut off by the shutdown",
     "exhausted": "was the last, and never ended",
 }
 
@@ -39,7 +39,7 @@ class AttemptLog:
 
     def __call__(self, event: Event) -> None:
         """Log the line, or count it."""
-        if event.outcome == "returned" and event.seconds is None:  # it never started
+        if event.outcome == "interrupted" and event.seconds is None:  # it never started
             return
         if (now := monotonic()) >= self._until:
             self.sum_up()
@@ -51,12 +51,12 @@ class AttemptLog:
             self._others[event.outcome or ""] += 1
             return
         took = "" if event.seconds is None else f" after {event.seconds:.3f} s"
-        now_is = "" if event.state == "succeeded" else f"; the record is {event.state}"
+        now_is = "" if event.state == "succeeded" else f"; the job is {event.state}"
         log.info(
-            "job %r, record %s: attempt %s %s%s%s",
-            event.job, event.id, event.attempt, _ENDS.get(event.outcome or "", event.outcome), took, now_is,
+            "job %s (%r): attempt %s %s%s%s",
+            event.id, event.job, event.attempt, _ENDS.get(event.outcome or "", event.outcome), took, now_is,
             extra={
-                "rowlock_job": event.job, "rowlock_record": event.id, "attempt": event.attempt,
+                "rowlock_job": event.job, "rowlock_job_id": event.id, "attempt": event.attempt,
                 "outcome": event.outcome, "seconds": event.seconds,
             },
         )  # fmt: skip

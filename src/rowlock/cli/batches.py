@@ -22,7 +22,7 @@ Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MOST, help="The batc
 
 @sentences
 def show(id: Id, app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Show one batch: whether it is open, what it waits for, and how many of its records ended in which way.
+    """Show one batch: whether it is open, what it waits for, and how many of its jobs ended in which way.
 
     \b
     Examples:
@@ -40,12 +40,12 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
 
 def _sentence(batch: BatchStatus) -> str:
     if batch.ended_at is not None:
-        return f"batch {batch.id} has ended, and record {batch.record} of job {batch.job!r} was enqueued"
+        return f"batch {batch.id} has ended, and job {batch.callback_id} ({batch.job!r}) was enqueued"
     left = batch.waiting + batch.blocked
     if not left:
-        return f"all records of batch {batch.id} have ended; a worker will soon enqueue job {batch.job!r}"
-    count = "1 record hasn't" if left == 1 else f"{left} records haven't"
+        return f"all jobs of batch {batch.id} have ended; a worker will soon enqueue job {batch.job!r}"
+    count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"
     return (
         f"batch {batch.id} is open: {count} ended, for example {batch.waits_for}; "
-        f"`rowlock records explain {batch.waits_for}`"
+        f"`rowlock jobs explain {batch.waits_for}`"
     )

@@ -1,4 +1,4 @@
-"""The commands that change records: `rowlock records replay | purge | release | cancel`."""
+"""The commands that change jobs: `rowlock jobs replay | purge | release | cancel`."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from rowlock.cli import output
 from rowlock.cli.failing import CommandError, sentences
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.cli.records import MOST, Category, Error, Key, Name, OlderThan, Queue, StateOption, age, note_unknown
+from rowlock.cli.records import MOST, Error, ErrorCategory, Key, Name, OlderThan, Queue, StateOption, age, note_unknown
 from rowlock.model.validation import counted
 
 if TYPE_CHECKING:
-    from rowlock.admin.filters import RecordFilter
-    from rowlock.store.admin.bulk import Done
+    from rowlock.admin.filters import JobFilter
+    from rowlock.store.admin.bulk import BulkResult
 
-One = Annotated[str | None, typer.Argument(metavar="ID", help="Only this record.", show_default=False)]
+One = Annotated[str | None, typer.Argument(metavar="ID", help="Only this job.", show_default=False)]
 Most = Annotated[
     int | None,
-    typer.Option("--limit", min=1, max=MOST, help="The most records to change, the oldest first.", show_default=False),
+    typer.Option("--limit", min=1, max=MOST, help="The most jobs to change, the oldest first.", show_default=False),
 ]
-DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many records would be changed.")]
-Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several records are changed.")]
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
+Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
 
 
 def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, help: str) -> Callable[..., None]:
@@ -41,7 +41,7 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
         state: StateOption = None,
         job: Name = None,
         queue: Queue = None,
-        category: Category = None,
+        category: ErrorCategory = None,
         error: Error = None,
         key: Key = None,
         older_than: OlderThan = None,
@@ -53,7 +53,7 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
         json: Json = False,
     ) -> None:
         id, app = named(record, app)
-        filter: RecordFilter = {
+        filter: JobFilter = {
             "state": state, "job": job, "queue": queue, "category": category, "error": error,
             "key": key, "older_than": age(older_than),
         }  # fmt: skip
@@ -64,7 +64,7 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
             raise CommandError("neither an ID nor a filter is given; give one, for example --state dead")
 
         with closing(application(app)) as program:
-            method: Callable[..., Any] = getattr(program.records, verb)
+            method: Callable[..., Any] = getattr(program.jobs, verb)
 
             run = partial(method, id, limit=limit, by=by, database=database, **filter)
             if id is None and not yes and not dry_run:
@@ -89,65 +89,65 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
 replay = _command(
     "replay",
     "replayed",
-    """Run dead and blocked records again: they become pending, with all their attempts, and due now.
+    """Run dead and blocked jobs again: they become pending, with all their attempts, and due now.
 
-    Give an ID, or at least one filter. Every given filter must match. If another record that is pending or running has
-    the same key by now, the record stays as it is and counts as a conflict. Before it changes several records, the
+    Give an ID, or at least one filter. Every given filter must match. If another job that is pending or running has
+    the same key by now, the job stays as it is and counts as a conflict. Before it changes several jobs, the
     command asks, unless --yes is given.
 
     \b
     Examples:
-      rowlock records replay 42 newsroom.main:app
-      rowlock records replay --state dead --job news.publish --dry-run
-      rowlock records replay --category timed_out --older-than 1d --yes --json
+      rowlock jobs replay 42 newsroom.main:app
+      rowlock jobs replay --state dead --job news.publish --dry-run
+      rowlock jobs replay --category timed_out --older-than 1d --yes --json
     """,
 )
 purge = _command(
     "purge",
     "purged",
-    """Delete dead and blocked records.
+    """Delete dead and blocked jobs.
 
-    Give an ID, or at least one filter. Every given filter must match. Before it deletes several records, the command
+    Give an ID, or at least one filter. Every given filter must match. Before it deletes several jobs, the command
     asks, unless --yes is given.
 
     \b
     Examples:
-      rowlock records purge 42 newsroom.main:app
-      rowlock records purge --state dead --older-than 90d --dry-run
-      rowlock records purge --job news.publish --category rejected --yes --json
+      rowlock jobs purge 42 newsroom.main:app
+      rowlock jobs purge --state dead --older-than 90d --dry-run
+      rowlock jobs purge --job news.publish --category rejected --yes --json
     """,
 )
 release = _command(
     "release",
     "released",
-    """Make blocked records pending again that this program can run now. They are due now and lose no attempt.
+    """Make blocked jobs pending again that this program can run now. They are due now and lose no attempt.
 
-    These are records that were blocked as unknown_job, schema_mismatch or invalid_policy. Give an ID, filters, or
-    nothing for all of them. If another record that is pending or running has the same key by now, the record stays
-    blocked and counts as a conflict. Before it changes several records, the command asks, unless --yes is given.
+    These are jobs that were blocked as unknown_job, schema_mismatch or invalid_policy. Give an ID, filters, or
+    nothing for all of them. If another job that is pending or running has the same key by now, the job stays
+    blocked and counts as a conflict. Before it changes several jobs, the command asks, unless --yes is given.
 
     \b
     Examples:
-      rowlock records release newsroom.main:app --dry-run
-      rowlock records release --job news.publish --yes
-      rowlock records release 42 newsroom.main:app --json
+      rowlock jobs release newsroom.main:app --dry-run
+      rowlock jobs release --job news.publish --yes
+      rowlock jobs release 42 newsroom.main:app --json
     """,
 )
 cancel = _command(
     "cancel",
     "cancelled",
-    """Cancel pending and running records.
+    """Cancel pending and running jobs.
 
-    Give an ID, or at least one filter. Every given filter must match. A pending record is cancelled at once. For a
-    running one, its worker is asked to stop the handler, and sees this within a poll. The record is then cancelled and
-    never tried again, unless the handler has completed its work. Before it cancels several records, the command asks,
+    Give an ID, or at least one filter. Every given filter must match. A pending job is cancelled at once. For a
+    running one, its worker is asked to stop the handler, and sees this within a poll. The job is then cancelled and
+    never tried again, unless the handler has completed its work. Before it cancels several jobs, the command asks,
     unless --yes is given.
 
     \b
     Examples:
-      rowlock records cancel 42 newsroom.main:app
-      rowlock records cancel --job news.publish --state pending --dry-run
-      rowlock records cancel --queue billing --older-than 2d --yes --json
+      rowlock jobs cancel 42 newsroom.main:app
+      rowlock jobs cancel --job news.publish --state pending --dry-run
+      rowlock jobs cancel --queue billing --older-than 2d --yes --json
     """,
 )
 
@@ -159,7 +159,7 @@ def named(first: str | None, second: str | None) -> tuple[int | None, str | None
     number = int(first[:20]) if first.isdecimal() else 0
     if not 1 <= number <= MOST:
         raise CommandError(
-            f"{first!r} is neither a record's ID, which is a whole number from 1, nor an application such as "
+            f"{first!r} is neither a job's ID, which is a whole number from 1, nor an application such as "
             f"newsroom.main:app; write [ID] [APP]"
         )
     return number, second
@@ -173,15 +173,13 @@ def _ask(verb: str, done: str, count: int) -> None:
     typer.confirm(f"{verb.capitalize()} {counted(count, 'record')}?", abort=True, err=True)
 
 
-def _tell(result: Done, done: str, *, dry_run: bool, json: bool) -> None:
+def _tell(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
     more = ", or asked to stop if running" if done == "cancelled" else ""
     if result.conflicts:
-        more = (
-            f"; {result.conflicts} stay as they are, because other records that are pending or running have their keys"
-        )
+        more = f"; {result.conflicts} stay as they are, because other jobs that are pending or running have their keys"
     if result.unknown:
         more += (
-            f"; this program doesn't know the job or the input of {result.unknown} of them, so they wait for one that "
+            f"; this program doesn't know the name or signature of {result.unknown} of them, so they wait for one that "
             f"does"
         )
     unknown = {"unknown": result.unknown} if result.unknown else {}
@@ -195,4 +193,4 @@ def _tell(result: Done, done: str, *, dry_run: bool, json: bool) -> None:
 def _tell_one(id: int, state: str, *, dry_run: bool, json: bool) -> None:
     now = "would be" if dry_run else "is"
     said = f"is running; its worker {now} asked to stop it" if state == "running" else f"{now} {state}"
-    output.answer(f"record {id} {said}", {"id": id, "state": state, "dry_run": dry_run}, json=json)
+    output.answer(f"job {id} {said}", {"id": id, "state": state, "dry_run": dry_run}, json=json)

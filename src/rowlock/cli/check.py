@@ -60,7 +60,7 @@ def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
     if not found:
         for sentence in app.retention.violations():
             output.note(f"retention: {sentence}")
-        counts = {"job": len({job.name for job in app.jobs.values()}), "subscription": len(app.subscriptions)}
+        counts = {"job": len({job.name for job in app.declared_jobs.values()}), "subscription": len(app.subscriptions)}
         there = [counted(number, what) for what, number in counts.items() if number or what == "job"]
         output.note(f"all is well: {', '.join(there)}, {counted(len(app.databases), 'database')}")
 
@@ -72,7 +72,7 @@ def _of_start(app: App, found: list[Finding]) -> Iterator[Finding]:
     from rowlock.worker.process import startup
 
     settings = app.settings
-    if not (startup.has_work(app) or app.lifecycles or settings.runtime.mode or settings.http.app):
+    if not (startup.has_work(app) or app._lifecycles or settings.runtime.mode or settings.http.app):
         return  # a program that only enqueues is not run by this command
     try:
         startup.asgi_of(app, startup.mode_of(app, None))

@@ -14,8 +14,8 @@ from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The limit's name.", show_default=False)]
-AtOnce = Annotated[
-    int | None, typer.Option("--at-once", min=0, help="How many records can be in work at once.", show_default=False)
+Concurrency = Annotated[
+    int | None, typer.Option("--concurrency", min=0, help="How many jobs can be in work at once.", show_default=False)
 ]
 Rate = Annotated[
     int | None, typer.Option("--rate", min=0, help="How many can start in its window.", show_default=False)
@@ -30,7 +30,7 @@ def bare(context: typer.Context) -> None:
 
 @sentences
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Show each limit: how many records can be in work at once or start in a window, and how many are in work.
+    """Show each limit: how many jobs can be in work at once or start in a window, and how many are in work.
 
     \b
     Examples:
@@ -45,7 +45,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
     rows = [
         (
             each.name,
-            "" if each.at_once is None else str(each.at_once),
+            "" if each.concurrency is None else str(each.concurrency),
             "" if each.rate is None else str(each.rate),
             "" if each.every is None else f"{each.every.total_seconds():g} s",
             "an operator" if each.is_set else "the program",
@@ -60,18 +60,18 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
 
 @sentences
 def set_(
-    name: Name, app: Application = None, at_once: AtOnce = None, rate: Rate = None, by: By = None,
+    name: Name, app: Application = None, concurrency: Concurrency = None, rate: Rate = None, by: By = None,
     database: DatabaseOption = None, json: Json = False,
 ) -> None:  # fmt: skip
-    """Change a limit for all workers. This outlives deploys, until `rowlock limits reset`. 0 lets no record start.
+    """Change a limit for all workers. This outlives deploys, until `rowlock limits reset`. 0 lets no job start.
 
     \b
     Examples:
-      rowlock limits set partner newsroom.main:app --at-once 3
+      rowlock limits set partner newsroom.main:app --concurrency 3
       rowlock limits set mail --rate 30 --by ann
     """
     with closing(application(app)) as program:
-        program.limits.set(name, at_once=at_once, rate=rate, by=by, database=database)
+        program.limits.set(name, concurrency=concurrency, rate=rate, by=by, database=database)
     output.answer(f"limit {name!r} is changed, until you reset it", {"limit": name, "changed": True}, json=json)
 
 

@@ -12,7 +12,7 @@ log = logging.getLogger("rowlock")
 
 
 class Lines(logging.Formatter):
-    """`2027-03-01T12:00:00.123Z INFO shop.jobs: message [job 'shop.pay', record 42]`, in UTC. Tracebacks follow."""
+    """`2027-03-01T12:00:00.123Z INFO shop.jobs: message [job 42 ('shop.pay')]`, in UTC. Tracebacks follow."""
 
     converter = time.gmtime
     default_time_format = "%Y-%m-%dT%H:%M:%S"
@@ -26,7 +26,7 @@ class Lines(logging.Formatter):
         line, job = super().formatMessage(record), getattr(record, "rowlock_job", None)
         if job is None or record.name == log.name:  # Rowlock's own lines begin with the job
             return line
-        return f"{line} [job {job!r}, record {record.__dict__['rowlock_record']}]"
+        return f"{line} [job {record.__dict__['rowlock_job_id']} ({job!r})]"
 
 
 class JsonLines(Lines):
@@ -41,7 +41,7 @@ class JsonLines(Lines):
             "message": record.getMessage(),
         }  # fmt: skip
         fields = {name: value for name, value in record.__dict__.items() if name not in self._known}
-        for name in ("job", "record"):
+        for name in ("job", "job_id"):
             if (value := fields.pop(f"rowlock_{name}", None)) is not None:
                 told[name] = value
         if record.exc_info:

@@ -22,9 +22,9 @@ Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.", 
 
 @sentences
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """List the queues that this program serves, that have records, or that are paused.
+    """List the queues that this program serves, that have jobs, or that are paused.
 
-    `rowlock records counts` has the number of records in each state.
+    `rowlock jobs counts` has the number of jobs in each state.
 
     \b
     Examples:
@@ -43,7 +43,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
 def pause(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
-    """Stop all workers from claiming records of a queue, until it is resumed. Attempts in work go on to their end.
+    """Stop all workers from claiming jobs of a queue, until it is resumed. Attempts in work go on to their end.
 
     \b
     Examples:
@@ -59,7 +59,7 @@ def pause(
         known = ", ".join(map(repr, there)) or "none"
         output.note(
             output.readable(
-                f"this program doesn't serve a queue {name!r}, and it has no records; the known queues are {known}"
+                f"this program doesn't serve a queue {name!r}, and it has no jobs; the known queues are {known}"
             )
         )
 

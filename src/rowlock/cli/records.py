@@ -1,4 +1,4 @@
-"""`rowlock records …`."""
+"""`rowlock jobs …`."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from rowlock.model.validation import did_you_mean
 if TYPE_CHECKING:
     from rowlock.app import App
     from rowlock.store.admin.counts import Count
-    from rowlock.store.admin.records import Record
+    from rowlock.store.admin.records import JobRecord
     from rowlock.store.failed_attempts import FailedAttempt
 
 MOST = 2**63 - 1
@@ -30,7 +30,7 @@ Name = Annotated[str | None, typer.Option("--job", "-j", metavar="NAME", help="O
 Queue = Annotated[
     str | None, typer.Option("--queue", "-q", metavar="NAME", help="Only of this queue.", show_default=False)
 ]
-Category = Annotated[
+ErrorCategory = Annotated[
     str | None,
     typer.Option(
         metavar="WORD", help="Only with this error category, for example failed or unknown_job.", show_default=False
@@ -47,9 +47,9 @@ OlderThan = Annotated[
 ]
 Limit = Annotated[int, typer.Option(min=1, max=1000, help="How many at most.")]
 After = Annotated[
-    int | None, typer.Option(min=1, max=MOST, metavar="ID", help="Show the page after this record.", show_default=False)
+    int | None, typer.Option(min=1, max=MOST, metavar="ID", help="Show the page after this job.", show_default=False)
 ]
-Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MOST, help="The record's id.", show_default=False)]
+Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MOST, help="The job's id.", show_default=False)]
 Payload = Annotated[
     bool, typer.Option("--payload", help="Show the payload and the result, too. They may contain secrets.")
 ]
@@ -61,7 +61,7 @@ def list_(
     state: StateOption = None,
     job: Name = None,
     queue: Queue = None,
-    category: Category = None,
+    category: ErrorCategory = None,
     error: Error = None,
     key: Key = None,
     older_than: OlderThan = None,
@@ -70,15 +70,15 @@ def list_(
     database: DatabaseOption = None,
     json: Json = False,
 ) -> None:
-    """List records, newest first and in pages. Every given filter must match.
+    """List jobs, newest first and in pages. Every given filter must match.
 
     \b
     Examples:
-      rowlock records list newsroom.main:app --state dead --limit 20
-      rowlock records list --job news.publish --older-than 1d --json
+      rowlock jobs list newsroom.main:app --state dead --limit 20
+      rowlock jobs list --job news.publish --older-than 1d --json
     """
     with closing(application(app)) as program:
-        page = program.records.list(
+        page = program.jobs.list(
             state=state,
             job=job,
             queue=queue,
@@ -105,22 +105,22 @@ def list_(
 def show(
     id: Id, app: Application = None, payload: Payload = False, database: DatabaseOption = None, json: Json = False
 ) -> None:
-    """Show one record: why it isn't running or how it ended, its fields, and its last attempts that didn't succeed.
+    """Show one job: why it isn't running or how it ended, its fields, and its last attempts that didn't succeed.
 
     \b
     Examples:
-      rowlock records show 42 newsroom.main:app
-      rowlock records show 42 --payload --json
+      rowlock jobs show 42 newsroom.main:app
+      rowlock jobs show 42 --payload --json
     """
     with closing(application(app)) as program:
-        record = program.records.get(id, database=database)
-        why = program.records.explain(id, database=database)
-        attempts = program.records.attempts(id, database=database)
+        record = program.jobs.get(id, database=database)
+        why = program.jobs.explain(id, database=database)
+        attempts = program.jobs.attempts(id, database=database)
         stored: dict[str, bytes | None] = {}
         if payload:
-            stored["payload"] = program.records.payload(id, database=database)
+            stored["payload"] = program.jobs.payload(id, database=database)
         if payload and record.result_expires_at is not None:
-            stored["result"] = program.records.result(id, database=database)
+            stored["result"] = program.jobs.result(id, database=database)
     more = {
         name: None if value is None else value.decode("utf-8", "backslashreplace") for name, value in stored.items()
     }
@@ -130,7 +130,7 @@ def show(
         )
         return
     more = more or {"payload": "hidden; --payload shows it"}
-    output.line(output.readable(f"record {id} is {why.state}: {why.sentence}") + "\n")
+    output.line(output.readable(f"job {id} is {why.state}: {why.sentence}") + "\n")
     fields = {**asdict(record), "progress": record.progress, **more}
     output.table(("field", "value"), [(name, cell(value)) for name, value in fields.items()])
     if attempts:
@@ -144,42 +144,42 @@ def show(
 
 @sentences
 def counts(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Count records by queue and state. Pending ones that are due are counted apart.
+    """Count jobs by queue and state. Pending ones that are due are counted apart.
 
-    More than 10,000 succeeded or cancelled records are estimated. Such a count begins with ~.
+    More than 10,000 succeeded or cancelled jobs are estimated. Such a count begins with ~.
 
     \b
     Example:
-      rowlock records counts newsroom.main:app
+      rowlock jobs counts newsroom.main:app
     """
     with closing(application(app)) as program:
-        found = program.records.counts(database=database)
+        found = program.jobs.counts(database=database)
     if json:
         output.document(list(map(count_as_json, found)))
         return
-    output.table(("queue", "state", "records", "due", "future"), list(map(_count, found)))
+    output.table(("queue", "state", "jobs", "due", "future"), list(map(_count, found)))
 
 
 @sentences
 def explain(id: Id, app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Say why a record isn't running, or how it ended.
+    """Say why a job isn't running, or how it ended.
 
     With --json, the document has a fixed word as `reason`, the sentence, and its facts by name.
 
     \b
     Examples:
-      rowlock records explain 42 newsroom.main:app
-      rowlock records explain 42 --json
+      rowlock jobs explain 42 newsroom.main:app
+      rowlock jobs explain 42 --json
     """
     with closing(application(app)) as program:
-        found = program.records.explain(id, database=database)
-    output.answer(f"record {found.id} is {found.state}: {found.sentence}", asdict(found), json=json)
+        found = program.jobs.explain(id, database=database)
+    output.answer(f"job {found.id} is {found.state}: {found.sentence}", asdict(found), json=json)
 
 
 def note_unknown(program: App, job: str | None) -> None:
     """Say so if no job of the application has this name. It may be a typing error, or a job of another program."""
-    if job is not None and job not in program.jobs:
-        output.note(output.readable(f"this application has no job {job!r}{did_you_mean(job, program.jobs)}"))
+    if job is not None and job not in program.declared_jobs:
+        output.note(output.readable(f"this application has no job {job!r}{did_you_mean(job, program.declared_jobs)}"))
 
 
 def age(older_than: str | None) -> timedelta | None:
@@ -191,7 +191,7 @@ def age(older_than: str | None) -> timedelta | None:
 
 
 def count_as_json(count: Count) -> dict[str, Any]:
-    """Return a count with its number of due records."""
+    """Return a count with its number of due jobs."""
     return {**asdict(count), "due": count.due}
 
 
@@ -200,7 +200,7 @@ def _count(count: Count) -> tuple[str, ...]:
     return count.queue, str(count.state), f"{'~' if count.estimated else ''}{count.count}", *pending
 
 
-def _row(record: Record) -> tuple[str, ...]:
+def _row(record: JobRecord) -> tuple[str, ...]:
     place = (record.error_location or "").partition(" <- ")[0]
     return (
         str(record.id),
@@ -226,8 +226,8 @@ def cell(value: object) -> str:
     return "" if value is None else str(value)
 
 
-def _as_json(record: Record) -> dict[str, Any]:
-    """Return the record by its column names. Headers become an object if they are JSON."""
+def _as_json(record: JobRecord) -> dict[str, Any]:
+    """Return the job by its column names. Headers become an object if they are JSON."""
     import msgspec
 
     values = asdict(record)

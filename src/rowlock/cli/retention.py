@@ -13,7 +13,7 @@ from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 
 if TYPE_CHECKING:
-    from rowlock.model.retention.reports import Planned
+    from rowlock.model.retention.reports import RetentionPlan
 
 DryRun = Annotated[
     bool, typer.Option("--dry-run", help="Count the rows that a sweep would delete now. Changes nothing.")
@@ -51,7 +51,7 @@ def retention(
         output.note(sentence)
 
 
-def _row(planned: Planned) -> list[str]:
+def _row(planned: RetentionPlan) -> list[str]:
     from rowlock.model.durations import show
 
     kept = "for ever" if planned.window is None else show(planned.window)
@@ -64,7 +64,7 @@ def _row(planned: Planned) -> list[str]:
     return [planned.database, planned.table, planned.kind, planned.column or "", kept, least, when]
 
 
-def _as_json(planned: Planned) -> dict[str, Any]:
+def _as_json(planned: RetentionPlan) -> dict[str, Any]:
     """Return the plan with its durations in seconds, under names that end in _s."""
     from dataclasses import asdict
 

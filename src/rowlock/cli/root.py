@@ -53,7 +53,7 @@ root = _tree(
 )
 root.add_typer(
     _tree(
-        "Look at records, and replay, purge, release or cancel them.",
+        "Look at jobs, and replay, purge, release or cancel them.",
         list=records.list_,
         show=records.show,
         counts=records.counts,
@@ -63,7 +63,7 @@ root.add_typer(
         release=bulk.release,
         cancel=bulk.cancel,
     ),
-    name="records",
+    name="jobs",
 )
 root.add_typer(
     _tree("Look at queues, and pause or resume them.", list=queues.list_, pause=queues.pause, resume=queues.resume),

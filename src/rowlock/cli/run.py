@@ -126,7 +126,7 @@ def run(
     program = application(app)
     logs.set_up(log_format)
     if concurrency is not None:
-        program._set_concurrency(concurrency)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        program._set_concurrency(concurrency)  # noqa: SLF001
     attempts = AttemptLog()
     program.on("settled")(attempts)
     code = serve.main(program, mode=mode, queues=queue or None, wait=wait, uvloop=there if uvloop is None else uvloop)

@@ -31,7 +31,7 @@ From = Annotated[
         help="Begin after this time, for example 2027-03-01 or 2027-03-01T09:00.",
     ),
 ]
-Zone = Annotated[str, typer.Option("--zone", metavar="NAME", help="The time zone, for example Europe/Berlin.")]
+Zone = Annotated[str, typer.Option("--timezone", metavar="NAME", help="The time zone, for example Europe/Berlin.")]
 CountOption = Annotated[int, typer.Option("--count", "-n", min=1, max=MOST, help="How many minutes to show.")]
 
 
@@ -46,7 +46,7 @@ def list_(app: Application = None, json: Json = False) -> None:
     """Show each schedule: its cron text, its last and next run, and how late that is.
 
     The state is one of: ok. New: no worker has seen it yet. Changed: its cron text has changed, and no worker starts
-    before you accept it. Paused: it makes no records before you resume it. Gone: this application
+    before you accept it. Paused: it makes no jobs before you resume it. Gone: this application
     has no such schedule any more.
 
     \b
@@ -67,7 +67,7 @@ def list_(app: Application = None, json: Json = False) -> None:
 
 @sentences
 def run(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
-    """Make one extra record of a scheduled job now. The schedule goes on as before.
+    """Make one extra run of a scheduled job now. The schedule goes on as before.
 
     \b
     Examples:
@@ -75,12 +75,12 @@ def run(name: Name, app: Application = None, by: By = None, json: Json = False) 
     """
     with closing(application(app)) as program:
         id = program.schedules.run(name, by=by)
-    output.answer(f"{name}: record {id} is due now", {"name": name, "id": id}, json=json)
+    output.answer(f"{name}: job {id} is due now", {"name": name, "id": id}, json=json)
 
 
 @sentences
 def pause(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
-    """Stop a schedule for all workers, until it is resumed. Records that are there already still run.
+    """Stop a schedule for all workers, until it is resumed. Jobs that are there already still run.
 
     \b
     Examples:
@@ -141,43 +141,45 @@ def forget(
 
 @sentences
 def explain(
-    expr: Expression, start: From = None, zone: Zone = "UTC", count: CountOption = 5, json: Json = False
+    expr: Expression, start: From = None, timezone: Zone = "UTC", count: CountOption = 5, json: Json = False
 ) -> None:
     """Explain a cron text in words, and show its next runs. Needs no application and no database.
 
     \b
     Examples:
       rowlock schedules explain "0 9 * * 1-5"
-      rowlock schedules explain "30 2 * * *" --zone Europe/Berlin
+      rowlock schedules explain "30 2 * * *" --timezone Europe/Berlin
       rowlock schedules explain "0 0 29 2 *" --from 2027-01-01 --count 3 --json
     """
     from rowlock.model.cron.cron import Cron
 
-    cron = Cron(expr, zone=zone)
-    words, minutes = cron.describe(), cron.next(_moment(start, zone), count)
+    cron = Cron(expr, timezone=timezone)
+    words, minutes = cron.describe(), cron.next(_moment(start, timezone), count)
     if json:
-        output.document({"cron": expr, "zone": zone, "words": words, "next": minutes})
+        output.document({"cron": expr, "timezone": timezone, "words": words, "next": minutes})
         return
     output.line(words)
     for minute in minutes:
-        there = f"{minute:%a}" if zone == "UTC" else f"{minute.astimezone(ZoneInfo(zone)):%a %Y-%m-%d %H:%M %Z} "
+        there = (
+            f"{minute:%a}" if timezone == "UTC" else f"{minute.astimezone(ZoneInfo(timezone)):%a %Y-%m-%d %H:%M %Z} "
+        )
         output.line(f"{there} {output.instant(minute)}")
 
 
-def _moment(given: str | None, zone: str) -> datetime:
+def _moment(given: str | None, timezone: str) -> datetime:
     if given is None:
         return datetime.now(UTC)
     try:
         moment = datetime.fromisoformat(given)
     except ValueError:
         raise CommandError(f"--from {given!r} isn't a time; write it as in 2027-03-01 or 2027-03-01T09:00") from None
-    return moment.replace(tzinfo=ZoneInfo(zone)) if moment.tzinfo is None else moment.astimezone(UTC)
+    return moment.replace(tzinfo=ZoneInfo(timezone)) if moment.tzinfo is None else moment.astimezone(UTC)
 
 
 def _cell(info: ScheduleInfo, column: str) -> str:
     value: object = getattr(info, column)
-    if column == "cron" and info.zone != "UTC":
-        value = f"{value} in {info.zone}"
+    if column == "cron" and info.timezone != "UTC":
+        value = f"{value} in {info.timezone}"
     if isinstance(value, timedelta):
         return about(value) if value else ""
     return output.instant(value) if isinstance(value, datetime) else "" if value is None else str(value)

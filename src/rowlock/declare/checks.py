@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from rowlock.declare.declarations import ignored_beside
 from rowlock.declare.source_check import direct_calls, users_modules
 from rowlock.errors import RowlockError, StartRefused
-from rowlock.model.group import Jobs
+from rowlock.model.group import JobGroup
 from rowlock.model.job import Job
 from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.source_location import Site
@@ -42,20 +42,20 @@ def findings(app: Program, site: Site, queues: Collection[str] | None = None) ->
         return [*found, Finding(site.file, site.line, "settings", str(exc))]
     found += [Finding(site.file, site.line, code, message) for code, message in _of_databases(databases)]
     found += [Finding(site.file, site.line, "pool", message) for message in _of_pools(app, databases, queues)]
-    jobs = [job for name, job in app.jobs.items() if name == job.name]  # not those of aliases
+    jobs = [job for name, job in app.declared_jobs.items() if name == job.name]  # not those of aliases
     for served in (*jobs, *app.subscriptions):
         found += [Finding(served.file, served.line, *what) for what in _of_served(app, served, databases)]
     return found
 
 
-def not_included(groups: list[Jobs]) -> list[Finding]:
+def not_included(groups: list[JobGroup]) -> list[Finding]:
     """Return the groups that have jobs but that no application has included."""
     return [
         Finding(
             group.site.file,
             group.site.line,
             "not-included",
-            f"a Jobs group with {_many(group)} isn't included in any application; "
+            f"a JobGroup with {_many(group)} isn't included in any application; "
             f"name its module in App(include=[…]), or call app.include(…)",
         )
         for group in groups
@@ -79,10 +79,10 @@ def ignored() -> list[Finding]:
 
 def called(app: Program) -> list[Finding]:
     """Return the places in the source that call one of the jobs like a function."""
-    return [Finding(file, line, "called", message) for file, line, message in direct_calls(app.jobs.values())]
+    return [Finding(file, line, "called", message) for file, line, message in direct_calls(app.declared_jobs.values())]
 
 
-def _many(group: Jobs) -> str:
+def _many(group: JobGroup) -> str:
     counts = {"job": len(group.jobs), "subscription": len(group.subscriptions)}
     return " and ".join(counted(count, what) for what, count in counts.items() if count)
 
@@ -108,7 +108,7 @@ def _of_served(
     app: Program, served: Job[Any, Any] | Subscription[Any], databases: Mapping[str, Database]
 ) -> Iterator[tuple[str, str]]:
     """Find why a handler could never begin. Without this check, its records would be tried for ever."""
-    if isinstance(served, Job) and (why := served.wrong_limit(app.declared_limits)):
+    if isinstance(served, Job) and (why := served._wrong_limit(app.declared_limits)):
         yield "limit", why
     db = databases.get(served.database)
     if db is None:
@@ -129,7 +129,7 @@ def _of_served(
 def _of_subscription(app: Program, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:
     if why := refused_form(subscription.table.claim, db):
         yield "claim", f"{subscription.where}: {why}"
-    if why := app.lifecycles.endangers(subscription):
+    if why := app._lifecycles.endangers(subscription):
         yield "retention", f"{subscription.where}: {why}"
     if subscription.workers is not None and subscription.name in app.settings.job.queues:
         yield (

@@ -12,11 +12,11 @@ from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.model.durations import Duration, show
-from rowlock.model.group import Jobs
+from rowlock.model.durations import show
+from rowlock.model.group import JobGroup
 from rowlock.model.job import Job
 from rowlock.model.job_options import AttemptLimits
-from rowlock.model.limits import Limit, read_limit
+from rowlock.model.limits import Limit
 from rowlock.model.queue_table.subscription import Subscription, refuse_twice
 from rowlock.model.retention.lifecycle import dedupe_floor
 from rowlock.model.settings.settings import JobSettings
@@ -52,7 +52,7 @@ class Declarations:
         with self._lock:
             taken = dict(self.jobs)
             for job in jobs:
-                job.inherit(self._defaults)
+                job._inherit(self._defaults)
                 _ = job.max_attempts  # raises if nobody has stated it
                 self._check_caps(job.where, job.timeout, job.lease, job.overrun)
                 for name in job.names:
@@ -116,7 +116,7 @@ class Declarations:
 # --- finding groups --------------------------------------------------------------------------------------------
 
 
-def groups_of(include: Iterable[Jobs | str]) -> list[Jobs]:
+def groups_of(include: Iterable[JobGroup | str]) -> list[JobGroup]:
     """Return the groups that `include` names: groups themselves, or modules that have groups in their namespace.
 
     All modules of a package are searched, also those of packages inside it. Raises DeclarationError, and whatever the
@@ -126,16 +126,16 @@ def groups_of(include: Iterable[Jobs | str]) -> list[Jobs]:
         raise DeclarationTypeError(
             f'include is {shown(include)}; give a list of modules and groups, for example ["newsroom.job"]'
         )
-    found: dict[int, Jobs] = {}
+    found: dict[int, JobGroup] = {}
     for each in include:
-        groups = [each] if isinstance(each, Jobs) else _groups_of_module(each)
+        groups = [each] if isinstance(each, JobGroup) else _groups_of_module(each)
         found.update((id(group), group) for group in groups)
     return list(found.values())
 
 
-def _groups_of_module(name: object) -> list[Jobs]:
+def _groups_of_module(name: object) -> list[JobGroup]:
     if not isinstance(name, str):
-        raise DeclarationTypeError(f"include contains {shown(name)}; give a Jobs group or a module's name")
+        raise DeclarationTypeError(f"include contains {shown(name)}; give a JobGroup or a module's name")
     try:
         module = importlib.import_module(name)
     except ModuleNotFoundError as exc:
@@ -150,15 +150,17 @@ def _groups_of_module(name: object) -> list[Jobs]:
     if not groups:
         ignored = ignored_beside(module)
         raise DeclarationError(
-            f"include names the module {name!r}, which has no Jobs group in its namespace; "
-            f"declare one there with jobs = Jobs(), or name the module that has it"
+            f"include names the module {name!r}, which has no JobGroup in its namespace; "
+            f"declare one there with jobs = JobGroup(), or name the module that has it"
             f"{f'. Python ignores {ignored}, because it has the same name' if ignored else ''}"
         )
     return groups
 
 
-def _groups_in(module: ModuleType) -> list[Jobs]:
-    return [value for each in _with_modules_below(module) for value in vars(each).values() if isinstance(value, Jobs)]
+def _groups_in(module: ModuleType) -> list[JobGroup]:
+    return [
+        value for each in _with_modules_below(module) for value in vars(each).values() if isinstance(value, JobGroup)
+    ]
 
 
 def _with_modules_below(module: ModuleType) -> Iterator[ModuleType]:

@@ -20,13 +20,13 @@ M = TypeVar("M", bound=Middleware)
 class HookDecorators:
     """The decorators of an application that declare hooks and middleware."""
 
-    hooks: Hooks
+    _hooks: Hooks
 
     def on(self, event: str) -> Callable[[F], F]:
         """Call a function at each event: enqueued, claimed, settled, lost, dead, blocked, rescued, swept or outage.
 
         The function gets an `Event`. It must be sync and short, because a worker calls it on its event loop. `enqueued`
-        comes when the record is written, so the caller's transaction may still be rolled back.
+        comes when the job is written, so the caller's transaction may still be rolled back.
 
         Args:
             event: The name of the event.
@@ -41,13 +41,13 @@ class HookDecorators:
             raise DeclarationError(f"app.on({shown(event)}): no such event; the events are {', '.join(EVENTS)}")
 
         def listen(listener: F) -> F:
-            self.hooks.events.setdefault(event, []).append(_sync(listener, f"app.on({event!r})"))
+            self._hooks.events.setdefault(event, []).append(_sync(listener, f"app.on({event!r})"))
             return listener
 
         return listen
 
     def before_enqueue(self, hook: F) -> F:
-        """Call `hook(job, headers)` before each record is written. It can add to the dict `headers`.
+        """Call `hook(job, headers)` before each job is written. It can add to the dict `headers`.
 
         The job finds them in `ctx.headers`. This is how a trace, a tenant or a language travels with a job. For a
         batch's callback, the hook runs in `app.batch(…)`. For a schedule, it runs in the worker.
@@ -61,7 +61,7 @@ class HookDecorators:
         Raises:
             DeclarationError: It isn't a sync function.
         """
-        self.hooks.before_enqueue.append(_sync(hook, "app.before_enqueue"))
+        self._hooks.before_enqueue.append(_sync(hook, "app.before_enqueue"))
         return hook
 
     def middleware(self, middleware: M) -> M:
@@ -93,8 +93,8 @@ class HookDecorators:
                 f"app.middleware: {name_of(middleware)} doesn't return a context manager; put "
                 f"@{'async' * is_async}contextmanager below @app.middleware, and yield where the handler runs"
             )
-        self.hooks.middleware.append(middleware)
-        self.hooks.modules.append(site_of(caller()).module)
+        self._hooks.middleware.append(middleware)
+        self._hooks.modules.append(site_of(caller()).module)
         return middleware
 
     def on_failure(self, hook: F) -> F:
@@ -109,7 +109,7 @@ class HookDecorators:
         Raises:
             DeclarationError: It isn't a sync function.
         """
-        self.hooks.on_failure.append(_sync(hook, "app.on_failure"))
+        self._hooks.on_failure.append(_sync(hook, "app.on_failure"))
         return hook
 
 

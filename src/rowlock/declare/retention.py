@@ -16,7 +16,7 @@ from rowlock.store.retention.lifecycles import Lifecycles
 class Retaining:
     """The methods of an application that declare retention."""
 
-    lifecycles: Lifecycles
+    _lifecycles: Lifecycles
 
     def lifecycle(self, table: Any, lifecycle: Lifecycle, *, database: str = "default") -> None:
         """Declare how long the rows of a table are kept.
@@ -32,7 +32,7 @@ class Retaining:
             DeclarationError: The table is declared already, lacks a column, or would keep its rows for less time than a
                 `retention_floor` asks for.
         """
-        self.lifecycles.declare(table, lifecycle, database)
+        self._lifecycles.declare(table, lifecycle, database)
 
     def retention_floor(self, table: Any, at_least: Duration, *, who: str, why: str, remedy: str) -> None:
         """Ask for the rows of a table to be kept `at_least` this long, because some code reads them.
@@ -40,7 +40,7 @@ class Retaining:
         `table` is what `lifecycle` takes, or "rowlock_job". If a shorter time is refused, the message says `who` needs
         the rows, `why`, and the `remedy`. Raises DeclarationError if a shorter time is declared already.
         """
-        self.lifecycles.floor(table, at_least, who=who, why=why, remedy=remedy)
+        self._lifecycles.floor(table, at_least, who=who, why=why, remedy=remedy)
 
     def retention_guard(self, table: Any) -> Callable[[G], G]:
         """Call a function before rows of a declared table are deleted: `@app.retention_guard(Message)`.
@@ -64,7 +64,7 @@ class Retaining:
         def declare(guard: G) -> G:
             if not callable(guard) or inspect.iscoroutinefunction(guard):
                 raise DeclarationTypeError(f"app.retention_guard: {shown(guard)} is not a sync function; give one")
-            self.lifecycles.guard(table, guard)
+            self._lifecycles.guard(table, guard)
             return guard
 
         return declare

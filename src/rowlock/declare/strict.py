@@ -23,10 +23,10 @@ _ADVICE = {
 
 def strict_findings(app: Program) -> Iterator[Finding]:
     """Yield untyped parameters, unions other than optional, and returned values that nobody keeps."""
-    for job in dict.fromkeys(app.jobs.values()):
-        for code, path in job.parameters.loosely_typed:
+    for job in dict.fromkeys(app.declared_jobs.values()):
+        for code, path in job._parameters.loosely_typed:
             yield Finding(job.file, job.line, code, f"job {job.name!r}: {path} {_ADVICE[code]}")
-        if job.has_handler and job.kept_result is None and _returns_value(job):
+        if job.has_handler and job._kept_result is None and _returns_value(job):
             message = f'job {job.name!r} returns a value that nobody keeps; return None, or add keep_result="1h"'
             yield Finding(job.file, job.line, "result", message)
 

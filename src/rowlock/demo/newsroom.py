@@ -18,7 +18,7 @@ from pathlib import Path
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from rowlock import App, Backoff, Context, Id, Jobs, SafeError, Snooze
+from rowlock import App, Backoff, Context, Id, JobGroup, SafeError, Snooze
 from rowlock.demo import page
 
 HOME = Path(os.environ.get("ROWLOCK_DEMO_HOME", "demo-out")).absolute()
@@ -32,7 +32,7 @@ TIMEOUT_S = 2.5
 FAILS_TWICE = "its source fails twice"
 SLOW = "its press is slow"
 
-jobs = Jobs()
+jobs = JobGroup()
 
 
 class Base(DeclarativeBase):

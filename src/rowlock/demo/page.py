@@ -46,7 +46,7 @@ def write(path: Path, title: str, body: str, *, record: int, attempt: int, note:
         f'<meta name="viewport" content="width=device-width">\n'
         f'<meta name="rowlock" content="record={record} attempt={attempt} sha256={digest}">\n'
         f"<style>{_STYLE}</style></head><body>\n<article>\n{body}</article>\n"
-        f"<footer><p>{html.escape(note)} Record {record}, attempt {attempt}.</p></footer>\n</body></html>\n"
+        f"<footer><p>{html.escape(note)} Job {record}, attempt {attempt}.</p></footer>\n</body></html>\n"
     )
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, suffix=".part")
     with os.fdopen(descriptor, "w", encoding="utf-8") as file:

@@ -43,8 +43,8 @@ class Play:
             self._wait(lambda: all(worker.ready for worker in self.workers), "two workers")
             self.screen.happened(f"two workers ready: {' and '.join(map(str, self.workers))}")
             self._wait_for_success(failing)
-            attempt = app.records.get(failing).attempt
-            self.screen.happened(f"the source of record {failing} failed twice; attempt {attempt} published it")
+            attempt = app.jobs.get(failing).attempt
+            self.screen.happened(f"the source of job {failing} failed twice; attempt {attempt} published it")
             victim, survivor, takeover_s = self._kill_and_recover(slow)
             self._wait(lambda: self._published() == len(read), "every article to be published")
             self.screen.happened(f"{len(read)} of {len(read)} articles published")
@@ -87,7 +87,7 @@ class Play:
         with self.engine.begin() as connection:
             damage = "UPDATE rowlock_job SET payload = substr(payload, 1, 7) WHERE id = :id"
             connection.execute(sa.text(damage), {"id": record})
-        self.screen.happened(f"the payload of record {record} damaged by plain SQL")
+        self.screen.happened(f"the payload of job {record} damaged by plain SQL")
         return record
 
     def _kill_and_recover(self, slow: int) -> tuple[Worker, Worker, float]:
@@ -97,13 +97,13 @@ class Play:
         """
 
         def is_begun() -> bool:
-            record = app.records.get(slow)
+            record = app.jobs.get(slow)
             with Session(self.engine) as session:
                 begun = session.scalar(sa.select(Article.attempt).where(Article.record == slow)) == record.attempt
             return begun and record.state == "running"
 
-        self._wait(is_begun, f"record {slow} to be in work")
-        owner = app.records.get(slow).claimed_by
+        self._wait(is_begun, f"job {slow} to be in work")
+        owner = app.jobs.get(slow).claimed_by
         victim, survivor = sorted(self.workers, key=lambda worker: not worker.is_named(owner))
         killed_at = datetime.now(UTC)
         victim.kill()
@@ -111,11 +111,11 @@ class Play:
             held = "SELECT id, attempt, claimed_by FROM rowlock_job WHERE state = 'running' AND claimed_by = :by"
             for row in session.execute(sa.text(held), {"by": owner}):
                 session.add(Accident(record=row.id, attempt=row.attempt, claimed_by=row.claimed_by))
-        self.screen.happened(f"{victim} killed with SIGKILL, in the middle of record {slow}", "bold red")
+        self.screen.happened(f"{victim} killed with SIGKILL, in the middle of job {slow}", "bold red")
 
-        self._wait(lambda: survivor.is_named(app.records.get(slow).claimed_by), f"the takeover of record {slow}")
-        seconds = ((app.records.get(slow).claimed_at or killed_at) - killed_at).total_seconds()
-        taken = f"{survivor} took record {slow} over, {seconds:.1f} s after the kill"
+        self._wait(lambda: survivor.is_named(app.jobs.get(slow).claimed_by), f"the takeover of job {slow}")
+        seconds = ((app.jobs.get(slow).claimed_at or killed_at) - killed_at).total_seconds()
+        taken = f"{survivor} took job {slow} over, {seconds:.1f} s after the kill"
         self.screen.happened(f"{taken} (the lease is {newsroom.LEASE_S:g} s)", "bold green")
         return victim, survivor, seconds
 
@@ -125,7 +125,7 @@ class Play:
             return int(connection.execute(sa.text(done)).scalar_one())
 
     def _wait_for_success(self, record: int) -> None:
-        self._wait(lambda: app.records.get(record).state == "succeeded", f"record {record} to succeed")
+        self._wait(lambda: app.jobs.get(record).state == "succeeded", f"job {record} to succeed")
 
     def _wait(self, fact: Callable[[], bool], what: str) -> None:
         """Wait until `fact` is True. Raises DemoError if it takes too long, or if a worker ends by itself."""

@@ -62,22 +62,20 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
             FROM rowlock_job j JOIN failure f ON f.record = j.id GROUP BY j.id, j.state, j.attempt
         """)
         held = [(row.state, row.failed, row.attempt > row.last) for row in rows] == [("succeeded", 2, True)]
-        shown = ", ".join(f"record {row.id}: {row.failed} attempts failed, {row.attempt} published" for row in rows)
+        shown = ", ".join(f"job {row.id}: {row.failed} attempts failed, {row.attempt} published" for row in rows)
         yield Proof(held, "a source that failed twice was retried", shown)
 
         rows = ask("SELECT id, error_category, attempt FROM rowlock_job WHERE state = 'blocked'")
         held = [tuple(row) for row in rows] == [(facts.garbled, "corrupt_payload", 0)]
-        shown = ", ".join(f"record {row.id}: {row.error_category}, {row.attempt} attempts spent" for row in rows)
-        yield Proof(held, "a damaged payload was set aside", shown or "no record is blocked")
+        shown = ", ".join(f"job {row.id}: {row.error_category}, {row.attempt} attempts spent" for row in rows)
+        yield Proof(held, "a damaged payload was set aside", shown or "no job is blocked")
 
         rows = ask("""
             SELECT h.record, h.attempt, j.attempt AS job_attempt, j.state, j.claimed_by <> h.claimed_by AS elsewhere
             FROM accident h JOIN rowlock_job j ON j.id = h.record ORDER BY h.record
         """)
         taken = [row for row in rows if row.state == "succeeded" and row.elsewhere and row.job_attempt > row.attempt]
-        shown = ", ".join(
-            f"record {row.record}: attempt {row.attempt} died, {row.job_attempt} published" for row in rows
-        )
+        shown = ", ".join(f"job {row.record}: attempt {row.attempt} died, {row.job_attempt} published" for row in rows)
         shown += f"; takeover in {facts.takeover_s:.1f} s"
         yield Proof(len(taken) == len(rows) > 0, f"{facts.survivor} took over what {facts.killed} held", shown)
 
@@ -85,12 +83,12 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
             SELECT (SELECT count(*) FROM article WHERE slug = 'spiked') AS articles,
                    (SELECT count(*) FROM rowlock_job WHERE key = 'publish:spiked') AS records
         """)
-        shown = f"{row.articles} articles, {row.records} records"
+        shown = f"{row.articles} articles, {row.records} jobs"
         yield Proof(row.articles == row.records == 0, "of a rollback nothing is left", shown)
 
         rows = ask("SELECT id, state, attempt FROM rowlock_job WHERE job = 'news.front_page' AND state = 'succeeded'")
         held = len(rows) == 1 and _wrote(facts.pages / "index.html", rows[0].id, rows[0].attempt)
-        yield Proof(held, "the front page is written", ", ".join(f"record {row.id}: {row.state}" for row in rows))
+        yield Proof(held, "the front page is written", ", ".join(f"job {row.id}: {row.state}" for row in rows))
 
         rows = ask("SELECT state, count(*) AS records FROM rowlock_job GROUP BY state ORDER BY count(*) DESC")
         held = {row.state for row in rows} == {"succeeded", "blocked"}

@@ -1,4 +1,4 @@
-"""Batches: records that belong together, and what is said when all of them have ended."""
+"""Batches: jobs that belong together, and what is said when all of them have ended."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 HEADER = "rowlock-batch"
-"""The header of a record that was enqueued with a batch: the batch's id."""
+"""The header of a job that was enqueued with a batch: the batch's id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,14 +15,14 @@ class Batch:
 
     id: int
     database: str = "default"
-    """The name of its database. All records of a batch are in one."""
+    """The name of its database. All jobs of a batch are in one."""
     member: int | None = field(default=None, compare=False, repr=False)
     """In `ctx.batch`: the id of the running job. Every batch that it belongs to waits for the jobs that it adds."""
 
 
 @dataclass(frozen=True)
 class BatchEnded:
-    """The input of a batch's last job: how many of its records ended in which way.
+    """The argument of a batch's callback: how many of the batch's jobs ended in which way.
 
     `purged` ones were dead or blocked, and somebody has deleted them.
     """
@@ -35,6 +35,6 @@ class BatchEnded:
 
 
 def batch_id(headers: Mapping[str, str]) -> int | None:
-    """Return the id of the batch that a record with these headers was enqueued with. None without a batch."""
+    """Return the id of the batch that a job with these headers was enqueued with. None without a batch."""
     id = headers.get(HEADER, "")
     return int(id) if id.isdecimal() else None

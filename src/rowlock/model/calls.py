@@ -24,7 +24,7 @@ def shared_connection(
             raise EnqueueTypeError(f"{who}: item {index} is a {type(call).__name__}; give what job.prepare(…) returns")
         if call.needs_batch:
             raise EnqueueTypeError(
-                f"job {call.job.name!r}: parameter {call.job.parameters.batch_ended!r} is missing; only the end of a "
+                f"job {call.job.name!r}: parameter {call.job._parameters.batch_ended!r} is missing; only the end of a "
                 f"batch fills it: app.batch(then=…)"
             )
         if call.job is job and call.options is options:

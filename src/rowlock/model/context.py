@@ -53,7 +53,7 @@ class Transaction(Protocol):
 
 
 class Context:
-    """The record and the attempt that a handler works on.
+    """The job and the attempt that a handler works on.
 
     A handler gets one if it has a parameter that is annotated with this class. Any thread can read it, as long as the
     attempt lasts. Assigning to it changes nothing, because Rowlock keeps its own copy.
@@ -65,9 +65,9 @@ class Context:
     )  # fmt: skip
 
     id: int
-    """The record's id."""
+    """The job's id."""
     job: str
-    """The job's name as it is declared here. The record may have been enqueued under an alias."""
+    """The job's name as it is declared here. The job may have been enqueued under an alias."""
     key: str | None
     attempt: int
     """The number of this execution, 1 for the first."""
@@ -77,9 +77,9 @@ class Context:
     """When this attempt times out, in UTC."""
     queue: str
     database: str
-    """The name of the database that has the record."""
+    """The name of the database that has the job."""
     run_at: datetime
-    """When the record was due, in UTC. For a schedule, this is its minute."""
+    """When the job was due, in UTC. For a schedule, this is its minute."""
     state: Any
     """What `App(lifespan=…)` has yielded in this worker, the same for all handlers. None without a lifespan."""
 
@@ -117,10 +117,10 @@ class Context:
 
     @property
     def headers(self) -> Mapping[str, str]:
-        """The headers that the record was enqueued with, read-only.
+        """The headers that the job was enqueued with, read-only.
 
         If the stored headers aren't a JSON object of texts, for example because somebody wrote them by hand, this is
-        empty. Headers are about the record and not part of its input, so they don't fail the attempt.
+        empty. Headers are about the job and not part of its arguments, so they don't fail the attempt.
         """
         # Stored text is parsed only when somebody asks, because most handlers never do.
         if not isinstance(self._headers, MappingProxyType):
@@ -129,7 +129,7 @@ class Context:
 
     @property
     def batch(self) -> Batch | None:
-        """The batch that the record was enqueued with, to add more records to it: `enqueue(…, batch=ctx.batch)`."""
+        """The batch that the job was enqueued with, to add more jobs to it: `job.using(batch=ctx.batch)`."""
         id = batch_id(self.headers)
         return None if id is None else Batch(id, self.database, self.id)
 
@@ -147,22 +147,29 @@ class Context:
         return self._stop_reason
 
     def raise_if_lost(self) -> None:
-        """Raise `LeaseLost` if this attempt no longer owns its record.
+        """Raise `LeaseLost` if this attempt no longer owns its job.
 
         Call it in a sync handler before an effect outside of the database. An async handler is cancelled instead.
         """
         if self._stop_reason is StopReason.LOST or (self._is_held is not None and not self._is_held()):
             raise LeaseLost(
-                f"record {self.id} of job {self.job!r}: attempt {self.attempt} no longer owns the record, so nothing "
-                f"that it does changes the record any more; end the handler, another attempt takes over"
+                f"job {self.id} ({self.job!r}): attempt {self.attempt} no longer owns the job, so nothing "
+                f"that it does changes the job any more; end the handler, another attempt takes over"
             )
 
     def progress(self, done: int, total: int | None = None, note: str | None = None) -> None:
-        """Say how far the handler is: `ctx.progress(3, 10, "page 3")`.
+        """Report how far the handler is: `ctx.progress(3, 10, "page 3")`.
 
-        Returns at once, and can be called as often as you like: once a second, the worker writes what was said last.
-        `app.records.get(id).progress` has it. At most 500 characters of the note are kept. Does nothing for rows of
-        your own tables. Raises FilterError for a number below 0, and FilterTypeError for a value of a wrong type.
+        It returns at once, and can be called as often as you like: the worker writes the latest report once a second.
+        `app.jobs.get(id).progress` has it. It does nothing for rows of your own tables.
+
+        Args:
+            done: How many steps are done, 0 or more.
+            total: How many steps there are, 0 or more. None if that is unknown.
+            note: A string for people. The first 500 characters are kept.
+
+        Raises:
+            ArgumentError: A number is below 0, or a value has a wrong type.
         """
         said = checked_progress(done, total, note)
         if self._on_progress is not None:
@@ -196,7 +203,7 @@ class Context:
     def _stop(self, reason: StopReason | None = None) -> None:
         """Ask the handler to stop. Without a `reason`, a shutdown has begun, and the handler may still finish.
 
-        The first reason stays, unless the attempt has lost its record: from then on, nothing else matters.
+        The first reason stays, unless the attempt has lost its job: from then on, nothing else matters.
         """
         # Set the reason first, so that another thread that sees `stopping` finds it.
         if self._stop_reason is None or reason is StopReason.LOST:
@@ -241,7 +248,7 @@ Middleware: TypeAlias = Callable[[Context], AbstractContextManager[Any] | Abstra
 
 
 def headers_of(headers: object) -> Mapping[str, str]:
-    """Return a record's headers, read-only. None if what is stored can't be read as such."""
+    """Return a job's headers, read-only. None if what is stored can't be read as such."""
     if headers is None:
         return _NO_HEADERS
     if isinstance(headers, Mapping):

@@ -33,9 +33,9 @@ EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Enqueued(msgspec.Struct, frozen=True, gc=False):
-    """The result of an enqueue: the record's id, whether this call created it, and its state.
+    """The result of an enqueue: the job's id, whether this call created it, and its state.
 
-    If a record with the same key was there already, `created` is False, and `id` and `state` are that record's.
+    If a job with the same key was there already, `created` is False, and `id` and `state` are that job's.
     """
 
     id: int
@@ -47,29 +47,29 @@ class EnqueueOptions(TypedDict, total=False):
     """The options of `job.using(…)`. None means that an option isn't given."""
 
     key: str | int | UUID | None
-    """Prevents duplicates: at most one record with the same job and key is pending or running. 1..1,024 bytes of UTF-8,
+    """Prevents duplicates: at most one job with the same name and key is pending or running. 1..1,024 bytes of UTF-8,
     not blank. An int or a UUID is used as its string."""
     run_at: datetime | None
-    """When the record is due: a datetime with a time zone, at most 9999-12-31. In the past means now."""
+    """When the job is due: a datetime with a time zone, at most 9999-12-31. In the past means now."""
     delay: Duration | None
-    """How long until the record is due: a timedelta, seconds or "5m", up to 10 years. Negative means now. Give `run_at`
+    """How long until the job is due: a timedelta, seconds or "5m", up to 10 years. Negative means now. Give `run_at`
     or `delay`, not both."""
     timeout: Duration | None
     """The timeout of each attempt, with the bounds of a job's. A transactional job's own can only be shortened."""
     priority: int | None
-    """0..32,767, smaller runs first. The default is the job's own."""
+    """0..32,767, smaller runs first. The default is the declared one."""
     queue: str | None
-    """1..128 bytes. The default is the job's own."""
+    """1..128 bytes. The default is the declared one."""
     lock: str | None
-    """Of all records with this lock, one runs at a time. 1..1,024 bytes of UTF-8. The default is the job's own."""
+    """Of all jobs with this lock, one runs at a time. 1..1,024 bytes of UTF-8. The default is the declared one."""
     headers: Mapping[str, str] | None
     """A small dict of texts, for example a trace context: at most 32 entries and 8 KiB."""
     batch: Batch | None
-    """The batch that the record belongs to: that of `app.batch(…)`, or `ctx.batch` in a handler."""
+    """The batch that the job belongs to: that of `app.batch(…)`, or `ctx.batch` in a handler."""
 
 
 class EnqueueRequest(msgspec.Struct, gc=False):
-    """A record to write, with everything checked. `run_at` is UTC. Either `run_at` or `delay_ms` is None, or both."""
+    """A job to write, with everything checked. `run_at` is UTC. Either `run_at` or `delay_ms` is None, or both."""
 
     # gc=False, because the garbage collector walked the whole heap once for every ten thousand of these.
 

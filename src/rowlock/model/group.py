@@ -49,19 +49,19 @@ class _Untyped:
 class Host(Enqueuer, Protocol):
     """The application that includes a group, as far as the group needs it."""
 
-    def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+    def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         """Add jobs, all or none: those of the group when it is included, and each one that is declared later."""
         ...
 
-    def adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
+    def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         """Add subscriptions, all or none."""
         ...
 
 
-_groups: weakref.WeakSet[Jobs] = weakref.WeakSet()
+_groups: weakref.WeakSet[JobGroup] = weakref.WeakSet()
 
 
-def groups() -> list[Jobs]:
+def groups() -> list[JobGroup]:
     """Return the groups of this process, in the order of their declaration, also those that aren't included."""
     return sorted(_groups, key=lambda group: group.site)
 
@@ -70,7 +70,7 @@ class JobDecorators:
     """The methods that declare jobs and subscriptions, on a group or on an application."""
 
     @property
-    def _group(self) -> Jobs:
+    def _group(self) -> JobGroup:
         raise NotImplementedError
 
     @overload
@@ -109,7 +109,7 @@ class JobDecorators:
         """
         if function is None:
             return Declarator(self._group, options)
-        return self._group.declare_handler(caller(), function, options)
+        return self._group._declare_handler(caller(), function, options)
 
     if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these words, too
 
@@ -154,10 +154,12 @@ class JobDecorators:
         return self._group._add_job(where, name, parameters, options, names, None, site)
 
     @overload
-    def subscribe(self, table: QueueTable, *, batch: int, **options: Unpack[SubscribeOptions]) -> BatchSubscriber: ...
+    def subscribe(
+        self, table: QueueTable, *, batch_size: int, **options: Unpack[SubscribeOptions]
+    ) -> BatchSubscriber: ...
     @overload
     def subscribe(
-        self, table: QueueTable, *, batch: None = None, **options: Unpack[SubscribeOptions]
+        self, table: QueueTable, *, batch_size: None = None, **options: Unpack[SubscribeOptions]
     ) -> Subscriber: ...
     def subscribe(self, table: QueueTable, **options: Any) -> Any:
         """Let a function consume a queue table of yours: `@app.subscribe(table, workers=4)`.
@@ -175,10 +177,10 @@ class JobDecorators:
         Raises:
             DeclarationError: An option is invalid, or the function doesn't fit the table.
         """
-        return self._group.subscribe_at(caller(), table, options)
+        return self._group._subscribe_at(caller(), table, options)
 
 
-class Jobs(JobDecorators):
+class JobGroup(JobDecorators):
     """A group of jobs. It belongs to one application, which includes it with `app.include(jobs)`.
 
     Args:
@@ -197,8 +199,8 @@ class Jobs(JobDecorators):
         max_attempts: int | EllipsisType = ...,
         timeout: Duration | EllipsisType = ...,
     ) -> None:
-        self._defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "Jobs")
-        self.database = database_name(database, who="Jobs")
+        self._defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "JobGroup")
+        self.database = database_name(database, who="JobGroup")
         self._jobs: list[Job[Any, Any]] = []
         self._subscriptions: list[Subscription[Any]] = []
         self.app: Host | None = None
@@ -207,10 +209,10 @@ class Jobs(JobDecorators):
         _groups.add(self)
 
     def __repr__(self) -> str:
-        return f"<Jobs of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"
+        return f"<JobGroup of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"
 
     @property
-    def _group(self) -> Jobs:
+    def _group(self) -> JobGroup:
         return self
 
     @property
@@ -223,7 +225,7 @@ class Jobs(JobDecorators):
         """The declared subscriptions to queue tables, in the order of their declaration."""
         return list(self._subscriptions)
 
-    def include_in(self, app: Host) -> None:
+    def _include_in(self, app: Host) -> None:
         """Add the group to an application. Raises DeclarationError if it belongs to another one."""
         if self.app is app:
             return
@@ -232,14 +234,14 @@ class Jobs(JobDecorators):
                 f"{self!r} belongs to another application already; a group belongs to one App. "
                 f"Create the App once, outside of your factory; with Flask, use rowlock.flask.Rowlock and init_app"
             )
-        app.adopt(self._jobs)
+        app._adopt(self._jobs)
         if self._subscriptions:
-            app.adopt_subscriptions(self._subscriptions)
+            app._adopt_subscriptions(self._subscriptions)
         self.app = app
 
     # --- for the decorator and for App --------------------------------------------------------------------
 
-    def declare_handler(
+    def _declare_handler(
         self, frame: FrameType, handler: Callable[..., Any], options: Mapping[str, object]
     ) -> Job[Any, Any]:
         """Declare `handler`. `frame` is the place in the user's code that does so."""
@@ -255,14 +257,14 @@ class Jobs(JobDecorators):
         rest = {option: value for option, value in options.items() if option != "name"}
         return self._add_job(where, name, parameters, rest, names, handler, site)
 
-    def subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
+    def _subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
         """Return the decorator of `subscribe`. `frame` is the place in the user's code that called it."""
         if not isinstance(table, QueueTable):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
             raise DeclarationTypeError(
                 f"subscribe ({site_of(frame)}): {shown(table)} isn't a QueueTable; describe your table, for example "
                 f'QueueTable(MailJob, id="id", payload="body")'
             )
-        decorator = Subscriber if options.get("batch") is None else BatchSubscriber
+        decorator = Subscriber if options.get("batch_size") is None else BatchSubscriber
         return decorator(lambda frame, handler: self._subscribe(frame, handler, table, options))
 
     def _subscribe(
@@ -271,7 +273,7 @@ class Jobs(JobDecorators):
         new = subscription(frame, handler, table, options, database=self.database)
         refuse_twice(new, self._subscriptions)
         if self.app is not None:
-            self.app.adopt_subscriptions([new])
+            self.app._adopt_subscriptions([new])
         self._subscriptions.append(new)
         return new
 
@@ -291,11 +293,11 @@ class Jobs(JobDecorators):
         versions = Versions(parameters, policy.accepts, job=where, names=names)
         result = _kept_result(policy, where, handler, names)
         job: Job[Any, Any] = Job(self, name, policy, versions, handler=handler, site=site, result=result)
-        if policy.lock is not None and (why := policy.lock.unknown_field(job.fields)):
+        if policy.lock is not None and (why := policy.lock.unknown_field(job._template_fields)):
             raise DeclarationError(why)
-        job.inherit(self._defaults)
+        job._inherit(self._defaults)
         if self.app is not None:
-            self.app.adopt([job])
+            self.app._adopt([job])
         self._jobs.append(job)
         return job
 
@@ -362,7 +364,7 @@ def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | No
 class Declarator:
     """The decorator that `jobs.job(…)` returns, typed by what the handler takes."""
 
-    def __init__(self, group: Jobs, options: Mapping[str, object]) -> None:
+    def __init__(self, group: JobGroup, options: Mapping[str, object]) -> None:
         self._group = group
         self._options = options
 
@@ -380,4 +382,4 @@ class Declarator:
     def __call__(self, handler: Callable[P, R] | _Injected[R], /) -> Job[P, Callable[P, R]]: ...
     def __call__(self, handler: Callable[..., Any], /) -> Job[Any, Any]:
         """Declare `handler`."""
-        return self._group.declare_handler(caller(), handler, self._options)
+        return self._group._declare_handler(caller(), handler, self._options)

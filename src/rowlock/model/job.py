@@ -6,7 +6,19 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import timedelta
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, Protocol, TypeAlias, TypeVar, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    NoReturn,
+    ParamSpec,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 import msgspec
 
@@ -58,11 +70,11 @@ class Results(Protocol):
     """Where a job finds what its handler has returned."""
 
     def get(self, job: Job[Any, Any], id: int) -> Any:
-        """Return the result of one record."""
+        """Return the result of one job."""
         ...
 
     def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Awaitable[Any]:
-        """Wait until the record has ended, then `get`."""
+        """Wait until the job has ended, then `get`."""
         ...
 
     def wait_sync(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
@@ -74,12 +86,12 @@ class Enqueuer(Protocol):
     """The part of the application that a job uses: it enqueues, and has the results."""
 
     @property
-    def results(self) -> Results:
+    def _results(self) -> Results:
         """The results of jobs."""
         ...
 
     @property
-    def payload_max(self) -> int:
+    def _payload_max(self) -> int:
         """The most bytes of an encoded payload."""
         ...
 
@@ -195,7 +207,7 @@ class ConfiguredJob(Generic[P]):
             EncodeError: A value doesn't fit its parameter, or the payload is larger than `job.payload_max`.
             NotIncluded: No application has included the job's group.
         """
-        return self._prepare(self._app().payload_max, args, kwargs)
+        return self._prepare(self._app()._payload_max, args, kwargs)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
         """Store a call of the function, for a worker to run. Options go to `using`.
@@ -218,12 +230,12 @@ class ConfiguredJob(Generic[P]):
             TransactionConflict: The database ended the caller's transaction.
         """
         app = self._app()
-        return app.enqueue_many([self._prepare(app.payload_max, args, kwargs)])[0]
+        return app.enqueue_many([self._prepare(app._payload_max, args, kwargs)])[0]
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
         """`enqueue` from a coroutine."""
         app = self._app()
-        return (await app.aenqueue_many([self._prepare(app.payload_max, args, kwargs)]))[0]
+        return (await app.aenqueue_many([self._prepare(app._payload_max, args, kwargs)]))[0]
 
     @overload
     def enqueue_many(
@@ -274,7 +286,7 @@ class ConfiguredJob(Generic[P]):
         )
 
     def _app(self) -> Enqueuer:
-        return self._job._app()  # noqa: SLF001 - a job overrides this  # pyright: ignore[reportPrivateUsage]
+        return self._job._app()  # noqa: SLF001 - a job overrides this
 
     def _read(self, options: Mapping[str, Any]) -> dict[str, Any]:
         job = self._job
@@ -282,7 +294,7 @@ class ConfiguredJob(Generic[P]):
         if "timeout" in options and not job.transactional:
             max_timeout = timedelta(milliseconds=self._app().settings.job.timeout_max_ms)
         fields = read_options(options, max_timeout=max_timeout)
-        if (lock := fields.get("lock")) and any(f"{{{name}}}" in lock for name in job.fields):
+        if (lock := fields.get("lock")) and any(f"{{{name}}}" in lock for name in job._template_fields):
             raise EnqueueValueError(
                 f"lock is {shown(lock)}, and fields are filled only in the lock of the job itself; write the "
                 f'value, for example lock=f"customer:{{order.customer}}"'
@@ -291,13 +303,13 @@ class ConfiguredJob(Generic[P]):
 
     def _prepare(self, payload_max: int, args: Sequence[Any], kwargs: Mapping[str, Any], index: int = -1) -> Call:
         job = self._job
-        parameters = job.parameters
+        parameters = job._parameters
         try:
             arguments = parameters.bind(args, kwargs, _NOT_ENDED)
             payload = parameters.encode(arguments, payload_max)
             request = EnqueueRequest(payload, parameters.fingerprint, None, None, None, job.priority, job.queue, None)
             if job.lock is not None or job.limit is not None:
-                request.lock, request.limit = job.limits_of(payload)
+                request.lock, request.limit = job._limits_of(payload)
         except (EncodeError, EnqueueValueError) as error:
             hint = using_hint(name for name in kwargs if name not in parameters.keywords)
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {error}{hint}",)
@@ -308,7 +320,7 @@ class ConfiguredJob(Generic[P]):
         return Call(job, request, self._options, ended is not None and arguments.get(ended) is _NOT_ENDED)
 
     def _prepare_many(self, items: Iterable[Any], connection: Any, detached: bool, batch: Batch | None) -> list[Call]:
-        job, payload_max = self._job, self._app().payload_max
+        job, payload_max = self._job, self._app()._payload_max
         if isinstance(items, str | bytes | Mapping):
             raise EnqueueTypeError(f"job {job.name!r}: enqueue_many takes a list of items; for one call, use enqueue")
         shared = (
@@ -316,7 +328,7 @@ class ConfiguredJob(Generic[P]):
             if batch is None
             else self.using(connection, detached=detached, batch=batch)
         )
-        prepare, complete, takes_any = shared._prepare, shared._complete, bool(job.parameters.names)  # noqa: SLF001
+        prepare, complete, takes_any = shared._prepare, shared._complete, bool(job._parameters.names)  # noqa: SLF001
         return [
             complete(item)
             if type(item) is Call
@@ -372,20 +384,20 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.lease: timedelta | None = policy.lease
         self.overrun: timedelta | None = policy.overrun
         self.transactional: bool = policy.transactional
-        self.in_process: bool = policy.in_process
-        """Whether the handler runs in a process of its own."""
+        self.executor: Literal["thread", "process"] = "process" if policy.in_process else "thread"
+        """Where a sync handler runs. An async one always runs on the event loop."""
         self.dedupe_for: timedelta = policy.dedupe_for
         self.aliases: tuple[str, ...] = policy.aliases
         self.names: tuple[str, ...] = (name, *policy.aliases)
-        """The job's name and its aliases. Records under any of these names are this job's, and share its keys."""
+        """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
         self.schedule: Schedule | None = policy.schedule
-        self.parameters = versions.present
-        self.dedupe_ms: int = whole_ms(policy.dedupe_for)
+        self._parameters = versions.present
+        self._dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock
         self.limit: str | None = policy.limit
         """The name of the job's limit."""
         self._versions = versions
-        self.kept_result = result
+        self._kept_result = result
         """What is kept of what the handler returns. None if nothing is."""
 
     def __repr__(self) -> str:
@@ -426,7 +438,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         """`timeout` in whole milliseconds."""
         return whole_ms(self.timeout)
 
-    def inherit(self, defaults: AttemptLimits) -> None:
+    def _inherit(self, defaults: AttemptLimits) -> None:
         """Take the limits that aren't stated yet from the group or the application."""
         self._attempt_limits = self._attempt_limits.otherwise(defaults)
 
@@ -456,16 +468,16 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     @property
     def wants_context(self) -> bool:
         """Whether the handler takes a Context."""
-        return self.parameters.context is not None
+        return self._parameters.context is not None
 
-    def caller(self, result_max: int) -> Callable[[Arguments, Any], Any]:
+    def _caller(self, result_max: int) -> Callable[[Arguments, Any], Any]:
         """Return the function that every executor calls with decoded arguments and a Context.
 
         It is async if the handler is, and returns None or an outcome. A kept result can have `result_max` bytes.
         """
         handler: Any = self.handler
-        call = self.parameters.call
-        outcome_of = ignore_result if self.kept_result is None else self.kept_result.outcome_of
+        call = self._parameters.call
+        outcome_of = ignore_result if self._kept_result is None else self._kept_result.outcome_of
 
         async def run_async(arguments: Arguments, context: Any) -> Any:
             return outcome_of(await call(handler, arguments, context), result_max)
@@ -478,20 +490,20 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     # --- payloads -----------------------------------------------------------------------------------------
 
     @property
-    def fields(self) -> tuple[str, ...]:
+    def _template_fields(self) -> tuple[str, ...]:
         """The names that a lock or a limit can use: the parameters, and the fields of the first one."""
-        return tuple(dict.fromkeys((*self.parameters.names, *self.parameters.fields)))
+        return tuple(dict.fromkeys((*self._parameters.names, *self._parameters.fields)))
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
         """The fingerprint of the present parameters, then those of the signatures in `accepts`."""
         return tuple(self._versions.declared)
 
-    def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
+    def _knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
         """Return whether payloads with this fingerprint can be decoded, given the stored schemas by fingerprint."""
         return self._versions.knows(fingerprint, schemas)
 
-    def decode(self, fingerprint: str, payload: bytes | str) -> Arguments:
+    def _decode(self, fingerprint: str, payload: bytes | str) -> Arguments:
         """Return the arguments of a stored payload by name. Those of a signature in `accepts` are converted.
 
         Raises CorruptPayload; LookupError unless the job `knows` the fingerprint; TypeError if an upgrade function
@@ -502,38 +514,38 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     def _encode_upgraded(self, value: object) -> str:
         if isinstance(value, Call) and value.job is self and not value.needs_batch:
             return value.request.payload
-        args = (value,) if self.parameters.names or value is not None else ()
-        return self.parameters.encode(self.parameters.bind(args, {}))
+        args = (value,) if self._parameters.names or value is not None else ()
+        return self._parameters.encode(self._parameters.bind(args, {}))
 
-    def limits_of(self, payload: str) -> tuple[str | None, str | None]:
-        """Return the names of the lock and of the limit that a record with this payload gets."""
-        values = self.parameters.template_values(payload)
-        lock, limit = self.limit_texts()
+    def _limits_of(self, payload: str) -> tuple[str | None, str | None]:
+        """Return the names of the lock and of the limit that a job with this payload gets."""
+        values = self._parameters.template_values(payload)
+        lock, limit = self._limit_texts()
         lock, limit = fill(lock, values), fill(limit, values) or self.limit
         for what, name in (("lock", lock), ("limit", limit)):
             if name is not None:
                 check_text(name, what=what, high=KEY_BYTES, refuse=ENQUEUEING)
         return lock, limit
 
-    def limit_texts(self) -> tuple[str | None, str | None]:
+    def _limit_texts(self) -> tuple[str | None, str | None]:
         """Return the texts of the lock and of the limit, with fields that are still to be filled."""
         lock = None if self.lock is None else self.lock.text
         return lock, None if self.limit is None else self._limit(self.limit).text
 
     def _limit(self, name: str) -> Limit:
         limits = self._app().declared_limits
-        if why := self.wrong_limit(limits):
+        if why := self._wrong_limit(limits):
             raise DeclarationError(why)
         return limits[name]
 
-    def wrong_limit(self, limits: Mapping[str, Limit]) -> str | None:
+    def _wrong_limit(self, limits: Mapping[str, Limit]) -> str | None:
         """Say what is wrong with the job's limit, or return None."""
         if self.limit is None:
             return None
         if (limit := limits.get(self.limit)) is None:
-            there = did_you_mean(self.limit, limits) or f"; declare it with app.limit({self.limit!r}, at_once=5)"
+            there = did_you_mean(self.limit, limits) or f"; declare it with app.limit({self.limit!r}, concurrency=5)"
             return f"{self.where}: there is no limit {self.limit!r}{there}"
-        why = None if limit.per is None else limit.per.unknown_field(self.fields)
+        why = None if limit.per is None else limit.per.unknown_field(self._template_fields)
         return None if why is None else f"{self.where}: {why}"
 
     # --- results ------------------------------------------------------------------------------------------
@@ -557,7 +569,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
             ResultExpired: The job has succeeded, but its result isn't stored any more.
             NotFound: There is no such job.
         """
-        return self._app().results.get(self, id)
+        return self._app()._results.get(self, id)
 
     @overload
     def wait_result(
@@ -581,7 +593,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
             ResultExpired: The job has succeeded, but its result isn't stored any more.
             NotFound: There is no such job.
         """
-        return self._app().results.wait_sync(self, id, timeout)
+        return self._app()._results.wait_sync(self, id, timeout)
 
     @overload
     async def await_result(
@@ -591,7 +603,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     async def await_result(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: Duration) -> Out: ...
     async def await_result(self, id: int, *, timeout: Duration) -> Any:
         """`wait_result` from a coroutine."""
-        return await self._app().results.wait(self, id, timeout)
+        return await self._app()._results.wait(self, id, timeout)
 
     def _app(self) -> Enqueuer:
         app = self._owner.app

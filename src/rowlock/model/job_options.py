@@ -47,12 +47,12 @@ class DeclareOptions(TypedDict, total=False):
     retry_on: type[BaseException] | Sequence[type[BaseException]] | None
     """Retry only after these exceptions; any other makes the job dead at once. Timeouts and crashes are retried."""
     aliases: Sequence[str]
-    """Earlier names of the job. Records that were stored under them still belong to it."""
+    """Earlier names of the job. Calls that were stored under them still belong to it."""
     accepts: Sequence[Earlier]
     """Converters for waiting jobs of earlier signatures. Each is a function with the earlier parameters, or a pair of
     the only parameter's earlier type and a function. It returns the job's `prepare(…)`, or its first argument."""
     database: str
-    """The configured database that keeps the records. If not given, the group's."""
+    """The configured database that keeps the jobs. If not given, the group's."""
     queue: str
     """1..128 bytes; "default" if not given."""
     priority: int
@@ -64,13 +64,13 @@ class DeclareOptions(TypedDict, total=False):
     overrun: Duration | None
     """1 ms..twice `job.timeout_max_ms`: the wait for a handler after its deadline. If not given, one lease."""
     dedupe_for: Duration
-    """How long after its creation a succeeded record still prevents duplicates: 0..3,650 d, 0 if not given."""
+    """How long after its creation a succeeded job still prevents duplicates: 0..3,650 d, 0 if not given."""
     transactional: bool
     """Run the handler in a transaction that commits together with the settlement, or not at all."""
     lock: str | None
-    """Of all records with the same lock, one runs at a time: "customer:{customer}", filled from the arguments."""
+    """Of all jobs with the same lock, one runs at a time: "customer:{customer}", filled from the arguments."""
     limit: str | None
-    """The name of an `app.limit(…)`, which says how many records run at once or start in a window of time."""
+    """The name of an `app.limit(…)`, which says how many jobs run at once or start in a window of time."""
     executor: Literal["thread", "process"] | None
     """Where a sync handler runs. "process" can kill it at its deadline, with all that it has started."""
 
@@ -81,16 +81,16 @@ class JobOptions(DeclareOptions, total=False):
     name: str | None
     """The job's stable name, 1..1,024 bytes. If not given, the module and the qualified name of the function."""
     schedule: str | Cron | None
-    """Five cron fields in UTC, for example "0 9 * * 1-5", or `Cron("0 9 * * 1-5", zone="Europe/Berlin")`.
+    """Five cron fields in UTC, for example "0 9 * * 1-5", or `Cron("0 9 * * 1-5", timezone="Europe/Berlin")`.
 
-    Each matching minute makes a record. All parameters of the job need defaults.
+    Each matching minute enqueues the job. All its parameters need defaults.
     """
     catch_up: Literal["all", "latest", "none"] | None
-    """Which minutes get a record late if no worker ran at the time: all (if not given), the latest or none."""
+    """Which minutes get a job late if no worker ran at the time: all (if not given), the latest or none."""
     catch_up_max: Duration | None
     """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
     overlap: Literal["allow", "skip"] | None
-    """With "skip", no record is made while the previous one is pending or running. "allow" if not given."""
+    """With "skip", no job is made while the previous one is pending or running. "allow" if not given."""
     keep_result: Duration | None
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a text such as "1h"."""
 

@@ -13,7 +13,7 @@ import msgspec
 from rowlock.errors import DeclarationError
 from rowlock.model.validation import KEY_BYTES, check_int, check_span, check_text, shown
 
-AT_ONCE_MAX = 10_000
+CONCURRENCY_MAX = 10_000
 RATE_MAX = 1_000_000
 NAME_MAX = 128
 EVERY_MIN, EVERY_MAX = timedelta(seconds=1), timedelta(days=366)
@@ -57,7 +57,7 @@ class Limit:
     """How many records may be in work at once, or start in a window of time, over all workers."""
 
     name: str
-    at_once: int | None
+    concurrency: int | None
     rate: int | None
     every: timedelta | None
     per: Template | None
@@ -68,14 +68,14 @@ class Limit:
         return self.name if self.per is None else f"{self.name}:{self.per.text}"
 
 
-def read_limit(name: object, at_once: object, rate: object, every: object, per: object) -> Limit:
+def read_limit(name: object, concurrency: object, rate: object, every: object, per: object) -> Limit:
     """Check the arguments of `app.limit`. Raises DeclarationError, DeclarationTypeError."""
     name = check_text(name, what="app.limit: name", high=NAME_MAX)
     where = f"limit {shown(name)}"
     if set(":{}") & set(name):
         raise DeclarationError(f"{where}: the name can't have a colon or braces; for separate counts, give per=")
-    if at_once is None and rate is None:
-        raise DeclarationError(f'{where}: give at_once=5, or rate=60 and every="1m", or both')
+    if concurrency is None and rate is None:
+        raise DeclarationError(f'{where}: give concurrency=5, or rate=60 and every="1m", or both')
     if (rate is None) != (every is None):
         raise DeclarationError(f'{where}: rate and every belong together, as in rate=60, every="1m"')
     counted = None if per is None else Template(per, what=f"{where}: per")
@@ -83,7 +83,9 @@ def read_limit(name: object, at_once: object, rate: object, every: object, per: 
         raise DeclarationError(f'{where}: per is {shown(per)}, which names no field; write per="{{customer}}"')
     return Limit(
         name,
-        None if at_once is None else check_int(at_once, what=f"{where}: at_once", low=1, high=AT_ONCE_MAX),
+        None
+        if concurrency is None
+        else check_int(concurrency, what=f"{where}: concurrency", low=1, high=CONCURRENCY_MAX),
         None if rate is None else check_int(rate, what=f"{where}: rate", low=1, high=RATE_MAX),
         None if every is None else check_span(every, what=f"{where}: every", low=EVERY_MIN, high=EVERY_MAX),
         counted,

@@ -1,4 +1,4 @@
-"""The three forms in which a worker holds a record that it works on: a lease, a row lock, or a lock on a key."""
+"""The three forms in which a worker holds a row that it works on: a lease, a row lock, or a lock on a key."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TEMPLATE_BYTES = 1024
 
 @dataclass(frozen=True, slots=True, init=False)
 class Lease:
-    """Holds a record by a deadline in its row, and by a token if there is a column for one.
+    """Holds a row by a deadline in its row, and by a token if there is a column for one.
 
     `seconds` is the length of the lease, a duration, 100 ms..7,200 s. If it isn't given, `job.lease_ms`
     in the settings decides, and on SQLite the lease covers the timeout. Raises `DeclarationError`.
@@ -41,15 +41,15 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class RowLock:
-    """Holds a record by the open transaction that claimed it. Works on PostgreSQL, MySQL and MariaDB."""
+    """Holds a row by the open transaction that claimed it. Works on PostgreSQL, MySQL and MariaDB."""
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class AdvisoryLock:
-    """Holds a record by a lock on a key. Records with the same key run one at a time.
+    """Holds a row by a lock on a key. Rows with the same key run one at a time.
 
     `template` is the key with columns in braces, for example "accounts-{account}". Write a brace itself as `{{` or
-    `}}`. Without a column, all records have the same key. 1..1,024 bytes, without formats, conversions and attributes.
+    `}}`. Without a column, all rows have the same key. 1..1,024 bytes, without formats, conversions and attributes.
     Raises `DeclarationError`.
     """
 
@@ -70,7 +70,7 @@ class AdvisoryLock:
         return f"AdvisoryLock({self.template!r})"
 
     def render(self, values: Sequence[object]) -> str | None:
-        """Return the key of a record whose columns `fields` have these values; None if one of them is NULL.
+        """Return the key of a row whose columns `fields` have these values; None if one of them is NULL.
 
         Equal values always share a key, whatever their time zone or the zeros after their decimal point.
         """
@@ -82,7 +82,7 @@ class AdvisoryLock:
 
 
 Form: TypeAlias = RowLock | Lease | AdvisoryLock
-"""How a worker holds the records of a queue."""
+"""How a worker holds the rows of a queue."""
 
 
 def _parse(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:

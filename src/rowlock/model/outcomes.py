@@ -5,25 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 
-from rowlock.errors import RowlockError
+from rowlock.errors import OutcomeError, OutcomeTypeError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.error_text import clean_summary
 from rowlock.model.validation import Refusals, check_span
-
-
-class OutcomeError(RowlockError, ValueError):
-    """A handler made an outcome with a value out of bounds. The attempt fails with this error."""
-
-
-class OutcomeTypeError(OutcomeError, TypeError):
-    """A handler returned something that isn't an outcome, or made one from a value of a wrong type."""
-
 
 _REFUSE = Refusals(OutcomeError, OutcomeTypeError)
 
 
 class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
-    """A handler's answer about its record. Returning and raising it mean the same.
+    """A handler's answer about its job. Returning and raising it mean the same.
 
     Two outcomes that say the same are equal, so a unit test can compare what `.handler` returns.
     """
@@ -83,7 +74,7 @@ class Drop(Outcome):
 
 
 class Retry(Outcome):
-    """Run the record again: at once, `after` a while, or `at` an instant. On the last attempt, the record is dead.
+    """Run the job again: at once, `after` a while, or `at` an instant. On the last attempt, the job is dead.
 
     `after` is a duration, 0 to ten years. `at` is an aware datetime up to the end of 9999, and one in the
     past means now. Give at most one of them. Raises `OutcomeError`, and then the attempt fails.
@@ -101,7 +92,7 @@ class Retry(Outcome):
 
 
 class Snooze(Outcome):
-    """Run the record later, without counting this attempt.
+    """Run the job later, without counting this attempt.
 
     `delay` is a duration, 0 to ten years. Raises `OutcomeError`, and then the attempt fails.
     """
@@ -114,7 +105,7 @@ class Snooze(Outcome):
 
 
 class Dead(Outcome):
-    """Give the record up now.
+    """Give the job up now.
 
     `reason` is stored and shown to operators, like the text of a `SafeError`: at most 500 characters, with NUL and
     surrogates escaped. Raises `OutcomeTypeError` if it isn't a str.

@@ -1,4 +1,4 @@
-"""How an attempt ended, and what happens to its record then."""
+"""How an attempt ended, and what happens to its job then."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import Any, Literal
 
 import msgspec
 
-from rowlock.errors import HandlerKilled
+from rowlock.errors import HandlerKilled, OutcomeTypeError
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import class_path, class_paths, error_class, full_summary, full_text, place, safe_summary
-from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, OutcomeTypeError, Result, Retry, Snooze
+from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, Result, Retry, Snooze
 
 
 class State(StrEnum):
-    """The states of a record."""
+    """The states of a job."""
 
     PENDING = "pending"
     RUNNING = "running"
@@ -27,8 +27,8 @@ class State(StrEnum):
     CANCELLED = "cancelled"
 
 
-class Category(StrEnum):
-    """Why a record failed, is dead or is blocked."""
+class ErrorCategory(StrEnum):
+    """Why a job failed, is dead or is blocked."""
 
     FAILED = "failed"
     TIMED_OUT = "timed_out"
@@ -68,14 +68,14 @@ class TimedOut:
 
 @dataclass(frozen=True, slots=True)
 class Blocked:
-    """This program can't run the record as it is."""
+    """This program can't run the job as it is."""
 
-    category: Category
+    category: ErrorCategory
 
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """An operator cancelled the record, and its handler didn't complete the work anyway.
+    """An operator cancelled the job, and its handler didn't complete the work anyway.
 
     `started` is False if the handler never began. Then the attempt isn't spent.
     """
@@ -85,7 +85,7 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class GivenBack:
-    """The worker gives the record back. The attempt isn't spent, and the record keeps its place.
+    """The worker gives the job back. The attempt isn't spent, and the job keeps its place.
 
     `started` is True if the handler had started, and a shutdown or a failing database ended it. These are counted.
     """
@@ -100,9 +100,9 @@ End = Returned | Raised | TimedOut | Blocked | Cancelled | GivenBack
 
 
 class Settlement(msgspec.Struct, frozen=True, gc=False):
-    """The new state of a record after its attempt. It is a value, and only the store writes it.
+    """The new state of a job after its attempt. It is a value, and only the store writes it.
 
-    If it is pending and has neither `delay_ms` nor `at`, the record keeps its `run_at`.
+    If it is pending and has neither `delay_ms` nor `at`, the job keeps its `run_at`.
     """
 
     # One is made for every record, and a Struct costs a tenth of a frozen dataclass.
@@ -113,14 +113,14 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     outcome: str
     """For events and metrics: ack drop retry snooze dead failed timed_out blocked cancelled returned."""
     delay_ms: int | None = None
-    """The record is due after this time, counted from the database's now."""
+    """The job is due after this time, counted from the database's now."""
     at: datetime | None = None
-    """The record is due at this instant, or now if it has passed."""
+    """The job is due at this instant, or now if it has passed."""
     refund: bool = False
     """The attempt wasn't spent, so it isn't counted."""
     handed_back: bool = False
-    """A shutdown or an outage gave the record back. From the 10th time on, the store counts the attempt."""
-    category: Category | None = None
+    """A shutdown or an outage gave the job back. From the 10th time on, the store counts the attempt."""
+    category: ErrorCategory | None = None
     error_class: str | None = None
     summary: str | None = None
     place: str | None = None
@@ -132,7 +132,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
 
 def success(id: int, token: str) -> Settlement:
     """Return the settlement of a handler that returned nothing. This is the usual case, so `decide` isn't asked."""
-    return Settlement(id, token, State.SUCCEEDED, "ack")
+    return Settlement(id, token, State.SUCCEEDED, "succeeded")
 
 
 def decide(
@@ -153,7 +153,7 @@ def decide(
     """
     last = max_attempts is not None and attempt >= max_attempts
 
-    def failed(category: Category, error: BaseException | None, raised: BaseException | None) -> Settlement:
+    def failed(category: ErrorCategory, error: BaseException | None, raised: BaseException | None) -> Settlement:
         return Settlement(
             id,
             token,
@@ -175,15 +175,17 @@ def decide(
             if said is not None:
                 return said
             error = end.error if isinstance(end, Raised) else not_an_outcome(answer)
-            return failed(Category.FAILED, error, error)
+            return failed(ErrorCategory.FAILED, error, error)
         case TimedOut(stopped):
-            return failed(Category.TIMED_OUT, None, stopped)
+            return failed(ErrorCategory.TIMED_OUT, None, stopped)
         case Blocked(category):
             return Settlement(id, token, State.BLOCKED, "blocked", refund=True, category=category)
         case Cancelled(started):
-            return Settlement(id, token, State.CANCELLED, "cancelled", refund=not started, category=Category.CANCELLED)
+            return Settlement(
+                id, token, State.CANCELLED, "cancelled", refund=not started, category=ErrorCategory.CANCELLED
+            )
         case GivenBack(started):
-            return Settlement(id, token, State.PENDING, "returned", refund=True, handed_back=started)
+            return Settlement(id, token, State.PENDING, "interrupted", refund=True, handed_back=started)
 
 
 def decide_row(
@@ -209,7 +211,7 @@ def decide_row(
         State.PENDING,
         "failed",
         delay_ms=backoff.delay_ms(attempt, jitter),
-        category=Category.FAILED,
+        category=ErrorCategory.FAILED,
         summary=said.summary,
     )
 
@@ -242,17 +244,17 @@ def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlem
         return None
     match value:
         case Result():
-            return Settlement(id, token, State.SUCCEEDED, "ack", result=value)
+            return Settlement(id, token, State.SUCCEEDED, "succeeded", result=value)
         case Ack():
             return success(id, token)
         case Drop():
             return Settlement(id, token, State.SUCCEEDED, "drop")
         case Dead(reason=reason):
-            return Settlement(id, token, State.DEAD, "dead", category=Category.REJECTED, summary=reason or None)
+            return Settlement(id, token, State.DEAD, "dead", category=ErrorCategory.REJECTED, summary=reason or None)
         case Snooze(delay=delay):
             return Settlement(id, token, State.PENDING, "snooze", delay_ms=whole_ms(delay), refund=True)
         case Retry() if last:
-            return Settlement(id, token, State.DEAD, "retry", category=Category.ATTEMPTS_EXHAUSTED)
+            return Settlement(id, token, State.DEAD, "retry", category=ErrorCategory.ATTEMPTS_EXHAUSTED)
         case Retry(at=datetime() as at):
             return Settlement(id, token, State.PENDING, "retry", at=at)
         case Retry(after=after):

@@ -23,7 +23,7 @@ class Site(NamedTuple):
 
 def caller() -> FrameType:
     """Return the frame that called the function which calls this."""
-    return sys._getframe(2)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]  # inspect's function may return None
+    return sys._getframe(2)  # noqa: SLF001  # inspect's function may return None
 
 
 def site_of(frame: FrameType) -> Site:

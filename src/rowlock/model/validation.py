@@ -169,7 +169,7 @@ def check_headers(value: object, *, what: str, refuse: Refusals = ENQUEUEING) ->
     except UnicodeEncodeError:
         raise refuse.value(f"{what} has a lone surrogate in it; give valid text") from None
     if len(headers) > HEADERS_MAX:
-        raise refuse.value(f"{what} has {len(headers)} entries, more than {HEADERS_MAX}; put data in the input")
+        raise refuse.value(f"{what} has {len(headers)} entries, more than {HEADERS_MAX}; put data in the arguments")
     if size > HEADERS_BYTES:
-        raise refuse.value(f"{what} has {size:,} bytes, more than {HEADERS_BYTES:,}; put data in the input")
+        raise refuse.value(f"{what} has {size:,} bytes, more than {HEADERS_BYTES:,}; put data in the arguments")
     return headers

@@ -1,7 +1,7 @@
-"""Batches: records that belong together, and one more that is enqueued when all of them have ended.
+"""Batches: jobs that belong together, and one more that is enqueued when all of them have ended.
 
-Each record of a batch has a row in `rowlock_batch_job`. Whether it has ended is read from the record itself. So nothing
-has to be written when one ends, and no number can be wrong after a crash. An open batch names one record that it waits
+Each job of a batch has a row in `rowlock_batch_job`. Whether it has ended is read from the job itself. So nothing
+has to be written when one ends, and no number can be wrong after a crash. An open batch names one job that it waits
 for. While that one hasn't ended, nobody looks at the others.
 """
 
@@ -37,7 +37,7 @@ PURGED = "purged"
 
 
 class Then(NamedTuple):
-    """The record that the end of a batch has enqueued."""
+    """The job that the end of a batch has enqueued."""
 
     batch: int
     job: str
@@ -56,7 +56,7 @@ class Look(NamedTuple):
 
 
 class _Count(NamedTuple):
-    """The records of a batch that are in one state."""
+    """The jobs of a batch that are in one state."""
 
     number: int
     newest: int
@@ -64,27 +64,27 @@ class _Count(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class BatchStatus:
-    """A batch, with the number of its records in each state. Times are aware and in UTC."""
+    """A batch, with the number of its jobs in each state. Times are aware and in UTC."""
 
     id: int
     job: str
-    """The job that is enqueued when all records have ended."""
+    """The name of the callback, which is enqueued when all jobs have ended."""
     created_at: datetime
     ended_at: datetime | None
-    """When all of its records had ended. None while it is open."""
+    """When all of its jobs had ended. None while it is open."""
     succeeded: int
     dead: int
     cancelled: int
     purged: int
-    """Dead or blocked records that somebody has deleted."""
+    """Dead or blocked jobs that somebody has purged."""
     blocked: int
-    """Records that keep the batch open until somebody releases, replays or purges them."""
+    """Jobs that keep the batch open until somebody releases, replays or purges them."""
     waiting: int
-    """Pending and running records."""
+    """Pending and running jobs."""
     waits_for: int | None
-    """One of the records that haven't ended, a blocked one if there is any."""
-    record: int | None
-    """The record that was enqueued at the end."""
+    """One of the jobs that haven't ended, a blocked one if there is any."""
+    callback_id: int | None
+    """The id of the job that was enqueued at the end."""
 
 
 # --- making a batch, and adding records --------------------------------------------------------------------------
@@ -121,11 +121,11 @@ def keep_open(conn: Connection, db: Db, batches: Iterable[int]) -> None:
                 f"enqueue in the block's own thread or task, or after the block"
             )
         if row.ended_at is not None:
-            raise InvalidState(f"batch {id} has ended, and takes no more records; nothing was enqueued")
+            raise InvalidState(f"batch {id} has ended, and takes no more jobs; nothing was enqueued")
 
 
 def add(conn: Connection, db: Db, members: Collection[tuple[Batch, int]]) -> None:
-    """Add records to batches. `members` are pairs of a batch and an id. A record that is there stays as it is."""
+    """Add jobs to batches. `members` are pairs of a batch and an id. A job that is there stays as it is."""
     added_by = {(batch.id, id): "NULL" if batch.member is None else int(batch.member) for batch, id in members}
     pairs = sorted(added_by)
     for start in range(0, len(pairs), CHUNK):
@@ -145,11 +145,11 @@ _COUNTS = """
 SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.job_id)
   FROM rowlock_batch_job m LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE m.batch = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
-"""Count the records of a batch by state. One statement sees all of them at one time."""
+"""Count the jobs of a batch by state. One statement sees all of them at one time."""
 
 
 def end_ready(conn: Connection, db: Db, after: int, enqueue: EnqueueCallback) -> Look:
-    """End the batches above the id `after` whose records have all ended. Enqueue the last record of each."""
+    """End the batches above the id `after` whose jobs have all ended. Enqueue the callback of each."""
     ids = [row[0] for row in fetch(conn, text(_READY), {"after": after})]
     ended: list[Then] = []
     for id in ids:
@@ -161,13 +161,13 @@ def end_ready(conn: Connection, db: Db, after: int, enqueue: EnqueueCallback) ->
 
 
 def end_empty(conn: Connection, db: Db, id: int, enqueue: EnqueueCallback) -> Then | None:
-    """End a batch of this transaction if it has no record."""
+    """End a batch of this transaction if it has no job."""
     there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
     return _end(conn, db, id, enqueue) if there is None else None
 
 
 def _end(conn: Connection, db: Db, id: int, enqueue: EnqueueCallback) -> Then | None:
-    """End a batch, or note which record it waits for. Do nothing if somebody has locked it, or has ended it."""
+    """End a batch, or note which job it waits for. Do nothing if somebody has locked it, or has ended it."""
     c = schema.batch.c
     wanted = select(c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
     request = conn.execute(wanted).scalar_one_or_none()
@@ -228,12 +228,12 @@ def _adopt_children(conn: Connection, id: int) -> bool:
 
 
 def _counts(conn: Connection, id: int) -> dict[str, _Count]:
-    """Count a batch's records by state."""
+    """Count a batch's jobs by state."""
     return {row[0]: _Count(*row[1:]) for row in fetch(conn, text(_COUNTS), {"id": id})}
 
 
 def let_go(conn: Connection, db: Db, records: Sequence[int]) -> None:
-    """Call this before records are deleted, in the same transaction. Open batches then know how each has ended."""
+    """Call this before jobs are deleted, in the same transaction. Open batches then know how each has ended."""
     these = f"job_id {db.dialect.in_ids(records)}"
     conn.execute(
         text(
@@ -251,7 +251,7 @@ def let_go(conn: Connection, db: Db, records: Sequence[int]) -> None:
 
 
 def forget(conn: Connection, db: Db, batches: Sequence[int]) -> None:
-    """Call this when ended batches are deleted, to delete what `let_go` has noted. The rest goes with its records."""
+    """Call this when ended batches are deleted, to delete what `let_go` has noted. The rest goes with its jobs."""
     conn.execute(
         text(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
     )
@@ -281,7 +281,7 @@ def get(conn: Connection, db: Db, id: int) -> BatchStatus:
 
 
 class Summary(NamedTuple):
-    """What a batch's own row says. The records of an open one aren't counted, which can take long."""
+    """What a batch's own row says. The jobs of an open one aren't counted, which can take long."""
 
     id: int
     job: str
@@ -301,13 +301,13 @@ def newest(conn: Connection, _db: Db, before: int | None, limit: int) -> list[Su
 
 
 def of_record(conn: Connection, _db: Db, record: int) -> list[int]:
-    """Return the batches that a record belongs to, also those that have ended."""
+    """Return the batches that a job belongs to, also those that have ended."""
     c = schema.batch_job.c
     return list(conn.execute(select(c.batch).where(c.job_id == record).order_by(c.batch)).scalars())
 
 
 def open_of(conn: Connection, record: int) -> list[int]:
-    """Return the open batches that a record belongs to."""
+    """Return the open batches that a job belongs to."""
     batch, member = schema.batch.c, schema.batch_job.c
     wanted = select(batch.id).join(schema.batch_job, member.batch == batch.id).order_by(batch.id)
     return list(conn.execute(wanted.where(member.job_id == record, batch.ended_at.is_(None))).scalars())

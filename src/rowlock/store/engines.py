@@ -164,7 +164,7 @@ def _pool_options(most: int | None, *, for_handlers: bool) -> dict[str, Any]:
 def _recreated(db: Db, template: Engine, *, roomy: bool) -> _OwnEngine:
     pool = template.pool.recreate()
     if roomy and isinstance(pool, QueuePool):  # a connection for every slot, however small the user's own pool is
-        pool._max_overflow = -1  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - no other way keeps the rest
+        pool._max_overflow = -1  # noqa: SLF001 - no other way keeps the rest
     return _OwnEngine(db, pool, template.dialect, template.url)
 
 

@@ -1,4 +1,4 @@
-"""The rows of attempts that didn't succeed. They are written with the settlement, and deleted with the record."""
+"""The rows of attempts that didn't succeed. They are written with the settlement, and deleted with the job."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import Db
 
 HAND_BACKS_FREE = 9
-"""How often a shutdown can cut off a record's handler without spending an attempt."""
+"""How often a shutdown can cut off a job's handler without spending an attempt."""
 LOST = "lost"
 """The outcome of an attempt that ended with its process, or lost its lease."""
 
@@ -60,11 +60,11 @@ def keep(
     conn: Connection, db: Db, ids: Sequence[int], outcome: str,
     category: str | None = None, error_class: str | None = None, place: str | None = None, kept: str | None = None,
 ) -> None:  # fmt: skip
-    """Write a row for the last attempt of each of these records. They have ended in the same way."""
+    """Write a row for the last attempt of each of these jobs. They have ended in the same way."""
     if not ids:
         return
     number = "attempt"
-    if outcome == "returned":  # the settlement has given this attempt back
+    if outcome == "interrupted":  # the settlement has given this attempt back
         number = f"attempt + CASE WHEN handed_back <= {HAND_BACKS_FREE} THEN 1 ELSE 0 END"
     statement = text(
         "INSERT INTO rowlock_attempt (job_id, attempt, worker, started_at, ended_at, outcome,"
@@ -78,7 +78,7 @@ def keep(
 
 
 def delete_of(conn: Connection, db: Db, records: Sequence[int]) -> None:
-    """Delete the rows of records that this transaction deletes."""
+    """Delete the rows of jobs that this transaction deletes."""
     # By their ids: in a caller's transaction, MySQL would lock the gaps between records, too.
     rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
     if rows:
@@ -86,14 +86,14 @@ def delete_of(conn: Connection, db: Db, records: Sequence[int]) -> None:
 
 
 def last_of(conn: Connection, _db: Db, id: int, limit: int) -> list[FailedAttempt]:
-    """Return the last attempts of a record that didn't succeed, newest first."""
+    """Return the last attempts of a job that didn't succeed, newest first."""
     c = schema.attempt.c
     rows = conn.execute(select(*_SHOWN).where(c.job_id == id).order_by(c.id.desc()).limit(limit))
     return [FailedAttempt(*row) for row in rows]
 
 
 def places_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:
-    """Return where the last failure of each record happened, as far as it is known."""
+    """Return where the last failure of each job happened, as far as it is known."""
     c = schema.attempt.c
     last = select(func.max(c.id)).where(c.job_id.in_(records), c.error_location.is_not(None)).group_by(c.job_id)
     return {row[0]: row[1] for row in conn.execute(select(c.job_id, c.error_location).where(c.id.in_(last)))}

@@ -79,7 +79,7 @@ def _same_kind(conn: Connection, db: Database) -> bool:
 def _wrong(conn: Connection, db: Database) -> WrongDatabase:
     return WrongDatabase(
         f"the connection ({_address(conn.engine.url)}) leads to another database or schema than {db.name!r} "
-        f"({_address(db.url, db.schema)}), where these records are; nothing was written: {db.wrong_database_advice}. "
+        f"({_address(db.url, db.schema)}), where these jobs are; nothing was written: {db.wrong_database_advice}. "
         f"If your sessions switch between schemas, set database.{db.name}.schema"
     )
 

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 OWN_RETRIES = 20
-CHANGE = "a change of records"
+CHANGE = "a change of jobs"
 
 
 class On(Enum):

@@ -248,7 +248,7 @@ def _run_now(conn: Connection, db: Database, job: AnyJob, request: EnqueueReques
             _insert(conn, db, [_first(db, job, now, floor_minute(now), None)])
         if _is_active(conn, last := last_of(_locked(conn, db, job.names)).last_id):
             raise InvalidState(
-                f'schedule {job.name!r} has overlap="skip", and its last run (record {last}) is still pending or '
+                f'schedule {job.name!r} has overlap="skip", and its last run (job {last}) is still pending or '
                 f"running; wait for it, or cancel it"
             )
     [made] = _enqueue(conn, db, job, [replace(request, run_at=now)])

@@ -262,10 +262,10 @@ limit = Table(
     "rowlock_limit",
     metadata,
     Column("name", String(128), primary_key=True),
-    Column("at_once", Integer),
+    Column("concurrency", Integer),
     Column("rate", Integer),
     Column("every_ms", BigInteger),
-    Column("set_at_once", Integer),
+    Column("set_concurrency", Integer),
     Column("set_rate", Integer),
 )
 """The limits as programs have declared them, and what an operator has set instead."""
@@ -331,4 +331,4 @@ INDEXES = (
 
 # A caller's `schema_translate_map` is for the application's tables. SQLAlchemy has no public way to exempt a Table.
 for _table in metadata.tables.values():
-    _table._use_schema_map = False  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    _table._use_schema_map = False  # noqa: SLF001

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from sqlalchemy.engine import URL, Connection
 
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.notify_throttle import NotifyThrottle
 
 
@@ -349,7 +349,7 @@ class Rescued(NamedTuple):
     queue: str
     attempt: int
     state: State
-    category: Category | None
+    category: ErrorCategory | None
 
 
 class Renewal(NamedTuple):

@@ -35,7 +35,7 @@ class WorkerInfo:
     queues: Mapping[str, int]
     """How many attempts it runs at once, for each queue and subscription."""
     running: Mapping[str, int]
-    """The records that it has in work, by job. Rows of queue tables aren't counted."""
+    """The jobs that it has in work, by name. Rows of queue tables aren't counted."""
     started_at: datetime
     seen_at: datetime
     """When it last spoke up. It does so each minute."""

@@ -2,11 +2,11 @@
 
 from rowlock.errors import KitError, KitTypeError, KitValueError
 from rowlock.testing.case import Failure, TestApp
-from rowlock.testing.finding import EnqueuedRecord
+from rowlock.testing.finding import EnqueuedJob
 from rowlock.testing.handlers import context, fault
 from rowlock.testing.idempotent import assert_idempotent
 
 __all__ = [
-    "EnqueuedRecord", "Failure", "KitError", "KitTypeError", "KitValueError", "TestApp", "assert_idempotent", "context",
+    "EnqueuedJob", "Failure", "KitError", "KitTypeError", "KitValueError", "TestApp", "assert_idempotent", "context",
     "fault",
 ]  # fmt: skip

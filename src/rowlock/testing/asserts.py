@@ -10,40 +10,40 @@ from typing import Any
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
-from rowlock.store.admin.records import Record
-from rowlock.testing.finding import EnqueuedRecord, Wanted
+from rowlock.store.admin.records import JobRecord
+from rowlock.testing.finding import EnqueuedJob, Wanted
 
 MOST = 10
 """The most records, and the most other jobs, that a message shows."""
 
 
 def wrong_number(
-    job: Job[Any, Any], wanted: Wanted, count: int | None, found: Sequence[EnqueuedRecord],
+    job: Job[Any, Any], wanted: Wanted, count: int | None, found: Sequence[EnqueuedJob],
     numbers: Mapping[str, int], now: datetime,
 ) -> str:  # fmt: skip
     """Say that not `count` records match (None: at least one). `numbers` counts the records of each job."""
     matches = [record for record in found if not wanted.differences(record)]
     misses = [record for record in found if wanted.differences(record)]
-    expected = "at least one record" if count is None else counted(count, "record")
-    lines = [f"expected {expected} of job {job.name!r}{wanted}, but found {len(matches) or 'none'}"]
+    expected = "at least one job" if count is None else counted(count, "job")
+    lines = [f"expected {expected} named {job.name!r}{wanted}, but found {len(matches) or 'none'}"]
     if matches:
         lines += ["  found:", *_listed(matches, now)]
     if misses:
         misses.sort(key=lambda record: len(wanted.differences(record)))
         lines += ["  closest:", *_listed(misses, now, wanted)]
     others = [f"{name} ({number})" for name, number in sorted(numbers.items()) if name not in job.names]
-    lines.append(f"  records of other jobs: {', '.join(others[:MOST]) or 'none'}")
+    lines.append(f"  other jobs: {', '.join(others[:MOST]) or 'none'}")
     if len(others) > MOST:
         lines[-1] += f" and {len(others) - MOST} more"
     return "\n".join(lines)
 
 
-def unwanted(job: Job[Any, Any], wanted: Wanted, found: Sequence[EnqueuedRecord], now: datetime) -> str:
+def unwanted(job: Job[Any, Any], wanted: Wanted, found: Sequence[EnqueuedJob], now: datetime) -> str:
     """Say that these records should not be there."""
-    return "\n".join([f"expected no record of job {job.name!r}{wanted}, but found {len(found)}:", *_listed(found, now)])
+    return "\n".join([f"expected no job named {job.name!r}{wanted}, but found {len(found)}:", *_listed(found, now)])
 
 
-def unseen(failures: Sequence[tuple[Record, BaseException]]) -> str:
+def unseen(failures: Sequence[tuple[JobRecord, BaseException]]) -> str:
     """Name the failures that the test didn't look at."""
     lines = [f"{counted(len(failures), 'attempt')} failed, and the test didn't look at `failures`:"]
     lines += [
@@ -55,7 +55,7 @@ def unseen(failures: Sequence[tuple[Record, BaseException]]) -> str:
     return "\n".join([*lines, "If they are expected, assert them, or allow them: allow_failures=True."])
 
 
-def _listed(found: Sequence[EnqueuedRecord], now: datetime, wanted: Wanted | None = None) -> list[str]:
+def _listed(found: Sequence[EnqueuedJob], now: datetime, wanted: Wanted | None = None) -> list[str]:
     """Describe each record in a line. With `wanted`, a second line says where it differs."""
     lines: list[str] = []
     for each in found[:MOST]:
@@ -67,7 +67,7 @@ def _listed(found: Sequence[EnqueuedRecord], now: datetime, wanted: Wanted | Non
     return lines if len(found) <= MOST else [*lines, f"    … and {len(found) - MOST} more"]
 
 
-def _state(record: Record, now: datetime) -> str:
+def _state(record: JobRecord, now: datetime) -> str:
     if record.state is State.PENDING:
         return "pending, due now" if record.run_at <= now else f"pending, due in {record.run_at - now}"
     return f"{record.state}, {record.error_category}" if record.error_category else str(record.state)

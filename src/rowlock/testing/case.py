@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine
 from sqlalchemy.engine import URL
 
 from rowlock.admin.limits import Limits
-from rowlock.admin.records import Records
+from rowlock.admin.records import StoredJobs
 from rowlock.admin.schedules import Schedules
 from rowlock.app import App
 from rowlock.errors import KitError, KitTypeError, KitValueError, MissingDriver
@@ -24,14 +24,14 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span, shown
 from rowlock.store import schedules
 from rowlock.store.admin import records
-from rowlock.store.admin.records import Record
+from rowlock.store.admin.records import JobRecord
 from rowlock.store.database import Database
 from rowlock.store.engines import plain_engine
 from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
 from rowlock.testing.clock import REFUSALS, Parts, StandingClock
 from rowlock.testing.databases import ConnectionDatabase, Engines, handlers_of, make_databases
-from rowlock.testing.finding import EnqueuedRecord
+from rowlock.testing.finding import EnqueuedJob
 from rowlock.testing.program import CaseProgram, program_of
 from rowlock.testing.work import AtWork
 from rowlock.worker.registry import jobs_of
@@ -43,25 +43,25 @@ MOST = 10_000
 
 
 class Failure(NamedTuple):
-    """An exception that a handler raised, and its record as it was after the drain.
+    """An exception that a handler raised, and its job as it was after the drain.
 
     For a row of your own table, `record` has what Rowlock knows: the `id`, the subscription's name as `job` and
     `queue`, `attempt` and `run_at`. Its `state` is pending, or dead if the row went to the dead letter. For a batch, it
     is the first row.
     """
 
-    record: Record
+    record: JobRecord
     exception: BaseException
 
 
 class TestApp:
-    """An application under test: `with TestApp(app) as t:`, or the pytest fixture `rowlock_test`.
+    """The application `app` under test: `with TestApp(app) as t:`, or the pytest fixture `rowlock_test`.
 
     Inside the block, the application has the default settings and its own SQLite files, which are made when they are
     first used. Arguments:
 
     - `now`: where the clock stands, an aware datetime. The default is the real time.
-    - `leases`: "largest" gives all records a lease of two hours, "declared" gives them the leases of their jobs.
+    - `leases`: "largest" gives all jobs a lease of two hours, "declared" gives them their declared leases.
     - `engine`: use this engine in place of SQLite files. Rowlock makes its tables there, and deletes their rows. It is
       for the database named "default", or for the only one. A dict names others.
     - `connection`: do everything in the transaction of this `sqlalchemy.Connection`, and undo it at the end.
@@ -132,9 +132,9 @@ class TestApp:
         return self._opened().databases
 
     @property
-    def records(self) -> Records:
-        """Operations on the case's records, as `app.records` has them."""
-        return Records(self._program)
+    def jobs(self) -> StoredJobs:
+        """Operations on the case's jobs, as `app.jobs` has them."""
+        return StoredJobs(self._program)
 
     @property
     def schedules(self) -> Schedules:
@@ -164,7 +164,7 @@ class TestApp:
         return engine
 
     def url(self, name: str | None = None) -> URL:
-        """Return the URL of a database of the case, to make another kind of engine than `engine()`."""
+        """Return the URL of the case's database `name`, to make another kind of engine than `engine()`."""
         db = self._one(name)
         return db.url.set(drivername=db.url.get_backend_name())
 
@@ -178,8 +178,15 @@ class TestApp:
     def advance(self, delta: Duration | None = None, /, **parts: Unpack[Parts]) -> datetime:
         """Move the clock forward and return the new time: `advance(hours=2)`, `advance(90)`, `advance(timedelta(…))`.
 
-        In a handler, this also renews the leases of records in work, and an attempt times out if the clock passes its
-        deadline. Raises `KitValueError` for a step back.
+        In a handler, this also renews the leases of jobs in work, and an attempt times out if the clock passes its
+        deadline.
+
+        Args:
+            delta: The step, as seconds or a timedelta.
+            **parts: The step as keywords of `timedelta`, such as `hours=2`.
+
+        Raises:
+            KitValueError: The step is negative.
         """
         self._at_work.move(self._clock.target(delta, parts))
         return self.now
@@ -187,9 +194,9 @@ class TestApp:
     # --- running ------------------------------------------------------------------------------------------
 
     def drain(self, limit: int = MOST, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
-        """Run due records until none is due, at most `limit` (1..10,000). Return how many attempts were made.
+        """Run due jobs until none is due, at most `limit` (1..10,000). Return how many attempts were made.
 
-        This includes what handlers enqueue meanwhile, and the records of schedules that are due. If a handler fails,
+        This includes what handlers enqueue meanwhile, and the jobs of schedules that are due. If a handler fails,
         this call doesn't, but the end of the case does, unless the test looks at `failures`. As in a worker, handlers
         don't see the context variables of the test.
 
@@ -267,18 +274,29 @@ class TestApp:
                 raise AssertionError(said) from new[0].exception
             error.add_note(said)
 
-    def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedRecord]:
-        """Return all records of a job in the order of their enqueueing. Each has its `arguments` and its `record`."""
+    def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedJob]:
+        """Return all enqueued calls of `job`, oldest first. Each has its `arguments` and its `record`."""
         return finding.of_job(self._of(job), job)
 
     def assert_enqueued(
         self, job: Job[Any, Any], *, where: Mapping[str, Any] | None = None, count: int | None = None,
         key: str | None = None, queue: str | None = None, state: State | str | None = None,
-    ) -> list[EnqueuedRecord]:  # fmt: skip
-        """Assert that records of the job match, and return them: `count` of them, or at least one.
+    ) -> list[EnqueuedJob]:  # fmt: skip
+        """Assert that matching jobs were enqueued.
 
-        `where` names arguments, or fields of the first one. Records in every state count, also those that have already
-        run, unless `state` is given. The message of the AssertionError shows the closest records.
+        Args:
+            job: The declared job.
+            where: Values of arguments by name, or of fields of the first one.
+            key: Only jobs with this key.
+            queue: Only jobs in this queue.
+            state: Only jobs in this state. By default every state counts, also jobs that have already run.
+            count: How many must match. By default at least one.
+
+        Returns:
+            The matching jobs, oldest first.
+
+        Raises:
+            AssertionError: Too few or too many match. The message shows the closest jobs.
         """
         db, wanted = self._of(job), finding.wanted(job, where, key, queue, state)
         found = finding.of_job(db, job)
@@ -291,7 +309,18 @@ class TestApp:
         self, job: Job[Any, Any], *, where: Mapping[str, Any] | None = None, key: str | None = None,
         queue: str | None = None, state: State | str | None = None,
     ) -> None:  # fmt: skip
-        """Assert that no record of the job matches. The arguments are those of `assert_enqueued`."""
+        """Assert that no matching job was enqueued.
+
+        Args:
+            job: The declared job.
+            where: Values of arguments by name, or of fields of the first one.
+            key: Only jobs with this key.
+            queue: Only jobs in this queue.
+            state: Only jobs in this state. By default every state counts, also jobs that have already run.
+
+        Raises:
+            AssertionError: A job matches.
+        """
         db, wanted = self._of(job), finding.wanted(job, where, key, queue, state)
         matches = [record for record in finding.of_job(db, job) if not wanted.differences(record)]
         if matches:
@@ -318,7 +347,7 @@ class TestApp:
 
     def _of(self, job: Job[Any, Any]) -> Database:
         finding.require_job(job)
-        if self.app.jobs.get(job.name) is not job:
+        if self.app.declared_jobs.get(job.name) is not job:
             raise KitValueError(f"job {job.name!r} is not one of this application; include its group")
         return self._one(job.database)
 
@@ -367,10 +396,10 @@ class TestApp:
             if missing := [job for job in scheduled if job.name not in look.cursors]:
                 await db.arun(schedules.begin, missing, look, at=self._began)
 
-    def _record(self, error: BaseException, context: Context) -> Record:
+    def _record(self, error: BaseException, context: Context) -> JobRecord:
         subscription = rows.subscription_of(self.app.subscriptions, context)
         if subscription is None:
-            return self.databases[self.app.jobs[context.job].database].run(records.get, context.id)
+            return self.databases[self.app.declared_jobs[context.job].database].run(records.get, context.id)
         return self.databases[subscription.database].run(rows.failed_row, subscription, context, error)
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:

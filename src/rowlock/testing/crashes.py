@@ -1,6 +1,6 @@
 """The points at which a handler's process can die, and a handler that dies at one of them.
 
-A dead handler raises `Crash` at its next step, and can't do anything in the database any more. Its record then runs
+A dead handler raises `Crash` at its next step, and can't do anything in the database any more. Its job then runs
 again, as after the death of a real process.
 """
 

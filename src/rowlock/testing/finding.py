@@ -1,4 +1,4 @@
-"""Reads the records of a test case, and compares them with what a test asks for."""
+"""Reads the jobs of a test case, and compares them with what a test asks for."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import shown
 from rowlock.store import payload_schemas
 from rowlock.store.admin import records
-from rowlock.store.admin.records import Filter, Record
+from rowlock.store.admin.records import Filter, JobRecord
 from rowlock.store.database import Database
 
 PAGE = 1_000
 
 
 @dataclass(frozen=True)
-class EnqueuedRecord:
-    """A record of a job, with its decoded `arguments`."""
+class EnqueuedJob:
+    """An enqueued job, with its decoded `arguments`."""
 
-    record: Record
+    record: JobRecord
     _job: Job[Any, Any] = field(repr=False, compare=False)
     _payload: bytes = field(repr=False, compare=False)
     _schemas: Mapping[str, str] = field(repr=False, compare=False)
@@ -33,10 +33,10 @@ class EnqueuedRecord:
     @property
     def arguments(self) -> dict[str, Any]:
         """The arguments by name, with defaults. Raises `CorruptPayload`, or LookupError for an unknown signature."""
-        if not self._job.knows(self.record.fingerprint, self._schemas):
-            raise LookupError(f"record {self.record.id} has a signature that job {self._job.name!r} does not know")
-        parameters = self._job.parameters
-        values = parameters.defaults | self._job.decode(self.record.fingerprint, self._payload)
+        if not self._job._knows(self.record.fingerprint, self._schemas):
+            raise LookupError(f"job {self.record.id} has a signature that {self._job.name!r} does not know")
+        parameters = self._job._parameters
+        values = parameters.defaults | self._job._decode(self.record.fingerprint, self._payload)
         return {name: values[name] for name in parameters.names if name in values}
 
     @property
@@ -46,7 +46,7 @@ class EnqueuedRecord:
 
     def value_of(self, name: str) -> Any:
         """Return an argument, or a field of the first one."""
-        return _get(self.input, name) if self._job.parameters.is_field(name) else self.arguments.get(name)
+        return _get(self.input, name) if self._job._parameters.is_field(name) else self.arguments.get(name)
 
     def shown_input(self) -> str:
         """Return the input as text, or say that it can't be read."""
@@ -54,7 +54,7 @@ class EnqueuedRecord:
             arguments = self.arguments
             return repr(self.input) if len(arguments) <= 1 else ", ".join(f"{n}={v!r}" for n, v in arguments.items())
         except Exception as error:  # noqa: BLE001 - this also calls the user's upgrade functions
-            return f"its input can't be read ({type(error).__name__})"
+            return f"its arguments can't be read ({type(error).__name__})"
 
 
 @dataclass(frozen=True)
@@ -67,8 +67,8 @@ class Wanted:
     queue: str | None
     state: str | None
 
-    def differences(self, found: EnqueuedRecord) -> list[str]:
-        """Say where a record differs. Empty if it matches."""
+    def differences(self, found: EnqueuedJob) -> list[str]:
+        """Say where a job differs. Empty if it matches."""
         record = found.record
         own = {"key": record.key, "queue": record.queue, "state": str(record.state)}
         differences = [
@@ -96,7 +96,7 @@ def wanted(
     job: Job[Any, Any], where: Mapping[str, Any] | None, key: str | None, queue: str | None, state: State | str | None
 ) -> Wanted:
     """Check what a test asks for: a misspelt field must not make `refute_enqueued` pass. Raises `KitValueError`."""
-    names = job.fields
+    names = job._template_fields
     for name in where or {}:
         if name not in names:
             there = f"only {', '.join(names)}" if names else "no parameters"
@@ -106,16 +106,14 @@ def wanted(
     return Wanted(where or {}, key, queue, None if state is None else str(state))
 
 
-def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedRecord]:
+def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedJob]:
     """Return the records of a job, under its name or an alias, in the order of their enqueueing."""
 
-    def read(conn: Connection, db: Database) -> list[EnqueuedRecord]:
+    def read(conn: Connection, db: Database) -> list[EnqueuedJob]:
         rows = [record for name in job.names for record in _all(conn, db, Filter(job=name))]
         payload_schemas.load(conn, db, {record.fingerprint for record in rows})
         rows.sort(key=lambda record: record.id)
-        return [
-            EnqueuedRecord(record, job, records.payload(conn, db, record.id), db.payload_schemas) for record in rows
-        ]
+        return [EnqueuedJob(record, job, records.payload(conn, db, record.id), db.payload_schemas) for record in rows]
 
     return db.run(read)
 
@@ -131,7 +129,7 @@ def require_job(job: object) -> None:
         raise KitTypeError(f"this takes a declared job, not {shown(job)}; give the object that @jobs.job(…) made")
 
 
-def _all(conn: Connection, db: Database, filter: Filter) -> Iterator[Record]:
+def _all(conn: Connection, db: Database, filter: Filter) -> Iterator[JobRecord]:
     after: int | None = None
     while True:
         page = records.list_(conn, db, filter, limit=PAGE, after=after)

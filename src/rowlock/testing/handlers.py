@@ -25,12 +25,25 @@ def context(
 ) -> Context:  # fmt: skip
     """Make a `Context`, to call the `handler` of a job or a subscription in a unit test.
 
-    The name, the queue, `max_attempts` and the deadline come from `job`, unless they are given. With a plain name, the
-    deadline is in an hour. `stop_reason` implies `stopping`. `state` stands for what `App(lifespan=…)` yields. With
-    `batch`, the record belongs to that batch.
+    Args:
+        job: The job, the subscription, or a plain name. It gives the defaults.
+        id: The job's id.
+        key: The job's key.
+        attempt: The number of this attempt, 1..`max_attempts`.
+        max_attempts: By default that of `job`.
+        deadline: An aware datetime. By default after the timeout of `job`, or in an hour for a plain name.
+        queue: By default that of `job`.
+        run_at: When the job was due, an aware datetime. By default now.
+        headers: What `ctx.headers` has.
+        stop_reason: Why the handler should stop. Implies `stopping`.
+        stopping: What `ctx.stopping` is.
+        connection: What a transactional handler finds as `ctx.connection`, `ctx.session()` or their async forms. The
+            test ends its transaction.
+        state: Stands for what `App(lifespan=…)` yields.
+        batch: The batch that the job belongs to.
 
-    A transactional handler finds `connection` as `ctx.connection`, `ctx.session()` or their async forms. It is what an
-    enqueue takes, and the test ends its transaction. Raises `KitValueError`.
+    Raises:
+        KitValueError: A value is out of bounds.
     """
     declared = None if isinstance(job, str) else job
     if max_attempts is None:
@@ -50,9 +63,9 @@ def context(
         database="default" if batch is None else batch.database,
     )  # fmt: skip
     if connection is not None:
-        made._join(GivenTransaction(connection))  # noqa: SLF001 - in place of the worker  # pyright: ignore[reportPrivateUsage]
+        made._join(GivenTransaction(connection))  # noqa: SLF001 - in place of the worker
     if stopping or stop_reason is not None:
-        made._stop(stop_reason)  # noqa: SLF001 - in place of the worker  # pyright: ignore[reportPrivateUsage]
+        made._stop(stop_reason)  # noqa: SLF001 - in place of the worker
     return made
 
 

@@ -19,14 +19,14 @@ from rowlock.testing.snapshot import snapshot
 
 MOST = 10
 ROUNDS = 100
-"""A record that is delayed this often counts as one that never ends."""
+"""A job that is delayed this often counts as one that never ends."""
 
 
 def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], object]) -> None:
     """Assert that a crash during the handler changes nothing in the end.
 
-    First, the record runs once without a crash. Then it runs again and again, and each time the handler dies at another
-    point: before a statement or a commit, after an `await`, or at its end. Each time the record is run to its end, and
+    First, the job runs once without a crash. Then it runs again and again, and each time the handler dies at another
+    point: before a statement or a commit, after an `await`, or at its end. Each time the job is run to its end, and
     what `observe()` returns must equal what it returned after the first run.
 
     Use it inside a test case, whose tables have the same rows at the beginning of each run. What the handler does
@@ -65,7 +65,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
 
 def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:
     """Return the open case of the job's application, or open one."""
-    app = job._app()  # noqa: SLF001 - made for the kit  # pyright: ignore[reportPrivateUsage]
+    app = job._app()  # noqa: SLF001 - made for the kit
     assert isinstance(app, App)
     case = routing.current(app)
     if case is None:
@@ -77,21 +77,21 @@ def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:
 def _run(
     t: TestApp, job: Job[Any, Any], id: int, crashes: Crashes, observe: Callable[[], object]
 ) -> tuple[State, object]:
-    """Run the record to its end. Return its state, and what can be observed."""
-    own = job._handler  # noqa: SLF001 - replaced for a while  # pyright: ignore[reportPrivateUsage]
-    job._handler = crashes.handler()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
-    t.app.hooks.middleware.insert(0, crashes.middleware)
+    """Run the job to its end. Return its state, and what can be observed."""
+    own = job._handler  # noqa: SLF001 - replaced for a while
+    job._handler = crashes.handler()  # noqa: SLF001
+    t.app._hooks.middleware.insert(0, crashes.middleware)
     try:
         for _ in range(ROUNDS):
             with crashes.watched():
                 t.drain()
-            record = t.records.get(id, database=job.database)
+            record = t.jobs.get(id, database=job.database)
             if record.state is not State.PENDING:
                 return record.state, observe()
             t.advance(max(record.run_at - t.now, timedelta(0)))
     finally:
-        t.app.hooks.middleware.remove(crashes.middleware)
-        job._handler = own  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        t.app._hooks.middleware.remove(crashes.middleware)
+        job._handler = own  # noqa: SLF001
     raise KitError(f"job {job.name!r} was put off {ROUNDS} times, and has not ended")
 
 

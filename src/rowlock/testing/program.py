@@ -24,18 +24,18 @@ from rowlock.worker.monitoring.metrics import Meter
 class CaseProgram:
     """What a worker asks of an application."""
 
-    jobs: Mapping[str, Job[Any, Any]]
+    declared_jobs: Mapping[str, Job[Any, Any]]
     subscriptions: Sequence[Subscription[Any]]
     declared_queues: Mapping[str, int | None]
     declared_limits: Mapping[str, Limit]
     databases: Mapping[str, Database]
     settings: Settings
-    meter: Meter
-    hooks: Hooks
-    lifecycles: Lifecycles
-    open_state: Callable[[], AbstractAsyncContextManager[Any]]
+    _meter: Meter
+    _hooks: Hooks
+    _lifecycles: Lifecycles
+    _open_state: Callable[[], AbstractAsyncContextManager[Any]]
 
-    imports: Sequence[str] = ()
+    _imports: Sequence[str] = ()
 
     def validate(self, *, queues: Collection[str] | None = None) -> None:
         """Do nothing: a test case can have parts of a program that would not start."""
@@ -56,11 +56,11 @@ def program_of(case: routing.OpenCase, at_work: AtWork) -> CaseProgram:
             at_work.end(context)
 
     hooks = replace(
-        app.hooks, middleware=[in_case, *app.hooks.middleware], on_failure=[*app.hooks.on_failure, at_work.fail]
+        app._hooks, middleware=[in_case, *app._hooks.middleware], on_failure=[*app._hooks.on_failure, at_work.fail]
     )
     return CaseProgram(
-        jobs=app.jobs, subscriptions=app.subscriptions, declared_queues=app.declared_queues,
+        declared_jobs=app.declared_jobs, subscriptions=app.subscriptions, declared_queues=app.declared_queues,
         declared_limits=app.declared_limits, databases=case.databases,
-        settings=routing.settings_of(app), meter=app.meter, hooks=hooks, lifecycles=app.lifecycles,
-        open_state=app.open_state,
+        settings=routing.settings_of(app), _meter=app._meter, _hooks=hooks, _lifecycles=app._lifecycles,
+        _open_state=app._open_state,
     )  # fmt: skip

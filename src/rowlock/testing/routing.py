@@ -47,11 +47,11 @@ class Router(Mapping[str, Database]):
         self._names = names_of(app)
         self.open: list[OpenCase] = []
         self._ending = ExitStack()
-        own = app._parts.databases  # noqa: SLF001 - made for the kit  # pyright: ignore[reportPrivateUsage]
+        own = app._parts.databases  # noqa: SLF001 - made for the kit
         self._ending.enter_context(kept_away(own, lambda: (db for case in self.open for db in case.databases.values())))
         self._ending.enter_context(other_parts(app, self, settings_of(app)))
-        self._ending.callback(setattr, app, "results", app.results)
-        app.results = CaseResults(app, self._idle_case)
+        self._ending.callback(setattr, app, "_results", app._results)
+        app._results = CaseResults(app, self._idle_case)
 
     def end(self) -> None:
         """Give the application its own parts back."""
@@ -78,27 +78,27 @@ class Router(Mapping[str, Database]):
 @contextmanager
 def other_parts(app: App, databases: Mapping[str, Database], settings: Settings) -> Generator[None]:
     """Let an application run on other databases and settings, and start no workers, while the block lasts."""
-    own = app._parts  # noqa: SLF001 - made for the kit  # pyright: ignore[reportPrivateUsage]
-    app._parts = Parts(  # noqa: SLF001 - made for the kit  # pyright: ignore[reportPrivateUsage]
+    own = app._parts  # noqa: SLF001 - made for the kit
+    app._parts = Parts(  # noqa: SLF001 - made for the kit
         settings, Databases(own.databases.names, lambda: databases), worker=_refuse, worker_thread=_refuse,
         lifespan=lambda _: nullcontext(),
     )  # fmt: skip
     try:
         yield
     finally:
-        app._parts = own  # noqa: SLF001 - made for the kit  # pyright: ignore[reportPrivateUsage]
+        app._parts = own  # noqa: SLF001 - made for the kit
 
 
 def _refuse(_app: App, *, queues: Collection[str] | None = None) -> Any:
     raise KitError(
         "app.worker() and app.worker_thread() can't be used in a test case, which has no serve() and no worker; "
-        "run the due records with drain() or await adrain(), or with a real worker: with t.worker()"
+        "run the due jobs with drain() or await adrain(), or with a real worker: with t.worker()"
     )
 
 
 def names_of(app: App) -> tuple[str, ...]:
     """Return the names of the configured databases, without reading the secrets in their URLs."""
-    return app._parts.databases.names  # noqa: SLF001 - made for the kit  # pyright: ignore[reportPrivateUsage]
+    return app._parts.databases.names  # noqa: SLF001 - made for the kit
 
 
 def settings_of(app: App) -> Settings:

@@ -13,8 +13,8 @@ from rowlock.model.context import Context
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import error_class
 from rowlock.model.queue_table.subscription import Subscription
-from rowlock.model.settlement import Category, State
-from rowlock.store.admin.records import Record
+from rowlock.model.settlement import ErrorCategory, State
+from rowlock.store.admin.records import JobRecord
 from rowlock.store.database import Database
 from rowlock.store.queue_tables.startup_check import refuse_missing
 from rowlock.store.queue_tables.table_queue import TableQueue
@@ -65,20 +65,20 @@ def subscription_of(subscriptions: Sequence[Subscription[Any]], context: Context
 
 def failed_row(
     conn: Connection, db: Database, subscription: Subscription[Any], context: Context, error: BaseException
-) -> Record:
-    """Describe a row whose handler failed as a `Record`."""
+) -> JobRecord:
+    """Describe a row whose handler failed as a `JobRecord`."""
     feed = _feed(db, subscription)
     run_at = feed.column("run_at")
     found = conn.execute(
         sa.select(feed.id, sa.null() if run_at is None else run_at).where(feed.id == context.id, *feed.open)
     ).first()
-    return Record(
+    return JobRecord(
         id=context.id, job=context.job, fingerprint="", key=context.key, queue=context.queue, priority=0,
         state=State.DEAD if found is None else State.PENDING,
         run_at=(None if found is None else aware(found[1])) or context.run_at,
         attempt=context.attempt, max_attempts=context.max_attempts, timeout_ms=whole_ms(subscription.timeout),
         headers=None, lease_expires_at=None, claimed_by=None,
-        error_category=Category.TIMED_OUT if isinstance(error, TimeoutError) else Category.FAILED,
+        error_category=ErrorCategory.TIMED_OUT if isinstance(error, TimeoutError) else ErrorCategory.FAILED,
         error_class=error_class(error), error_summary=None, created_at=context.run_at, claimed_at=None,
         finished_at=None,
     )  # fmt: skip

@@ -18,7 +18,7 @@ OWNER = "test case"
 
 async def sweep(program: CaseProgram) -> SweepReport:
     """Sweep every database until nothing is due."""
-    total, events = SweepReport(), Events(program.hooks)
+    total, events = SweepReport(), Events(program._hooks)
     for db in program.databases.values():
         guard = ServiceHealth(Outage(db, events), Beat("sweeper"))
         sweeper = Sweeper(program, db, guard, events, blocking=_here, token=OWNER, paced=False)

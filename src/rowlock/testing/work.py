@@ -96,7 +96,7 @@ class AtWork:
         try:
             result = db.run(settler.source.renew, holds)
         except DATABASE_FAILURES as error:  # as in a worker, the lease stays valid until its end
-            log.warning("record %s: its lease could not be renewed (%s)", attempt.id, brief(error))
+            log.warning("job %s: its lease could not be renewed (%s)", attempt.id, brief(error))
             return []
         self._running[attempt.token] = running._replace(renewed=target)
         return [parts[id_] for id_ in result.lost]

@@ -12,7 +12,7 @@ class Access:
     """What somebody may do in the dashboard. Everybody who has one may read all pages.
 
     Arguments: `name` is kept in the audit with each action, and has at most 255 bytes. With `act`, they may replay,
-    delete, cancel, pause and run. With `payloads`, they may see arguments and results, and all that can contain
+    purge, cancel, pause and run. With `payloads`, they may see arguments and results, and all that can contain
     them: lock and limit names, headers, error texts and progress notes. Keys are visible to everybody.
     """
 

@@ -62,7 +62,7 @@ class _Dashboard:
             loader=FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=StrictUndefined,
             trim_blocks=True, lstrip_blocks=True,
         )  # fmt: skip
-        named = (words.ago, words.since, words.exact, words.span, words.number, words.records)
+        named = (words.ago, words.since, words.exact, words.span, words.number, words.job_count)
         environment.filters.update({function.__name__: function for function in named})
         environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
         parts: Any = environment.get_template("parts.html").module

@@ -16,7 +16,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from rowlock.admin.audit import Audit
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
-from rowlock.admin.records import Records
+from rowlock.admin.records import StoredJobs
 from rowlock.admin.schedules import Schedules
 from rowlock.admin.workers import Workers
 from rowlock.databases import pick
@@ -43,7 +43,7 @@ class Views:
         self.program = program
         self.environment = environment
         self.can_log_out = can_log_out
-        self.records, self.queues = Records(program), Queues(program)
+        self.jobs, self.queues = StoredJobs(program), Queues(program)
         self.schedules, self.audit = Schedules(program), Audit(program)
         self.limits, self.workers = Limits(program), Workers(program)
 
@@ -75,7 +75,7 @@ class Page:
         """Return the ids of the chosen records, if the form is about single ones. Raises HTTPException."""
         found = self._form.get("id") or self._request.query_params.getlist("id")
         if self.asked("chosen") and not found:
-            raise HTTPException(400, "Choose the records first.")
+            raise HTTPException(400, "Choose the jobs first.")
         return _as_ids(found)
 
     def previewed_ids(self) -> list[int]:
@@ -144,4 +144,4 @@ class Page:
     @cached_property
     def failed(self) -> int:
         """How many records need somebody. A page that has counted them sets it."""
-        return sum(each.count for each in self.views.records.counts(states=FAILED, database=self.database))
+        return sum(each.count for each in self.views.jobs.counts(states=FAILED, database=self.database))

@@ -12,22 +12,22 @@ from zoneinfo import ZoneInfo
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from rowlock.admin.filters import RecordFilter, checked_filter
+from rowlock.admin.filters import JobFilter, checked_filter
 from rowlock.admin.queues import QueueInfo
 from rowlock.admin.schedules import ScheduleInfo, ScheduleState
 from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.model.cron.cron import Cron
 from rowlock.model.settlement import State
 from rowlock.store import batches as batch_store
-from rowlock.store.admin.bulk import Done
+from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.failures import Failure
-from rowlock.store.admin.records import Record, below_newest, list_, matching
+from rowlock.store.admin.records import JobRecord, below_newest, list_, matching
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.history import history
 from rowlock.web.chart import bars
 from rowlock.web.page import FAILED, Page
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_failure, visible_record
-from rowlock.web.words import explained, headers, readable, records
+from rowlock.web.words import explained, headers, job_count, readable
 
 LIVE = (State.PENDING, State.RUNNING, *FAILED)
 PAGE = 50
@@ -51,9 +51,9 @@ ACTIONS = {
 }
 """What can be done to the records of a state. The first is the one that most people want."""
 DONE = {
-    "replay": "will run again",
+    "replay": "replayed",
     "release": "will run",
-    "purge": "deleted",
+    "purge": "purged",
     "cancel": "cancelled, or asked to stop",
 }
 
@@ -117,7 +117,7 @@ def overview(page: Page) -> Response:
 
 
 def _failures(page: Page) -> list[Failure]:
-    return [visible_failure(page.access, each) for each in page.views.records.failures(database=page.database)]
+    return [visible_failure(page.access, each) for each in page.views.jobs.failures(database=page.database)]
 
 
 def failures(page: Page) -> Response:
@@ -125,9 +125,9 @@ def failures(page: Page) -> Response:
     return page.draw("failures.html", failures=_failures(page))
 
 
-def _filter(page: Page) -> RecordFilter:
+def _filter(page: Page) -> JobFilter:
     given = {name: value for name in FILTERS if (value := page.asked(name))}
-    return cast("RecordFilter", given)
+    return cast("JobFilter", given)
 
 
 def jobs(page: Page) -> Response:
@@ -138,7 +138,7 @@ def jobs(page: Page) -> Response:
         floor = db.run(below_newest, SEARCHED)
     found = db.run(list_, wanted, limit=PAGE, after=after, above=floor)
     counts: dict[State, tuple[int, bool]] = dict.fromkeys(State, (0, False))
-    for each in page.views.records.counts(database=page.database):
+    for each in page.views.jobs.counts(database=page.database):
         count, estimated = counts[each.state]
         counts[each.state] = (count + each.count, estimated or each.estimated)
     page.failed = sum(counts[state][0] for state in FAILED)
@@ -149,7 +149,7 @@ def jobs(page: Page) -> Response:
         counts=counts,
         filter=filter,
         actions=ACTIONS.get(State(filter.get("state") or State.SUCCEEDED), ()),
-        names=sorted({job.name for job in page.views.program.jobs.values()}),
+        names=sorted({job.name for job in page.views.program.declared_jobs.values()}),
         now=datetime.now(UTC),
     )
 
@@ -173,7 +173,7 @@ class Step:
     failed: FailedAttempt | None = None
 
 
-def _steps(record: Record, failed: tuple[FailedAttempt, ...]) -> list[Step]:
+def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Step]:
     steps = [
         Step(each.attempt, None, each.ended_at, each.started_at and each.ended_at - each.started_at, each.worker, each)
         for each in failed
@@ -187,16 +187,16 @@ def _steps(record: Record, failed: tuple[FailedAttempt, ...]) -> list[Step]:
 
 def job(page: Page) -> Response:
     """Show one record: what happened, what happens next, and its attempts."""
-    id, records = int(page.path["id"]), page.views.records
+    id, records = int(page.path["id"]), page.views.jobs
     record = visible_record(page.access, records.get(id, database=page.database))
     why = records.explain(id, error_text=page.access.payloads, database=page.database)
     said, more = explained(visible_explanation(page.access, why), record)
     attempts = records.attempts(id, limit=100, database=page.database)
     stored: dict[str, str] = {}
     if page.asked("show") and not page.access.payloads:
-        raise HTTPException(403, f"{page.access.name} may not see inputs and results.")
+        raise HTTPException(403, f"{page.access.name} may not see arguments and results.")
     if page.asked("show"):
-        stored["Input"] = readable(records.payload(id, database=page.database))
+        stored["Arguments"] = readable(records.payload(id, database=page.database))
         if (result := records.result(id, database=page.database)) is not None:
             stored["Result"] = readable(result)
     return page.draw(
@@ -234,14 +234,14 @@ def schedules(page: Page) -> Response:
     now = datetime.now(UTC)
     rows: list[tuple[ScheduleInfo, str | None, list[datetime]]] = []
     for info in _schedules(page):
-        job = page.views.program.jobs.get(info.name)
+        job = page.views.program.declared_jobs.get(info.name)
         cron = job and job.schedule and job.schedule.cron
         rows.append((info, cron and cron.describe(), _next(cron, now) if cron else []))
     return page.draw("schedules.html", schedules=rows)
 
 
 def _next(cron: Cron, now: datetime) -> list[datetime]:
-    return [each.astimezone(ZoneInfo(cron.zone)) for each in islice(cron.between(now), 2)]
+    return [each.astimezone(ZoneInfo(cron.timezone)) for each in islice(cron.between(now), 2)]
 
 
 def limits(page: Page) -> Response:
@@ -280,7 +280,7 @@ def preview(page: Page) -> Response:
         wanted = checked_filter(**filter)
         found = [] if wanted.state is None else page.db.run(matching, wanted, wanted.state, MOST + 1)
         if len(found) <= TRIED:
-            dry: Done = _method(page, action)(dry_run=True, limit=MOST + 1, database=page.database, **filter)
+            dry: BulkResult = _method(page, action)(dry_run=True, limit=MOST + 1, database=page.database, **filter)
             found = dry.ids
     previewed = " ".join(map(str, found[:MOST]))
     return page.draw(
@@ -293,10 +293,10 @@ def change(page: Page) -> Response:
     action, ids, filter = _action(page), page.asked_ids(), _filter(page)
     method = _method(page, action)
     if previewed := page.previewed_ids():
-        done: Done = method(ids=previewed, by=page.by, database=page.database, **filter)
+        done: BulkResult = method(ids=previewed, by=page.by, database=page.database, **filter)
         said = _told(action, done)
         if skipped := len(previewed) - done.count - done.conflicts:
-            said += f" {records(skipped)} had changed since the preview, or can't be changed this way."
+            said += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
         return page.back("/jobs", said, **filter)
     if not ids:
         raise HTTPException(400, "Choose the jobs first.")
@@ -311,23 +311,23 @@ def change(page: Page) -> Response:
             left.append(str(error))
         else:
             count += 1
-            unknown += found.unknown if isinstance(found, Done) else 0
-    said = " ".join([_told(action, Done(count, conflicts, unknown)), *(f"{each}." for each in left[:3])])
+            unknown += found.unknown if isinstance(found, BulkResult) else 0
+    said = " ".join([_told(action, BulkResult(count, conflicts, unknown)), *(f"{each}." for each in left[:3])])
     if len(ids) == 1 and action != "purge":
         return page.back(f"/jobs/{ids[0]}", said)
     return page.back("/jobs", said, **filter)
 
 
 def _method(page: Page, action: str) -> Callable[..., Any]:
-    return getattr(page.views.records, action)
+    return getattr(page.views.jobs, action)
 
 
-def _told(action: str, done: Done) -> str:
-    said = [f"{records(done.count)} {DONE[action]}."]
+def _told(action: str, done: BulkResult) -> str:
+    said = [f"{job_count(done.count)} {DONE[action]}."]
     if done.conflicts:
-        said.append(f"{records(done.conflicts)} stayed, because newer ones have taken their keys.")
+        said.append(f"{job_count(done.conflicts)} stayed, because newer ones have taken their keys.")
     if done.unknown:
-        said.append(f"{records(done.unknown)} will wait for a program that knows their job and input.")
+        said.append(f"{job_count(done.unknown)} will wait for a program that knows their name and signature.")
     return " ".join(said)
 
 
@@ -346,8 +346,8 @@ def change_limit(page: Page) -> Response:
     if page.asked("action") == "reset":
         does.reset(name, by=page.by, database=page.database)
         return page.back("/limits", f"Limit {name} is as the program declares it.")
-    at_once, rate = _whole(page.asked("at_once")), _whole(page.asked("rate"))
-    does.set(name, at_once=at_once, rate=rate, by=page.by, database=page.database)
+    concurrency, rate = _whole(page.asked("concurrency")), _whole(page.asked("rate"))
+    does.set(name, concurrency=concurrency, rate=rate, by=page.by, database=page.database)
     return page.back("/limits", f"Limit {name} is changed.")
 
 
@@ -356,9 +356,7 @@ def change_schedule(page: Page) -> Response:
     name, action, does = page.asked("name") or "", page.asked("action"), page.views.schedules
     match action:
         case "run":
-            return page.back(
-                f"/jobs/{does.run(name, by=page.by)}", "This extra record runs as soon as a worker is free."
-            )
+            return page.back(f"/jobs/{does.run(name, by=page.by)}", "This extra job runs as soon as a worker is free.")
         case "pause":
             does.pause(name, by=page.by)
             said = "is paused"

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 from rowlock.store.admin.explain import HIDDEN, Explanation, Reason
 from rowlock.store.admin.failures import Failure
-from rowlock.store.admin.records import Record
+from rowlock.store.admin.records import JobRecord
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.web.access import Access
 
 
-def visible_record(access: Access, record: Record) -> Record:
+def visible_record(access: Access, record: JobRecord) -> JobRecord:
     """Return the job as this reader may see it."""
     if access.payloads:
         return record

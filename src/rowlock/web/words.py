@@ -6,39 +6,32 @@ import json
 import re
 from datetime import UTC, datetime, timedelta
 
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.explain import Explanation, Reason
-from rowlock.store.admin.records import Record
+from rowlock.store.admin.records import JobRecord
 
 SHOWN = 100_000
 """The most characters of an input or result that a page shows."""
-STATES = {
-    State.PENDING: "waiting",
-    State.RUNNING: "running",
-    State.SUCCEEDED: "succeeded",
-    State.DEAD: "failed",
-    State.BLOCKED: "blocked",
-    State.CANCELLED: "cancelled",
-}
+STATES = (State.PENDING, State.RUNNING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
 CATEGORIES = {
-    Category.FAILED: "failed",
-    Category.TIMED_OUT: "took too long",
-    Category.ATTEMPTS_EXHAUSTED: "its worker died, or it asked for one more attempt",
-    Category.REJECTED: "gave up",
-    Category.CANCELLED: "cancelled",
-    Category.UNKNOWN_JOB: "no program knows this job",
-    Category.SCHEMA_MISMATCH: "no program knows this input",
-    Category.CORRUPT_PAYLOAD: "its input can't be read",
-    Category.INVALID_POLICY: "its limits aren't allowed any more",
+    ErrorCategory.FAILED: "failed",
+    ErrorCategory.TIMED_OUT: "took too long",
+    ErrorCategory.ATTEMPTS_EXHAUSTED: "its worker died, or it asked for one more attempt",
+    ErrorCategory.REJECTED: "gave up",
+    ErrorCategory.CANCELLED: "cancelled",
+    ErrorCategory.UNKNOWN_JOB: "no program knows this job",
+    ErrorCategory.SCHEMA_MISMATCH: "no program knows this signature",
+    ErrorCategory.CORRUPT_PAYLOAD: "its arguments can't be read",
+    ErrorCategory.INVALID_POLICY: "its limits aren't allowed any more",
 }
 OUTCOMES = {
     "timed_out": "took too long",
     "retry": "asked to run again",
     "dead": "gave up",
-    "returned": "was stopped by a shutdown",
+    "interrupted": "was stopped by a shutdown",
     "lost": "its worker died",
 }
-ACTIONS = {"replay": "Replay", "release": "Release", "purge": "Delete", "cancel": "Cancel"}
+ACTIONS = {"replay": "Replay", "release": "Release", "purge": "Purge", "cancel": "Cancel"}
 FIELDS = {
     "state": "State", "job": "Job", "queue": "Queue", "category": "Reason", "error": "Error", "key": "Key",
     "older_than": "Older than",
@@ -87,18 +80,20 @@ def number(count: int, estimated: bool = False) -> str:
     return f"~{count / 1e6:.1f} M" if count >= 1e6 else f"~{round(count, -3):,}"
 
 
-def records(count: int) -> str:
-    """Return "1 record", "2 records"."""
-    return f"{count:,} record{'' if count == 1 else 's'}"
+def job_count(count: int) -> str:
+    """Return "1 job", "2 jobs"."""
+    return f"{count:,} job{'' if count == 1 else 's'}"
 
 
-def explained(why: Explanation, record: Record) -> tuple[str, str]:
+def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
     """Return what happened to a record and what will happen next, and then the details."""
     if why.reason is Reason.DEAD:
         how = "It failed" if record.max_attempts == 1 else f"It failed {record.attempt} of {record.max_attempts} times"
-        if record.error_category not in {Category.FAILED, Category.TIMED_OUT}:
+        if record.error_category not in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}:
             how = f"It ended at attempt {record.attempt} of {record.max_attempts}"
-        cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES[Category(record.error_category or "failed")]
+        cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES[
+            ErrorCategory(record.error_category or "failed")
+        ]
         place = (record.error_location or "").partition(" <- ")[0]
         last = f"The last time: {cause}{f' in {place}' if place else ''}"
         return f"{how}, and won't run again by itself.", ": ".join(filter(None, (last, record.error_summary)))
@@ -107,7 +102,7 @@ def explained(why: Explanation, record: Record) -> tuple[str, str]:
     return f"{sentence[:1].upper()}{sentence[1:]}.", f"{more[:1].upper()}{more[1:]}"
 
 
-def headers(record: Record) -> dict[str, str]:
+def headers(record: JobRecord) -> dict[str, str]:
     """Return the headers of a record by name. Another program may have written something else there."""
     try:
         return dict(json.loads(record.headers or "{}"))

@@ -22,7 +22,7 @@ class Program(Protocol):
     """The part of `App` that a worker uses. The worker can't import `App` itself, which belongs to a higher layer."""
 
     @property
-    def jobs(self) -> Mapping[str, Job[Any, Any]]:
+    def declared_jobs(self) -> Mapping[str, Job[Any, Any]]:
         """The jobs by name and by alias."""
         ...
 
@@ -52,27 +52,27 @@ class Program(Protocol):
         ...
 
     @property
-    def meter(self) -> Meter:
+    def _meter(self) -> Meter:
         """Return the metrics, which count enqueues and attempts."""
         ...
 
     @property
-    def hooks(self) -> Hooks:
+    def _hooks(self) -> Hooks:
         """Return the hooks that listen to attempts and events."""
         ...
 
     @property
-    def lifecycles(self) -> Lifecycles:
+    def _lifecycles(self) -> Lifecycles:
         """Return the life cycles of all tables."""
         ...
 
     @property
-    def open_state(self) -> Callable[[], AbstractAsyncContextManager[Any]]:
+    def _open_state(self) -> Callable[[], AbstractAsyncContextManager[Any]]:
         """Open what handlers share. What it yields is their `ctx.state`."""
         ...
 
     @property
-    def imports(self) -> Sequence[str]:
+    def _imports(self) -> Sequence[str]:
         """What a handler process loads to get the application. Empty in a test case, which starts no processes."""
         ...
 

@@ -58,7 +58,7 @@ class DatabaseWorker:
         self._progress = ProgressReports()
         self._resources = resources
         self._suffix = suffix
-        self.outage = Outage(db, resources.events, app.meter)
+        self.outage = Outage(db, resources.events, app._meter)
         # Transactional handlers aren't a loop, but their database failures also belong in `app.health()`.
         beat = resources.health.beat(f"handlers{suffix}", float("inf")) if handlers.size else Beat("handlers")
         self._handling = TransactionSlots(db, ServiceHealth(self.outage, beat), handlers)
@@ -68,7 +68,7 @@ class DatabaseWorker:
         self.kept: list[RenewedLeases | SessionMonitor] = []
         """What runs on the thread that renews leases."""
         slots = {**queues, **{rows.subscription.name: size for rows, size in consumed}}
-        self._presence = Presence(db, self._guard("presence"), slots)
+        self._presence = Presence(db, self._guard("heartbeat"), slots)
         self._serving: list[Service] = [self._presence]
         """What attempts need for as long as one of them runs."""
         self._listener = Listener(db, self._guard("listener"), resources, self._wake)
@@ -76,8 +76,8 @@ class DatabaseWorker:
         """What looks for more to do. It ends when the shutdown begins."""
         self._scheduler: Scheduler | None = None
         self._historian: Historian | None = None
-        modules = sorted({job.module for job in registry.jobs if job.in_process})
-        self._processes = ProcessPool(resources, [*app.imports, *modules]) if modules and app.imports else None
+        modules = sorted({job.module for job in registry.jobs if job.executor == "process"})
+        self._processes = ProcessPool(resources, [*app._imports, *modules]) if modules and app._imports else None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
@@ -113,7 +113,7 @@ class DatabaseWorker:
         table = next(iter(sources.values()))  # each of them can settle and renew the whole table's
         settler = Settler(db, guard("settler"), table)
         settler.on_room = self._room
-        closer = Closer(db, guard("closer"), resources.events, app.meter, on_made=self._wake)
+        closer = Closer(db, guard("batches"), resources.events, app._meter, on_made=self._wake)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
             slots = Slots(resources, registry, self.held, settler, transactions, queue=queue, size=queues[queue])
@@ -129,7 +129,7 @@ class DatabaseWorker:
             self.producers.append(Producer(slots, claimer, claiming, poll_s=poll_s))
         self.kept.append(RenewedLeases(db, guard("renewer"), self.held, lease_s, table, self._progress))
         self._serving.append(Canceller(db, guard("canceller"), self.held, poll_s=poll_s))
-        self._historian = Historian(db, guard("historian"), resources.tally, registry.names)
+        self._historian = Historian(db, guard("stats"), resources.tally, registry.names)
         self._serving.append(self._historian)
         self._looking += [
             Rescuer(db, guard("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake),
@@ -145,7 +145,7 @@ class DatabaseWorker:
         ]
         if scheduled := registry.scheduled:
             self._scheduler = Scheduler(
-                db, guard("scheduler"), resources.events, app.meter, scheduled,
+                db, guard("scheduler"), resources.events, app._meter, scheduled,
                 on_made=self._wake, is_draining=lambda: resources.draining,
             )  # fmt: skip
             self._looking.append(self._scheduler)

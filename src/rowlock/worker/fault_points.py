@@ -4,7 +4,7 @@ from __future__ import annotations
 
 POINTS = (
     "claiming", "claimed", "cursor-advanced", "settling", "rescuer", "announcer", "scheduler", "sweeper", "renewer",
-    "listener", "closer",
+    "listener", "batches",
 )  # fmt: skip
 
 _armed: dict[str, list[BaseException]] = {}

@@ -207,7 +207,7 @@ class LeaseRenewer:
         for kept in self._kept:
             for attempt in snapshot(kept.held):
                 if attempt.task is task:
-                    return f"job {attempt.record.job!r}, record {attempt.id}"
+                    return f"job {attempt.id} ({attempt.record.job!r})"
         return None
 
 

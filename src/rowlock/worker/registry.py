@@ -15,8 +15,8 @@ from rowlock.model.locks import AdvisoryLock, Form, RowLock
 from rowlock.model.settlement import (
     Blocked,
     Cancelled,
-    Category,
     End,
+    ErrorCategory,
     GivenBack,
     Raised,
     Settlement,
@@ -46,11 +46,11 @@ class JobHandler(HandlerSpec):
     ) -> None:  # fmt: skip
         self.job = job
         self.name = job.name
-        self.handler = job.caller(result_max)
+        self.handler = job._caller(result_max)
         self.is_async = job.is_async
         self.wants = job.wants_context
         self.transactional = job.transactional
-        self.in_process = job.in_process
+        self.in_process = job.executor == "process"
         self.leased = True
         self.backoff = backoff
         self.lease_s = lease.total_seconds()
@@ -59,9 +59,9 @@ class JobHandler(HandlerSpec):
 
 
 def _decoder(job: Job[Any, Any], fingerprint: str) -> Callable[[bytes | str], Any]:
-    if fingerprint == job.parameters.fingerprint:
-        return job.parameters.decode
-    return lambda payload: job.decode(fingerprint, payload)
+    if fingerprint == job._parameters.fingerprint:
+        return job._parameters.decode
+    return lambda payload: job._decode(fingerprint, payload)
 
 
 class JobRegistry:
@@ -113,25 +113,27 @@ class JobRegistry:
         new = {pair for pair in found if self.can_run(pair)} - self.pairs
         for pair in new:
             job = self.names[pair.job]
-            plan = self.plans[pair] = copy(self.plans[pair.job, job.parameters.fingerprint])
+            plan = self.plans[pair] = copy(self.plans[pair.job, job._parameters.fingerprint])
             plan.decode = _decoder(job, pair.fingerprint)
         self.pairs = self.pairs | new
         return new
 
     def can_run(self, pair: JobVersion) -> bool:
         """Return whether a job here can read payloads of this pair."""
-        return pair.job in self.names and self.names[pair.job].knows(pair.fingerprint, self.db.payload_schemas)
+        return pair.job in self.names and self.names[pair.job]._knows(pair.fingerprint, self.db.payload_schemas)
 
     def plan_of(self, record: Claimed) -> HandlerSpec:
         """Return how to run the record. Raise `Refused` if its job isn't known here, or its limits make no sense."""
         plan = self.plans.get((record.job, record.fingerprint))
         if plan is None:
-            raise Refused(Blocked(Category.SCHEMA_MISMATCH if record.job in self.names else Category.UNKNOWN_JOB))
+            raise Refused(
+                Blocked(ErrorCategory.SCHEMA_MISMATCH if record.job in self.names else ErrorCategory.UNKNOWN_JOB)
+            )
         if not (
             1 <= record.attempt <= record.max_attempts <= MAX_ATTEMPTS
             and 1 <= record.timeout_ms <= self._timeout_max_ms
         ) or (plan.transactional and self.db.writes_alone and record.lease_ms <= record.timeout_ms):
-            raise Refused(Blocked(Category.INVALID_POLICY))
+            raise Refused(Blocked(ErrorCategory.INVALID_POLICY))
         return plan
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
@@ -170,14 +172,18 @@ class JobRegistry:
 
 def jobs_of(app: Program, db: Database) -> list[Job[Any, Any]]:
     """Return the jobs of `db` that this program has handlers for."""
-    return [job for name, job in app.jobs.items() if name == job.name and job.database == db.name and job.has_handler]
+    return [
+        job
+        for name, job in app.declared_jobs.items()
+        if name == job.name and job.database == db.name and job.has_handler
+    ]
 
 
 def pairs_of(app: Program, db: Database) -> dict[JobVersion, Job[Any, Any]]:
     """Return all jobs of `db` that the program knows, also those whose handlers are in another program."""
     return {
         JobVersion(name, fingerprint): job
-        for job in app.jobs.values()
+        for job in app.declared_jobs.values()
         if job.database == db.name
         for name in job.names
         for fingerprint in job.fingerprints
@@ -194,12 +200,12 @@ class KnownPairs(Mapping[JobVersion, Known]):
         self._db = db
         self._timeout_max_ms = app.settings.job.timeout_max_ms
         self._lease = timedelta(milliseconds=app.settings.job.lease_ms)
-        self._jobs = {name: job for name, job in app.jobs.items() if job.database == db.name}
+        self._jobs = {name: job for name, job in app.declared_jobs.items() if job.database == db.name}
         self._pairs = pairs_of(app, db)
 
     def __getitem__(self, pair: JobVersion) -> Known:
         job = self._jobs[pair.job]
-        if not job.knows(pair.fingerprint, self._db.payload_schemas):
+        if not job._knows(pair.fingerprint, self._db.payload_schemas):
             raise KeyError(pair)
         covers = self._db.writes_alone and job.has_handler and job.transactional
         lease_ms = round(lease_of(job, self._lease, self._db).total_seconds() * 1000) if covers else None

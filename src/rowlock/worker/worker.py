@@ -71,7 +71,7 @@ class Worker:
         self.on_stuck: Callable[[], None] = lambda: None
         self.max_memory_mb: int | None = None
         """The size at which a handler process is replaced. Set it before `start`."""
-        self._lifespan = Lifespan(app.open_state)
+        self._lifespan = Lifespan(app._open_state)
         self._resources: WorkerResources | None = None
         self.pipelines: list[DatabaseWorker] = []
         """One for each database that is served. Health and metrics read them, too."""
@@ -183,14 +183,14 @@ class Worker:
         most += sum(number for each in consumed.values() for _, number in each)
         # One more than there are handlers: a connection for the next record is looked for meanwhile.
         threads = Threads(loop, most + 1)
-        events = Events(self._app.hooks)
+        events = Events(self._app._hooks)
         self._resources = WorkerResources(
             loop,
             threads,
             events,
             self.health,
             jitter=self._jitter,
-            tally=app.meter.begin(),
+            tally=app._meter.begin(),
             on_stuck=self._stuck,
             state=state,
         )
@@ -240,7 +240,7 @@ class Worker:
             drained = flushed and not left
             if not drained:
                 log.warning(
-                    "stopped with %d handlers that did not end and %d settlements not written; their records come "
+                    "stopped with %d handlers that did not end and %d settlements not written; their jobs come "
                     "back when their leases end", left, sum(p.backlog for p in self.pipelines),
                 )  # fmt: skip
         finally:
@@ -260,7 +260,7 @@ class Worker:
         if self._renewer is not None:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
         resources.threads.close(join_s)
-        self._app.meter.end(resources.tally)
+        self._app._meter.end(resources.tally)
         stray_tasks.uninstall(resources.loop)
         await self._lifespan.stop()
 

@@ -26,23 +26,23 @@ _LEAP_YEAR = 2024
 
 
 class Cron:
-    """A cron text of exactly five fields: minute, hour, day of month, month, day of week (Sunday is 0).
+    """A cron expression. `text` has exactly five fields: minute, hour, day of month, month, day of week (Sunday is 0).
 
     A field is `*`, a number, a range such as `1-5`, a step such as `*/15` or `1-5/2`, or a list of these. If both day
     fields leave out some days, a day matches if one of the two admits it. The text has at most 512 bytes.
 
-    Times are in UTC, or in `zone`, for example "Europe/Berlin". On the day when its clock goes forward, a time that is
-    skipped runs at the first minute after the gap. When the clock goes back, a time that occurs twice runs at the
-    first. If the minute or the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs
-    once in each hour that passes.
+    Times are in UTC, or in `timezone`, for example "Europe/Berlin". On the day when its clock goes forward, a time that
+    is skipped runs at the first minute after the gap. When the clock goes back, a time that occurs twice runs at the
+    first. If the minute or the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs once
+    in each hour that passes.
 
     Two crons are equal if they have the same zone and their fields admit the same values. Raises `CronError` for a text
     that isn't a cron text or never occurs and for an unknown zone, and `CronTypeError` for anything but a text.
     """
 
-    __slots__ = ("_follows_elapsed_time", "_hours", "_minutes", "_zone", "fields", "fingerprint", "text", "zone")
+    __slots__ = ("_follows_elapsed_time", "_hours", "_minutes", "_zone", "fields", "fingerprint", "text", "timezone")
 
-    def __init__(self, text: str, zone: str = "UTC") -> None:
+    def __init__(self, text: str, timezone: str = "UTC") -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
             raise CronTypeError(f'cron is {shown(text)}, not a text; give five fields, for example "0 9 * * 1-5"')
         self.text = text
@@ -50,21 +50,21 @@ class Cron:
         """The values that each field admits."""
         self._minutes, self._hours = sorted(self.fields[0]), sorted(self.fields[1])
         self._refuse_never()
-        self.zone = zone
+        self.timezone = timezone
         """The name of the time zone, "UTC" if none was given."""
-        self._zone = None if zone == "UTC" else _zone_info(zone)
+        self._zone = None if timezone == "UTC" else _zone_info(timezone)
         self._follows_elapsed_time = self._zone is not None and any(part.startswith("*") for part in text.split()[:2])
         parsed = "\n".join(",".join(map(str, sorted(values))) for values in self.fields)
         if self._zone is not None:
-            parsed += f"\n{zone}\n{self._follows_elapsed_time}"
+            parsed += f"\n{timezone}\n{self._follows_elapsed_time}"
         self.fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
         """The SHA-256 of the admitted values and the zone, 64 hexadecimal digits: the same for every spelling."""
 
     def __repr__(self) -> str:
-        return f"Cron({self.text!r})" if self._zone is None else f"Cron({self.text!r}, zone={self.zone!r})"
+        return f"Cron({self.text!r})" if self._zone is None else f"Cron({self.text!r}, timezone={self.timezone!r})"
 
     def __str__(self) -> str:
-        return self.text if self._zone is None else f"{self.text} in {self.zone}"
+        return self.text if self._zone is None else f"{self.text} in {self.timezone}"
 
     def __eq__(self, other: object) -> bool:
         return self.fingerprint == other.fingerprint if isinstance(other, Cron) else NotImplemented
@@ -74,10 +74,10 @@ class Cron:
 
     def describe(self) -> str:
         """Return it in words, for example "at 09:00 on Monday to Friday (UTC)"."""
-        return describe(self.fields, self.zone)
+        return describe(self.fields, self.timezone)
 
     def matches(self, minute: datetime) -> bool:
-        """Return whether the minute of this instant matches. The instant must be aware."""
+        """Return whether `minute`, an aware datetime, matches. Its seconds are ignored."""
         at = _utc(minute, "minute").replace(second=0, microsecond=0)
         day = self._day(at)
         return self._on(day) and at in self._minutes_of(day)
@@ -123,7 +123,7 @@ class Cron:
                     yield at
 
     def count(self, after: datetime, until: datetime) -> int:
-        """Return how many minutes `between` yields, without making them all. Both are in UTC."""
+        """Return how many minutes `between` yields, without making them all. `after` and `until` are in UTC."""
         first, last = self._day(after), self._day(until)
         each_day = len(self._hours) * len(self._minutes)
         return sum(
@@ -216,7 +216,7 @@ class Cron:
 
 def _zone_info(name: object) -> ZoneInfo:
     if not isinstance(name, str):
-        raise CronTypeError(f'Cron: zone is {shown(name)}, not a text; give a name, for example "Europe/Berlin"')
+        raise CronTypeError(f'Cron: timezone is {shown(name)}, not a text; give a name, for example "Europe/Berlin"')
     try:
         return ZoneInfo(name)
     except (OSError, ValueError, KeyError):  # not a name, a folder of names, or unknown

@@ -56,7 +56,9 @@ def read_fields(text: str) -> tuple[frozenset[int], ...]:
     if parts and parts[0].startswith("@"):
         raise CronError(f"cron {quoted} is a macro; write {_MACROS.get(parts[0].lower(), 'five fields')} instead")
     if parts and "=" in parts[0]:
-        raise CronError(f'cron {quoted} names a time zone; give it separately: Cron("0 9 * * *", zone="Europe/Berlin")')
+        raise CronError(
+            f'cron {quoted} names a time zone; give it separately: Cron("0 9 * * *", timezone="Europe/Berlin")'
+        )
     if len(parts) != len(FIELDS):
         names = ", ".join(field.name for field in FIELDS)
         raise CronError(f"cron {quoted} has {len(parts)} fields, not five; write {names}, for example 0 9 * * 1-5")

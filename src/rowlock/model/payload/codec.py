@@ -103,7 +103,7 @@ class WireType(Generic[T]):
             path, rule = self.name, "the text is nested much too deeply"
         raise CorruptPayload(
             f"the stored payload doesn't fit its type: {path}: {rule}; find out which program wrote it, then purge the "
-            f"record or enqueue its work again"
+            f"job or enqueue its work again"
         ) from None
 
 

@@ -13,7 +13,7 @@ _SECRETS = {("pydantic.types", "SecretStr"), ("pydantic.types", "SecretBytes"), 
 
 
 class Secret:
-    """A text that never shows itself in `str`, `repr`, formatting or pickles.
+    """A `text` that never shows itself in `str`, `repr`, formatting or pickles.
 
     `Secret("…").reveal()` returns the text. Payloads are stored readable, so they can't have a secret in them. Pass a
     reference to it, for example a name or an id.

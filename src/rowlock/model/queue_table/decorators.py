@@ -34,7 +34,7 @@ Subscribe: TypeAlias = Callable[[FrameType, Callable[..., Any]], Subscription[An
 
 
 class Subscriber:
-    """The decorator of a handler that takes one record."""
+    """The decorator of a handler that takes one row."""
 
     def __init__(self, subscribe: Subscribe) -> None:
         self._subscribe = subscribe
@@ -45,7 +45,7 @@ class Subscriber:
 
 
 class BatchSubscriber:
-    """The decorator of a handler that takes a list of records."""
+    """The decorator of a handler that takes a list of rows."""
 
     def __init__(self, subscribe: Subscribe) -> None:
         self._subscribe = subscribe

@@ -22,7 +22,7 @@ OnDecodeError: TypeAlias = Literal["dead_letter", "retry"]
 
 
 class SubscribeOptions(TypedDict, total=False):
-    """The options of a subscription, except `batch`. None is the same as not given.
+    """The options of a subscription, except `batch_size`. None is the same as not given.
 
     Durations are a duration.
     """
@@ -54,7 +54,7 @@ class SubscribeOptions(TypedDict, total=False):
     """The configured database that has the table. If not given, the group's."""
 
 
-OPTIONS = frozenset({*SubscribeOptions.__annotations__, "batch"})
+OPTIONS = frozenset({*SubscribeOptions.__annotations__, "batch_size"})
 
 
 def read_group(options: Options, table: QueueTable) -> object | None:
@@ -84,7 +84,7 @@ def refuse_half(max_attempts: int | None, dead: DeadLetter | None, table: QueueT
         )
 
 
-def read_fifo(options: Options, table: QueueTable, batch: int | None) -> bool:
+def read_fifo(options: Options, table: QueueTable, batch_size: int | None) -> bool:
     """Return the option `fifo`. Refuse it where the order of a group couldn't be kept."""
     if not options.flag("fifo"):
         return False
@@ -96,8 +96,8 @@ def read_fifo(options: Options, table: QueueTable, batch: int | None) -> bool:
         )
     if "partition" in table.roles:
         raise DeclarationError(f"{where}, so the role partition has nothing to order; leave one of them out")
-    if batch is not None and batch > 1:
-        raise DeclarationError(f"{where}, but batch={batch} would take several; leave one of them out")
+    if batch_size is not None and batch_size > 1:
+        raise DeclarationError(f"{where}, but batch_size={batch_size} would take several; leave one of them out")
     return True
 
 

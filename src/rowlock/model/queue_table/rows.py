@@ -18,7 +18,7 @@ from rowlock.model.validation import shown
 
 
 class Codec(NamedTuple):
-    """How one record is read, and how a program can write one."""
+    """How one row is read, and how a program can write one."""
 
     decode: Callable[[Any], Any]
     """Turns the stored value into the handler's input. Raises `CorruptPayload`."""
@@ -30,27 +30,27 @@ _ANY_VALUES = (), (str, Any), (str, object)
 
 
 def one_of(annotation: Any, *, many: bool, where: str) -> Any:
-    """Return the type of one record, given the annotation of the handler's parameter.
+    """Return the type of one row, given the annotation of the handler's parameter.
 
-    With `batch=`, the handler takes a list of records, and without it one record.
+    With `batch_size=`, the handler takes a list of rows, and without it one row.
     """
     if many and get_origin(annotation) is list:
         return plain_type(get_args(annotation)[0])
     if many:
         raise DeclarationTypeError(
-            f"{where} is {name_of(annotation)}, but with batch= the handler takes a list; annotate it with a list of "
-            f"records, for example list[Mail], or leave out batch="
+            f"{where} is {name_of(annotation)}, but with batch_size= the handler takes a list; annotate it with a "
+            f"list of rows, for example list[Mail], or leave out batch_size="
         )
     if (get_origin(annotation) or annotation) is list:
         raise DeclarationTypeError(
-            f"{where} is a list, but without batch= the handler takes one record at a time; write batch=16, or "
-            f"annotate it with the type of a record"
+            f"{where} is a list, but without batch_size= the handler takes one row at a time; write batch_size=16, or "
+            f"annotate it with the type of a row"
         )
     return annotation
 
 
 def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[str, Any]) -> Codec:
-    """Return the codec for records of `table` and a handler that takes this type.
+    """Return the codec for rows of `table` and a handler that takes this type.
 
     `where` begins each message and names the parameter. `names` are those that annotations may use. Raises
     `DeclarationError`, and `DeclarationTypeError` for a wrong type.

@@ -60,7 +60,7 @@ class Subscription(Generic[H]):
     line: int
     group: object | None
     workers: int | None
-    batch: int | None
+    batch_size: int | None
     max_attempts: int | None
     dead_letter: DeadLetter | None
     timeout: timedelta
@@ -119,7 +119,7 @@ class Subscription(Generic[H]):
         return self._signature.arguments(input, context)
 
     def read(self, raw: object) -> Any:
-        """Return one record's input, from the stored payload or from the row as a dict of its columns.
+        """Return one row's input, from the stored payload or from the row as a dict of its columns.
 
         It is None if the handler takes no input. Raises `CorruptPayload`, for which `on_decode_error` decides.
         """
@@ -130,9 +130,13 @@ class Subscription(Generic[H]):
     ) -> Any:
         """Insert a row as the handler will read it, in the caller's transaction. Return its id.
 
-        `value` is what the handler takes: one record, also for a batch. Give other columns by their names, for example
+        `value` is what the handler takes: one row, also for a batch. Give other columns by their names, for example
         `account=7`. If the handler takes the row itself, there are only columns. Raises `EncodeError` for a value that
         the handler couldn't read, `DeclarationError` for an unknown column, and `ConnectionTypeError`.
+
+        Args:
+            connection: The Session or Connection whose transaction gets the row.
+            **columns: The values of other columns by name.
         """
         what = f"subscription {self.name!r}: insert"
         return new_id(self.table, execute(connection, self._row(value, columns, what), is_async=False, what=what))
@@ -169,14 +173,14 @@ def subscription(
     max_attempts = given.read("max_attempts", check_int, None, low=1, high=MAX_ATTEMPTS)
     dead = read_dead_letter(given.get("dead_letter"), table, group, where=where)
     refuse_half(max_attempts, dead, table, where=where)
-    batch = given.read("batch", check_int, None, low=1, high=BATCH_MAX)
+    batch_size = given.read("batch_size", check_int, None, low=1, high=BATCH_MAX)
 
     names = names_around(handler, local_names(frame))
-    signature = read_signature(handler, job=where, names=names, many=batch is not None)
+    signature = read_signature(handler, job=where, names=names, many=batch_size is not None)
     codec = None
     if signature.input_name is not None:
         parameter = f"{where}: parameter {signature.input_name!r}"
-        record = one_of(plain_type(signature.input_type), many=batch is not None, where=parameter)
+        record = one_of(plain_type(signature.input_type), many=batch_size is not None, where=parameter)
         codec = codec_of(record, table, where=parameter, names=names)
     return Subscription(
         table=table,
@@ -187,7 +191,7 @@ def subscription(
         line=site.line,
         group=group,
         workers=given.read("workers", check_int, None, low=1, high=WORKERS_MAX),
-        batch=batch,
+        batch_size=batch_size,
         max_attempts=max_attempts,
         dead_letter=dead,
         timeout=given.read("timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX) or timedelta(hours=1),
@@ -195,7 +199,7 @@ def subscription(
         poll=given.read("poll", check_span, None, low=MILLISECOND, high=POLL_MAX),
         on_decode_error=read_on_decode_error(given, dead),
         transactional=given.flag("transactional"),
-        fifo=read_fifo(given, table, batch),
+        fifo=read_fifo(given, table, batch_size),
         overrun=given.read("overrun", check_span, None, low=MILLISECOND, high=LEASE_MAX),
         database=database_name(database if given.get("database") is None else options["database"], who=where),
         is_async=signature.is_async,

@@ -58,7 +58,7 @@ class Retention:
 class Ttl:
     """Rows are deleted when `expire_after` has passed since the instant in `column`, and never if that is NULL.
 
-    The other arguments are those of `Retention`.
+    `expire_after` is seconds, a timedelta or a string such as "7d". `only_when` is as for `Retention`.
     """
 
     __slots__ = ("column", "expire_after", "only_when")
@@ -112,9 +112,15 @@ class Archive:
 class Lifecycle:
     """How long the rows of a table stay.
 
-    The first argument is their class. A `record` is kept forever, and takes nothing else. `audit` needs an archive or a
-    retention. `transient`, `telemetry` and `event` need a retention or a ttl, and may have an archive. Raises
-    `DeclarationError`.
+    Args:
+        kind: The class of the rows. A "record" is kept forever, and takes nothing else. "audit" needs an archive or a
+            retention. "transient", "telemetry" and "event" need a retention or a ttl, and may have an archive.
+        retention: Deletes rows by their age.
+        ttl: Deletes rows by a time in one of their columns.
+        archive: Copies rows to another table before they are deleted.
+
+    Raises:
+        DeclarationError: The arguments don't fit the class.
     """
 
     __slots__ = ("archive", "kind", "retention", "ttl")
@@ -274,6 +280,6 @@ def dedupe_floor(job: str, dedupe_for: timedelta) -> MinimumRetention:
     return MinimumRetention(
         at_least=dedupe_for,
         who=f"dedupe_for of job {job!r}",
-        why="a finished record prevents duplicates only while it exists",
-        remedy="shorten dedupe_for, or keep finished records longer with retention.overrides.rowlock_job",
+        why="a finished job prevents duplicates only while it exists",
+        remedy="shorten dedupe_for, or keep finished jobs longer with retention.overrides.rowlock_job",
     )

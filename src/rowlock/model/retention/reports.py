@@ -71,7 +71,7 @@ class SweepReport:
 
 
 @dataclass(frozen=True, slots=True)
-class Planned:
+class RetentionPlan:
     """The declared retention of a table, and the one that applies."""
 
     database: str

@@ -90,7 +90,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Not above `retry_max_ms`."""
     retry_max_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 300_000
     unknown_ms: Annotated[int, Meta(ge=0, le=604_800_000)] = 3_600_000
-    """Records are blocked if no running program has known their job for this long."""
+    """Jobs are blocked if no running program has known their name and signature for this long."""
     enqueue_wait_ms: Annotated[int, Meta(ge=1, le=60_000)] = 2_000
     """How long an enqueue waits for another uncommitted one with the same key."""
     payload_max: Annotated[int, Meta(ge=1, le=16 * 1024 * 1024)] = 1024 * 1024
@@ -178,7 +178,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
         return self.job.queues.get(queue, self.job.workers)
 
     def given(self, path: str) -> bool:
-        """Return whether the settings have this path, for example `job.queues.billing`. If not, a default holds."""
+        """Return whether the settings have this `path`, for example `job.queues.billing`. If not, a default holds."""
         return path in self.paths
 
     @staticmethod

@@ -1,6 +1,6 @@
 """The audit of operators' actions: one row for each action, written in the same transaction.
 
-A change of many records takes several transactions, and has one row. The first transaction writes it, and each further
+A change of many jobs takes several transactions, and has one row. The first transaction writes it, and each further
 one adds its count. So the row always says how much has been committed.
 """
 
@@ -42,7 +42,7 @@ class Action(StrEnum):
     FORGET = "forget"
     """Delete a schedule's cursor."""
     RUN = "run"
-    """Make an extra record of a schedule."""
+    """Make an extra job of a schedule."""
     LIMIT = "limit"
     """Change the numbers of a limit, or take such a change back."""
 
@@ -84,7 +84,7 @@ def note(
     If another database holds the audit table, the row is written there before the change commits. So the audit may have
     an action that was rolled back, but never lacks one that was done.
 
-    `count` is the number of changed records, queues or schedules. `detail` says which, for example `{"id": 42}` or the
+    `count` is the number of changed jobs, queues or schedules. `detail` says which, for example `{"id": 42}` or the
     filters of a bulk change, and never has a payload. `by` has at most 255 bytes.
     """
     told = dict(detail or {})
@@ -165,7 +165,7 @@ def list_(
 
 
 def _entry(row: Row[Any]) -> AuditEntry:
-    return AuditEntry(row.id, row.at, row.action, json.loads(row.detail), row._mapping["count"], row.actor)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
+    return AuditEntry(row.id, row.at, row.action, json.loads(row.detail), row._mapping["count"], row.actor)  # noqa: SLF001 - public, in spite of its name
 
 
 def _plain(value: object) -> object:

@@ -1,7 +1,7 @@
-"""Replay, release and purge: one record, or all that match a filter, each change with a row in the audit table.
+"""Replay, release and purge: one job, or all that match a filter, each change with a row in the audit table.
 
-Many records are changed oldest first, 200 in a transaction. If such a change is cut off, its audit row says how far it
-came, and the next one does the rest. Records that another transaction has locked are left out.
+Many jobs are changed oldest first, 200 in a transaction. If such a change is cut off, its audit row says how far it
+came, and the next one does the rest. Jobs that another transaction has locked are left out.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import Db
 
 BATCH = 200
-"""The most records that one transaction changes."""
+"""The most jobs that one transaction changes."""
 AUDITED_IDS = 50
 """The audit lists the ids of a change up to this many."""
 PAGE = 5_000
@@ -43,10 +43,10 @@ _COLUMNS = ("id", "job", "fingerprint", "key", "max_attempts", "timeout_ms", "st
 
 
 @dataclass(frozen=True, slots=True)
-class Done:
-    """How many records were changed, or would be in a dry run. `conflicts` stay as they are: their keys are taken.
+class BulkResult:
+    """How many jobs were changed, or would be in a dry run. `conflicts` stay as they are: their keys are taken.
 
-    `unknown` of the replayed records wait for a program that knows their job and input. This one doesn't.
+    `unknown` of the replayed jobs wait for a program that knows their name and signature. This one doesn't.
     """
 
     count: int
@@ -57,37 +57,37 @@ class Done:
 
 
 class Change(ABC):
-    """A change that operators can make to records: replay, release or purge."""
+    """A change that operators can make to jobs: replay, release or purge."""
 
     action: ClassVar[Action]
     done: ClassVar[str]
     """The action's participle, for messages."""
     states: ClassVar[tuple[State, ...]]
-    """The states of the records that it can change."""
+    """The states of the jobs that it can change."""
     takes_keys: ClassVar[bool] = True
-    """Whether the records become pending, so that their keys must be free."""
+    """Whether the jobs become pending, so that their keys must be free."""
 
     def __init__(self, db: Database) -> None:
         self.db = db
 
     def among(self) -> list[ColumnElement[bool]]:
-        """Return further conditions for the records to look at."""
+        """Return further conditions for the jobs to look at."""
         return []
 
     @abstractmethod
     def why_not(self, row: Any) -> str | None:
-        """Return why this record can't be changed, or None if it can."""
+        """Return why this job can't be changed, or None if it can."""
 
     def names(self, row: Any) -> tuple[str, ...]:
-        """Return the job names that share the record's key, its own job's first."""
+        """Return the job names that share the record's key, its own first."""
         return (row.job,)
 
     @abstractmethod
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        """Change records that this transaction has locked. It can be called again after a conflict."""
+        """Change jobs that this transaction has locked. It can be called again after a conflict."""
 
     def unknown(self, conn: Connection, ids: Sequence[int]) -> int:
-        """Return how many of the changed records may wait for ever, because no program knows them."""
+        """Return how many of the changed jobs may wait for ever, because no program knows them."""
         return 0
 
 
@@ -98,33 +98,33 @@ class _Written(NamedTuple):
     unknown: int
 
 
-def one(change: Change, id: int, *, dry_run: bool = False, by: str | None = None) -> Operation[Done]:
-    """Change one record. Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`."""
+def one(change: Change, id: int, *, dry_run: bool = False, by: str | None = None) -> Operation[BulkResult]:
+    """Change one job. Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`."""
     yield Step(lambda conn: _check(conn, change, id))
     written = yield from _batch(change, [id], {}, None, Told({"id": id}, by), dry_run=dry_run)
     batch = written.batch
     if id in batch.conflicts:
         if batch.conflicts[id] == UNSEEN:
-            raise EnqueueBusy(f"record {id}: another transaction is enqueueing its key right now; try again")
+            raise EnqueueBusy(f"job {id}: another transaction is enqueueing its key right now; try again")
         raise KeyTaken(id, batch.conflicts[id])
     if id not in batch.ids:
-        raise InvalidState(f"record {id} is being changed by another transaction; look at it again, then try again")
-    return Done(1, 0, written.unknown, (id,))
+        raise InvalidState(f"job {id} is being changed by another transaction; look at it again, then try again")
+    return BulkResult(1, 0, written.unknown, (id,))
 
 
 def many(
     change: Change, filter: Filter, *, limit: int | None = None, dry_run: bool = False, by: str | None = None
-) -> Operation[Done]:
-    """Change all records that match, or the `limit` oldest of them, in order of id. Raises `InvalidState`."""
+) -> Operation[BulkResult]:
+    """Change all jobs that match, or the `limit` oldest of them, in order of id. Raises `InvalidState`."""
     refuse_state(filter, change.states, change.done)
     would: Holders = {}
     told = Told(told_of(filter), by)
 
-    def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[Done, int | None]]:
+    def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
         batch, entry, unknown = yield from _batch(change, ids, would, entry, told, dry_run=dry_run)
         if dry_run:
             would.update(batch.keys)
-        return Done(len(batch.ids), len(batch.conflicts), unknown, tuple(batch.ids)), entry
+        return BulkResult(len(batch.ids), len(batch.conflicts), unknown, tuple(batch.ids)), entry
 
     return (yield from in_batches(partial(_page, change, filter), next_batch, limit))
 
@@ -132,15 +132,15 @@ def many(
 def refuse_state(filter: Filter, states: Sequence[State], done: str) -> None:
     """Raise `InvalidState` if the filter asks for a state that can't be changed this way."""
     if filter.state is not None and filter.state not in states:
-        raise InvalidState(f"records that are {filter.state} can't be {done}, only {' or '.join(states)} ones")
+        raise InvalidState(f"jobs that are {filter.state} can't be {done}, only {' or '.join(states)} ones")
 
 
 def in_batches(
     look: Callable[[int, Connection], Page],
-    change: Callable[[list[int], int | None], Operation[tuple[Done, int | None]]],
+    change: Callable[[list[int], int | None], Operation[tuple[BulkResult, int | None]]],
     limit: int | None,
-) -> Operation[Done]:
-    """Change the records that `look` finds, 200 in a transaction, until none is left or `limit` are changed.
+) -> Operation[BulkResult]:
+    """Change the jobs that `look` finds, 200 in a transaction, until none is left or `limit` are changed.
 
     `change` gets some ids, and the id of the audit row if there is one already. It returns how many it changed, and the
     id of the audit row.
@@ -155,12 +155,12 @@ def in_batches(
         while ids:
             size = BATCH if limit is None else min(BATCH, limit - len(changed))
             if size <= 0:
-                return Done(len(changed), conflicts, unknown, tuple(changed))
+                return BulkResult(len(changed), conflicts, unknown, tuple(changed))
             done, entry = yield from change(ids[:size], entry)
             del ids[:size]
             changed += done.ids
             conflicts, unknown = conflicts + done.conflicts, unknown + done.unknown
-    return Done(len(changed), conflicts, unknown, tuple(changed))
+    return BulkResult(len(changed), conflicts, unknown, tuple(changed))
 
 
 def _batch(
@@ -202,7 +202,7 @@ def _check(conn: Connection, change: Change, id: int) -> None:
     if row is None:
         raise no_record(change.db, id)
     if why := change.why_not(row):
-        raise InvalidState(f"record {id} can't be {change.done}: {why}")
+        raise InvalidState(f"job {id} can't be {change.done}: {why}")
 
 
 def _page(change: Change, filter: Filter, after: int, conn: Connection) -> Page:
@@ -234,7 +234,7 @@ def oldest_page(
 
 
 def _rows(conn: Connection, change: Change, ids: list[int], *, lock: bool) -> list[Row]:
-    """Return the records that can still be changed, and lock them if asked to."""
+    """Return the jobs that can still be changed, and lock them if asked to."""
     dialect = change.db.dialect
     columns = ", ".join(dialect.quoted(name) for name in _COLUMNS)
     still, hint = dialect.is_still(*change.states), dialect.looking.by_id if lock else ""

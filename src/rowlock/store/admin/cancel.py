@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import InvalidState
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action, Told, note_more
-from rowlock.store.admin.bulk import Done, in_batches, oldest_page, refuse_state, told_of
+from rowlock.store.admin.bulk import BulkResult, in_batches, oldest_page, refuse_state, told_of
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import AS_CANCELLED
@@ -54,14 +54,12 @@ def cancel_one(db: Database, id: int, *, by: str | None = None, dry_run: bool = 
         return State.RUNNING
     if id not in left.seen:
         raise no_record(db, id)
-    raise InvalidState(
-        f"record {id} can't be cancelled: it is {left.seen[id]}, and only pending or running records can be"
-    )
+    raise InvalidState(f"job {id} can't be cancelled: it is {left.seen[id]}, and only pending or running jobs can be")
 
 
 def cancel_all(
     db: Database, filter: Filter, *, limit: int | None = None, by: str | None = None, dry_run: bool = False
-) -> Operation[Done]:
+) -> Operation[BulkResult]:
     """Cancel all pending and running records that match, or the `limit` oldest of them, in order of id.
 
     Raises `InvalidState` for a filter by another state.
@@ -69,10 +67,10 @@ def cancel_all(
     refuse_state(filter, ACTIVE, "cancelled")
     told = Told(told_of(filter), by)
 
-    def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[Done, int | None]]:
+    def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
         left = yield from _batch(db, ids, told, entry, dry_run=dry_run)
         changed = tuple(sorted(left.cancelled | left.asked))
-        return Done(len(changed), 0, ids=changed), left.entry
+        return BulkResult(len(changed), 0, ids=changed), left.entry
 
     return (
         yield from in_batches(lambda after, conn: oldest_page(conn, db, filter, ACTIVE, after, ()), next_batch, limit)

@@ -1,6 +1,6 @@
-"""Count the records of each queue and state.
+"""Count the jobs of each queue and state.
 
-Pending, running, dead and blocked records are counted by an index. There may be millions of succeeded and cancelled
+Pending, running, dead and blocked jobs are counted by an index. There may be millions of succeeded and cancelled
 ones. More than `EXACT` of one state are estimated from a sample of some thousand ids. The sample is taken in short runs
 of ids, because a read of one row brings its neighbours with it.
 """
@@ -25,19 +25,19 @@ if TYPE_CHECKING:
     from rowlock.store.db import Db
 
 EXACT = 10_000
-"""The most ended records of a state that are counted one by one. More are estimated."""
+"""The most ended jobs of a state that are counted one by one. More are estimated."""
 RUNS = 200
 RUN = 20
-"""Ids in a run. If a queue has half of the records, 200 runs find that to 2 %, or 7 % if neighbours share a queue."""
+"""Ids in a run. If a queue has half of the jobs, 200 runs find that to 2 %, or 7 % if neighbours share a queue."""
 _FEW = 50
 _NEWEST = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many records of a queue are in a state. `future` of them are pending and not due yet.
+    """How many jobs of a queue are in a state. `future` of them are pending and not due yet.
 
-    More than 10,000 succeeded or cancelled records are `estimated`, to within a few percent.
+    More than 10,000 succeeded or cancelled jobs are `estimated`, to within a few percent.
     """
 
     queue: str
@@ -90,7 +90,7 @@ def _few(conn: Connection, db: Db, state: State) -> bool:
 
 
 def _estimated(conn: Connection, db: Db, state: State) -> list[Count]:
-    """Estimate from one run of ids in each of `RUNS` equal parts between the oldest and the newest record."""
+    """Estimate from one run of ids in each of `RUNS` equal parts between the oldest and the newest job."""
     ends = [*_end(conn, db, state, "ASC"), *_end(conn, db, state, "DESC")]
     if not ends:  # they were deleted meanwhile
         return []

@@ -1,4 +1,4 @@
-"""Explain why a record isn't running, or how it ended. This only reads, and waits for no lock."""
+"""Explain why a job isn't running, or how it ended. This only reads, and waits for no lock."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from sqlalchemy import Row, and_, func, or_, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import about
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
-from rowlock.store.admin.records import Record, get
+from rowlock.store.admin.records import JobRecord, get
 from rowlock.store.admin.release import Program, own_jobs, why_not
 from rowlock.store.batches import open_of
 from rowlock.store.db import database_now
@@ -31,12 +31,12 @@ if TYPE_CHECKING:
 HIDDEN = "(hidden)"
 MOST_BEFORE = 1_000
 SOON = timedelta(seconds=5)
-"""A free worker that knows the job takes its record within this time."""
+"""A free worker that knows the job claims it within this time."""
 _NO_TEXT = "; the exception's text isn't kept, but App(errors=\"full\") keeps it next time"
 
 
 class Reason(StrEnum):
-    """Why a record isn't running, or how it ended."""
+    """Why a job isn't running, or how it ended."""
 
     NOT_DUE = "not_due"
     PAUSED = "paused"
@@ -44,7 +44,7 @@ class Reason(StrEnum):
     WAITING = "waiting"
     """Due, and a worker that knows the job is running, but has no free slot for it yet."""
     LOCKED = "locked"
-    """Due, and another record with the same lock is in work."""
+    """Due, and another job with the same lock is in work."""
     LIMITED = "limited"
     """Due, and its limit is reached."""
     NO_WORKER = "no_worker"
@@ -78,7 +78,7 @@ class Explanation:
 def explain(
     conn: Connection, db: Db, id: int, program: Program, unknown_ms: int, *, error_text: bool = True
 ) -> Explanation:
-    """Explain why record `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
+    """Explain why job `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
     record = get(conn, db, id)
     payload_schemas.load(conn, db, [record.fingerprint])
     if record.error_summary and not error_text:
@@ -105,7 +105,7 @@ def explain(
 _Answer = tuple[Reason, str, dict[str, object]]
 
 
-def _pending(conn: Connection, db: Db, record: Record, now: datetime, program: Program, unknown_ms: int) -> _Answer:
+def _pending(conn: Connection, db: Db, record: JobRecord, now: datetime, program: Program, unknown_ms: int) -> _Answer:
     if record.attempt >= record.max_attempts:
         facts: dict[str, object] = {"attempt": record.attempt, "max_attempts": record.max_attempts}
         sentence = (
@@ -146,7 +146,7 @@ def _pending(conn: Connection, db: Db, record: Record, now: datetime, program: P
     token = conn.execute(select(schema.job.c.token).where(schema.job.c.id == record.id)).scalar()
     if record.attempt and token is None:
         sentence = (
-            f"it is due; its last attempt ended when its worker died, and of such records each worker runs one at a "
+            f"it is due; its last attempt ended when its worker died, and of such jobs each worker runs one at a "
             f"time, because one may have caused that: {_many(before)} before it"
         )
         return Reason.WAITING, sentence, {**facts, "queue": record.queue, "before": before}
@@ -164,30 +164,30 @@ def _pending(conn: Connection, db: Db, record: Record, now: datetime, program: P
     return Reason.WAITING, sentence, {**facts, "queue": record.queue, "before": before}
 
 
-def _limited(conn: Connection, db: Db, record: Record) -> _Answer | None:
-    """Say which lock or limit the record waits for. Return None if it can start."""
+def _limited(conn: Connection, db: Db, record: JobRecord) -> _Answer | None:
+    """Say which lock or limit the job waits for. Return None if it can start."""
     lock, limit = record.lock_name, record.limit_name
     holders = [] if lock is None else [each.id for each in in_work(conn, db) if each.lock == lock]
     if holders:
-        sentence = f"it is due, and waits for its lock {lock!r}, which record {holders[0]} has now"
+        sentence = f"it is due, and waits for its lock {lock!r}, which job {holders[0]} has now"
         return Reason.LOCKED, sentence, {"lock": lock, "holder": holders[0]}
     if limit is not None and (full := Capacity(conn, db).full(limit)):
         return Reason.LIMITED, f"it is due, and waits for its limit {limit!r}: {full}", {"limit": limit}
     return None
 
 
-def _unknown(record: Record, program: Program, silent: timedelta | None, unknown_ms: int) -> str | None:
-    """Say that a record may wait for ever. Return None if the worker of another program can run it."""
+def _unknown(record: JobRecord, program: Program, silent: timedelta | None, unknown_ms: int) -> str | None:
+    """Say that a job may wait for ever. Return None if the worker of another program can run it."""
     if silent is None or silent > LIVELY:
         return (
-            f"no program has said {_silence(silent)} that it knows job {record.job!r} with its input, and this one "
+            f"no program has said {_silence(silent)} that it knows job {record.job!r} with its signature, and this one "
             f"doesn't know it; a worker blocks it after {about(timedelta(milliseconds=unknown_ms))} without such a "
             f"program"
         )
     if record.job not in own_jobs(program):
         return None
     return (
-        f"this program knows job {record.job!r} with another input; a worker that knows this one was there "
+        f"this program knows job {record.job!r} with another signature; a worker that knows this one was there "
         f"{about(silent)} ago: if a deploy has replaced it, add the earlier signature to the job's accepts=…"
     )
 
@@ -204,7 +204,7 @@ def _asked(asked: Row[Any]) -> str:
     return f"{asked.asked_by or 'somebody'} asked at {_time(asked.asked_at)} to cancel it"
 
 
-def _running(record: Record, now: datetime, asked: Row[Any] | None) -> _Answer:
+def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answer:
     assert record.lease_expires_at is not None  # the table's CHECK
     facts: dict[str, object] = {
         "holder": record.claimed_by,
@@ -233,7 +233,7 @@ def _running(record: Record, now: datetime, asked: Row[Any] | None) -> _Answer:
     return Reason.LEASE_EXPIRED, sentence, {**facts, "next": following.value}
 
 
-def _ended(record: Record, program: Program) -> _Answer:
+def _ended(record: JobRecord, program: Program) -> _Answer:
     facts: dict[str, object] = {"finished_at": record.finished_at}
     at = "" if record.finished_at is None else f" at {_time(record.finished_at)}"
     match record.state:
@@ -243,7 +243,7 @@ def _ended(record: Record, program: Program) -> _Answer:
             return Reason.CANCELLED, f"it was cancelled{at}", facts
         case State.DEAD:
             said = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_told(record)}"
-            sentence = f"{said}; `rowlock records replay {record.id}`, or purge it"
+            sentence = f"{said}; `rowlock jobs replay {record.id}`, or purge it"
             return Reason.DEAD, sentence, {**facts, **_failure(record)}
         case _:
             remedies, what = _remedy(record, program)
@@ -251,16 +251,16 @@ def _ended(record: Record, program: Program) -> _Answer:
             return Reason.BLOCKED, said, {**facts, **_failure(record), "remedies": remedies}
 
 
-def _remedy(record: Record, program: Program) -> tuple[list[str], str]:
-    if record.error_category == Category.CORRUPT_PAYLOAD:
+def _remedy(record: JobRecord, program: Program) -> tuple[list[str], str]:
+    if record.error_category == ErrorCategory.CORRUPT_PAYLOAD:
         return ["replay", "purge"], "its payload can't be decoded: replay it with a program that can, or purge it"
     why = why_not(program, record)
     if why is None:
-        return ["release", "replay", "purge"], f"this program can run it: `rowlock records release {record.id}`"
+        return ["release", "replay", "purge"], f"this program can run it: `rowlock jobs release {record.id}`"
     return ["replay", "purge"], why
 
 
-def _before(conn: Connection, record: Record, now: datetime) -> int:
+def _before(conn: Connection, record: JobRecord, now: datetime) -> int:
     c = schema.job.c
     same = and_(c.priority == record.priority, c.run_at == record.run_at, c.id < record.id)
     earlier = and_(c.priority == record.priority, c.run_at < record.run_at)
@@ -274,7 +274,7 @@ def _before(conn: Connection, record: Record, now: datetime) -> int:
     return conn.execute(select(func.count()).select_from(found)).scalar_one()
 
 
-def _failure(record: Record) -> dict[str, object]:
+def _failure(record: JobRecord) -> dict[str, object]:
     told = {
         "category": record.error_category, "error_class": record.error_class, "summary": record.error_summary,
         "place": record.error_location,
@@ -282,7 +282,7 @@ def _failure(record: Record) -> dict[str, object]:
     return {name: value for name, value in told.items() if value is not None}
 
 
-def _after_failure(record: Record) -> str:
+def _after_failure(record: JobRecord) -> str:
     if not record.error_category:
         return ""
     if not record.attempt:  # replayed, and not tried again since: the failure is from before
@@ -290,7 +290,7 @@ def _after_failure(record: Record) -> str:
     return f"; attempt {record.attempt} of {record.max_attempts} ended{_told(record)}"
 
 
-def _told(record: Record) -> str:
+def _told(record: JobRecord) -> str:
     parts = [part for part in (record.error_category, record.error_class, record.error_summary) if part]
     if not parts:
         return ""
@@ -304,5 +304,5 @@ def _time(when: datetime) -> str:
 
 def _many(before: int) -> str:
     if before >= MOST_BEFORE:
-        return f"{MOST_BEFORE:,} due records or more are"
-    return {0: "no due record is", 1: "1 due record is"}.get(before, f"{before:,} due records are")
+        return f"{MOST_BEFORE:,} due jobs or more are"
+    return {0: "no due job is", 1: "1 due job is"}.get(before, f"{before:,} due jobs are")

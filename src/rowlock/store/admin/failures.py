@@ -1,4 +1,4 @@
-"""Group dead and blocked records by their job and error, to see what has gone wrong and how often."""
+"""Group dead and blocked jobs by their name and error, to see what has gone wrong and how often."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import EXACT, table_of
-from rowlock.store.admin.records import Record, listed
+from rowlock.store.admin.records import JobRecord, listed
 from rowlock.store.dialects.base import fetch
 from rowlock.store.utc_datetime import Instant
 
@@ -23,7 +23,7 @@ _GROUP = "job, state, error_category, error_class"
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Dead or blocked records of one job that ended with the same error. Times are aware and in UTC."""
+    """Dead or blocked jobs of one name that ended with the same error. Times are aware and in UTC."""
 
     job: str
     state: State
@@ -34,12 +34,12 @@ class Failure:
     first: datetime | None
     last: datetime | None
     """When the first and the last of them ended."""
-    latest: Record
+    latest: JobRecord
     """The newest of them."""
 
 
 def failures(conn: Connection, db: Db) -> list[Failure]:
-    """Return the groups, the last failure first. Of each state, only the newest 10,000 records are looked at."""
+    """Return the groups, the last failure first. Of each state, only the newest 10,000 jobs are looked at."""
     found: list[Any] = []
     for state in (State.DEAD, State.BLOCKED):
         newest = (

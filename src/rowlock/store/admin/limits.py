@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import ColumnElement, func, or_, select
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import FilterError, NotFound
+from rowlock.errors import ArgumentError, NotFound
 from rowlock.model.durations import whole_ms
 from rowlock.model.limits import Limit
 from rowlock.model.validation import did_you_mean, shown
@@ -32,15 +32,15 @@ class LimitInfo:
     """One limit, with the numbers that count now."""
 
     name: str
-    at_once: int | None
-    """How many of its records can be in work at once, or None. If the limit has `per`, this is for each value."""
+    concurrency: int | None
+    """How many of its jobs can be in work at once, or None. If the limit has `per`, this is for each value."""
     rate: int | None
     """How many can start in any window of the length `every`, or None."""
     every: timedelta | None
     is_set: bool
     """Whether an operator has set one of the numbers. Then it counts until it is reset."""
     in_work: int
-    """How many of its records are in work, for all values of `per` together."""
+    """How many of its jobs are in work, for all values of `per` together."""
 
 
 def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
@@ -50,14 +50,14 @@ def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
     """
     changed: list[str] = []
     c = schema.limit.c
-    known = {row[0]: tuple(row[1:]) for row in conn.execute(select(c.name, c.at_once, c.rate, c.every_ms))}
+    known = {row[0]: tuple(row[1:]) for row in conn.execute(select(c.name, c.concurrency, c.rate, c.every_ms))}
     for limit in limits:
         every_ms = None if limit.every is None else whole_ms(limit.every)
-        numbers = {"at_once": limit.at_once, "rate": limit.rate, "every_ms": every_ms}
+        numbers = {"concurrency": limit.concurrency, "rate": limit.rate, "every_ms": every_ms}
         if known.get(limit.name) == tuple(numbers.values()):
             continue
         columns = ", ".join(numbers)
-        statement = f"INSERT INTO rowlock_limit (name, {columns}) VALUES (:name, :at_once, :rate, :every_ms)"
+        statement = f"INSERT INTO rowlock_limit (name, {columns}) VALUES (:name, :concurrency, :rate, :every_ms)"
         with db.limit_lock(conn):
             if not db.dialect.insert_new(conn, statement, {"name": limit.name, **numbers}):
                 conn.execute(schema.limit.update().where(c.name == limit.name).values(numbers))
@@ -95,7 +95,7 @@ def list_(conn: Connection, db: Db) -> tuple[LimitInfo, ...]:
     return tuple(
         LimitInfo(
             name,
-            numbers.at_once,
+            numbers.concurrency,
             numbers.rate,
             None if numbers.every_ms is None else timedelta(milliseconds=numbers.every_ms),
             numbers.is_set,
@@ -106,7 +106,7 @@ def list_(conn: Connection, db: Db) -> tuple[LimitInfo, ...]:
 
 
 def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: str | None) -> Operation[None]:
-    """Set numbers of a limit, or take them back with None. Raises `NotFound`, `FilterError`."""
+    """Set numbers of a limit, or take them back with None. Raises `NotFound`, `ArgumentError`."""
 
     def write(conn: Connection) -> None:
         c = schema.limit.c
@@ -117,9 +117,9 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
                 f"when a worker has started that declares it and has a job with it"
             )
         if numbers.get("set_rate") is not None and there[name].rate is None:
-            raise FilterError(
+            raise ArgumentError(
                 f"limit {shown(name)} has no rate in the program, so there is no window of time for this number; "
-                f"set at_once, or declare the limit with rate= and every="
+                f"set concurrency, or declare the limit with rate= and every="
             )
         conn.execute(schema.limit.update().where(c.name == db.dialect.as_text(name)).values(dict(numbers)))
         _reopen(conn, db, name)

@@ -1,4 +1,4 @@
-"""Read records for operators. Nothing here claims or waits for a lock, and only `payload` shows a payload."""
+"""Read jobs for operators. Nothing here claims or waits for a lock, and only `payload` shows a payload."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rowlock.errors import NotFound
 from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.progress import Progress
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import progress, results, schema
 from rowlock.store.admin.by_state import newest, oldest
 from rowlock.store.db import database_now
@@ -31,8 +31,8 @@ MAX_ID = 2**63 - 1
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
-    """One record with the columns of its row, but without payload and token. Times are aware and in UTC."""
+class JobRecord:
+    """One job with the columns of its row, but without payload and token. Times are aware and in UTC."""
 
     id: int
     job: str
@@ -55,30 +55,30 @@ class Record:
     claimed_at: datetime | None
     finished_at: datetime | None
     lock_name: str | None = None
-    """The record's lock: of all records with this one, one runs at a time."""
+    """The job's lock: of all jobs with this one, one runs at a time."""
     limit_name: str | None = None
-    """The record's limit, and behind a colon what it counts separately."""
+    """The job's limit, and behind a colon what it counts separately."""
     error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     progress: Progress | None = None
-    """How far the last attempt has got, if its handler said so. Only `records.get` looks for it."""
+    """How far the last attempt has got, if its handler said so. Only `jobs.get` looks for it."""
     result_expires_at: datetime | None = None
-    """Until when the record's result is kept. Only `records.get` looks for it."""
+    """Until when the job's result is kept. Only `jobs.get` looks for it."""
     batch: int | None = None
-    """The batch that the record was enqueued with. `app.batches.get` shows it. Only `records.get` looks for it."""
+    """The batch that the job was enqueued with. `app.batches.get` shows it. Only `jobs.get` looks for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page of records, newest first. `next` is the `after` of the next page, or None on the last one."""
+    """A page of jobs, newest first. `next` is the `after` of the next page, or None on the last one."""
 
-    items: list[Record]
+    items: list[JobRecord]
     next: int | None
 
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """A choice of records. Every given field must match. `older_than` is the least time since their creation."""
+    """A choice of jobs. Every given field must match. `older_than` is the least time since their creation."""
 
     state: State | None = None
     job: str | None = None
@@ -92,12 +92,12 @@ class Filter:
 
 
 def no_record(db: Db, id: int) -> NotFound:
-    """Return the error for an id that no record has."""
-    return NotFound(f"no record has the id {id} in database {db.name!r}; an id is what enqueue returned")
+    """Return the error for an id that no job has."""
+    return NotFound(f"no job has the id {id} in database {db.name!r}; an id is what enqueue returned")
 
 
-def get(conn: Connection, db: Db, id: int) -> Record:
-    """Return one record. Raises `NotFound`."""
+def get(conn: Connection, db: Db, id: int) -> JobRecord:
+    """Return one job. Raises `NotFound`."""
     if not 0 <= id <= MAX_ID:  # no driver could send it
         raise no_record(db, id)
     row = conn.execute(select(*_SHOWN).where(schema.job.c.id == id)).first()
@@ -109,7 +109,7 @@ def get(conn: Connection, db: Db, id: int) -> Record:
 
 
 def payload(conn: Connection, db: Db, id: int) -> bytes:
-    """Return a record's payload as it is stored. Raises `NotFound`."""
+    """Return a job's payload as it is stored. Raises `NotFound`."""
     if not 0 <= id <= MAX_ID:
         raise no_record(db, id)
     statement = f"SELECT {db.dialect.raw('payload')} FROM rowlock_job WHERE id = {int(id)}"
@@ -122,7 +122,7 @@ def payload(conn: Connection, db: Db, id: int) -> bytes:
 def list_(
     conn: Connection, db: Db, filter: Filter, *, limit: int = 50, after: int | None = None, above: int = 0
 ) -> Page:
-    """Return at most `limit` (1..1,000) matching records, newest first. `after` is the `next` of the page before.
+    """Return at most `limit` (1..1,000) matching jobs, newest first. `after` is the `next` of the page before.
 
     Only ids `above` this one are looked at.
     """
@@ -148,13 +148,13 @@ def matching(conn: Connection, db: Db, filter: Filter, state: State, limit: int)
 
 
 def below_newest(conn: Connection, _db: Db, ids: int) -> int:
-    """Return the id from which on there are records beside the newest `ids`. 0 if there are none."""
+    """Return the id from which on there are jobs beside the newest `ids`. 0 if there are none."""
     last, first = (conn.execute(select(end(schema.job.c.id))).scalar_one() for end in (func.max, func.min))
     return last - ids if last is not None and first <= last - ids else 0
 
 
-def listed(conn: Connection, db: Db, ids: Sequence[int]) -> list[Record]:
-    """Return the records that have these ids, as far as they still exist."""
+def listed(conn: Connection, db: Db, ids: Sequence[int]) -> list[JobRecord]:
+    """Return the jobs that have these ids, as far as they still exist."""
     return _told(conn, _shown(conn, db, ids, []))
 
 
@@ -178,14 +178,14 @@ def conditions(conn: Connection, db: Db, filter: Filter) -> list[ColumnElement[b
     return wanted
 
 
-def _told(conn: Connection, rows: Sequence[Row[Any]]) -> list[Record]:
-    """Return the rows as records. Those that failed say where."""
-    failed = [row.id for row in rows if row.error_category in {Category.FAILED, Category.TIMED_OUT}]
+def _told(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
+    """Return the rows as jobs. Those that failed say where."""
+    failed = [row.id for row in rows if row.error_category in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}]
     places = places_of(conn, failed) if failed else {}
     return [_record(row, places.get(row.id)) for row in rows]
 
 
-def _record(row: Row[Any], place: str | None) -> Record:
-    values = dict(row._mapping)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - public, in spite of its name
+def _record(row: Row[Any], place: str | None) -> JobRecord:
+    values = dict(row._mapping)  # noqa: SLF001 - public, in spite of its name
     values["state"] = State(values["state"])
-    return Record(**values, error_location=place)
+    return JobRecord(**values, error_location=place)

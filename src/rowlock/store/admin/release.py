@@ -11,7 +11,7 @@ from typing_extensions import override
 
 from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.settings.settings import JobSettings
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
@@ -20,7 +20,7 @@ from rowlock.store.types import JobVersion
 if TYPE_CHECKING:
     from rowlock.store.database import Database
 
-_CATEGORIES = (Category.UNKNOWN_JOB, Category.SCHEMA_MISMATCH, Category.INVALID_POLICY)
+_CATEGORIES = (ErrorCategory.UNKNOWN_JOB, ErrorCategory.SCHEMA_MISMATCH, ErrorCategory.INVALID_POLICY)
 _NOT_TRIED = "error_category = NULL, error_class = NULL, error_summary = NULL"
 
 
@@ -79,8 +79,8 @@ def why_not(program: Program, row: Any) -> str | None:
         return f"it is blocked as {row.error_category}, which no program can cure; replay or purge it"
     known = program.get(JobVersion(row.job, row.fingerprint))
     if known is None:
-        what = "with its input" if any(each.job == row.job for each in program) else "at all"
-        return f"this program doesn't know job {row.job!r} {what}; deploy a program that does, or purge the record"
+        what = "with its signature" if any(each.job == row.job for each in program) else "at all"
+        return f"this program doesn't know job {row.job!r} {what}; deploy a program that does, or purge the job"
     if not (1 <= row.max_attempts <= MAX_ATTEMPTS and 1 <= row.timeout_ms <= known.timeout_max_ms):
         return f"its stored limits (max_attempts {row.max_attempts}, timeout {row.timeout_ms} ms) are out of bounds"
     if known.lease_ms is not None and known.lease_ms <= row.timeout_ms:

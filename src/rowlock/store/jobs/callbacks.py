@@ -40,11 +40,11 @@ class _Callback(msgspec.Struct):
 
 def begin(conn: Connection, db: Db, then: Call) -> int:
     """Write a new batch, and return its id. `then` is enqueued when it ends, with the options that it has now."""
-    job, parameters = then.job, then.job.parameters
+    job, parameters = then.job, then.job._parameters
     templates: dict[str, str] = {}
     values: dict[str, Any] = {}
     if parameters.first == parameters.batch_ended:
-        texts = zip(("lock", "limit"), job.limit_texts(), strict=True)
+        texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
         templates = {name: text for name, text in texts if text and not then.options.get(name)}
     if templates:
         known = parameters.template_values(then.request.payload)

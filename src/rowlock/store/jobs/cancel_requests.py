@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.dialects.base import fetch
 from rowlock.store.failed_attempts import LOST, keep
 from rowlock.store.types import Rescued
@@ -25,7 +25,7 @@ PAGE = 200
 
 AS_CANCELLED = (
     "state = 'cancelled', finished_at = {now}, lease_expires_at = NULL,"
-    f" error_category = '{Category.CANCELLED}', error_class = NULL, error_summary = NULL"
+    f" error_category = '{ErrorCategory.CANCELLED}', error_class = NULL, error_summary = NULL"
 )
 """The values of every cancelled record. They stand behind assignments that read the earlier state."""
 
@@ -97,7 +97,9 @@ def _carry_out(conn: Connection, db: Db, loose: Sequence[int], there: set[int]) 
         conn.execute(text(change), db.now_params())
         keep(conn, db, [row.id for row in ending if row.state == State.RUNNING], LOST)
     forget(conn, db, {row.id for row in rows} | (set(ids) - there))
-    return [Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, Category.CANCELLED) for row in ending]
+    return [
+        Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.CANCELLED) for row in ending
+    ]
 
 
 def _held(db: Db) -> str:
@@ -105,4 +107,4 @@ def _held(db: Db) -> str:
 
 
 def _complete(state: str, category: str | None) -> bool:
-    return state in {State.SUCCEEDED, State.CANCELLED} or (state == State.DEAD and category == Category.REJECTED)
+    return state in {State.SUCCEEDED, State.CANCELLED} or (state == State.DEAD and category == ErrorCategory.REJECTED)

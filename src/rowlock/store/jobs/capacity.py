@@ -49,7 +49,7 @@ def in_work(conn: Connection, db: Db) -> list[InWork]:
 class LimitValues(NamedTuple):
     """The numbers of a limit that count now."""
 
-    at_once: int | None
+    concurrency: int | None
     rate: int | None
     every_ms: int | None
     is_set: bool = False
@@ -61,11 +61,11 @@ def read_numbers(conn: Connection) -> dict[str, LimitValues]:
     rows = conn.execute(select(schema.limit).order_by(schema.limit.c.name))
     return {
         row.name: LimitValues(
-            row.at_once if row.set_at_once is None else row.set_at_once,
+            row.concurrency if row.set_concurrency is None else row.set_concurrency,
             # An operator's rate counts only in a window that the program declares.
             row.rate if row.set_rate is None or row.rate is None else row.set_rate,
             row.every_ms,
-            is_set=row.set_at_once is not None or row.set_rate is not None,
+            is_set=row.set_concurrency is not None or row.set_rate is not None,
         )
         for row in rows
     }
@@ -110,8 +110,8 @@ class Capacity:
         left = NO_LIMIT if lock is None else 1 - self._in_work["lock", lock]
         if limit is not None:
             numbers = self._numbers(limit)
-            if numbers.at_once is not None:
-                left = min(left, numbers.at_once - self._in_work["limit", limit])
+            if numbers.concurrency is not None:
+                left = min(left, numbers.concurrency - self._in_work["limit", limit])
             if numbers.rate is not None:
                 left = min(left, numbers.rate - self._starts[limit][0])
         return max(left, 0)
@@ -124,10 +124,10 @@ class Capacity:
         numbers, running = self._numbers(limit), self._in_work["limit", limit]
         if numbers is _UNKNOWN:
             return "no worker has started yet that declares it"
-        if numbers.is_set and 0 in (numbers.at_once, numbers.rate):
+        if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
             return f"it is set to 0, so none can start until `rowlock limits reset {limit.partition(':')[0]}`"
-        if numbers.at_once is not None and running >= numbers.at_once:
-            return f"{numbers.at_once} can be in work at once, and {running} are"
+        if numbers.concurrency is not None and running >= numbers.concurrency:
+            return f"{numbers.concurrency} can be in work at once, and {running} are"
         then = self.opens_at(limit)
         next_one = "" if then is None else f"; the next of those that wait can start at {then:%H:%M:%S}Z"
         window = about(timedelta(milliseconds=numbers.every_ms or 0))
@@ -155,7 +155,7 @@ class Capacity:
         if limit is None:
             return None
         numbers = self._numbers(limit)
-        if 0 in (numbers.at_once, numbers.rate):
+        if 0 in (numbers.concurrency, numbers.rate):
             return NEVER
         if numbers.rate is None or self._starts[limit][0] < numbers.rate:
             return None
@@ -182,4 +182,4 @@ class Capacity:
         return digest(f"{self._numbers(limit).every_ms}:{limit}").hex()
 
 
-_UNKNOWN = LimitValues(at_once=0, rate=None, every_ms=None)
+_UNKNOWN = LimitValues(concurrency=0, rate=None, every_ms=None)

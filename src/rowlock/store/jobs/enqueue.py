@@ -33,7 +33,7 @@ def enqueue(
     of a batch, also NotFound and InvalidState.
     """
     open_batches = _batches_of(db, requests)
-    yield from save_for_enqueue(db, {job.parameters.fingerprint: job.parameters.schema for job in requests}, caller)
+    yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema for job in requests}, caller)
     insertions = _insertions(db, requests)
     several = bool(open_batches) or len(insertions) > 1
 
@@ -74,7 +74,7 @@ def _batches_of(db: Database, requests: Requests) -> set[int]:
         if batch.database != db.name:
             raise WrongDatabase(
                 f"job {job.name!r} is on database {db.name!r}, and batch {batch.id} in {batch.database!r}; all "
-                f"records of a batch are in one database"
+                f"jobs of a batch are in one database"
             )
     return {batch.id for batch in given}
 

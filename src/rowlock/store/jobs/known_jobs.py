@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.model.validation import counted
 from rowlock.store import schema
 from rowlock.store.db import database_now
@@ -55,7 +55,7 @@ def block_unknown(
     blocked: list[Rescued] = []
     for version, sample_id in found.items():
         if version not in announced:
-            category = Category.SCHEMA_MISMATCH if version.job in names else Category.UNKNOWN_JOB
+            category = ErrorCategory.SCHEMA_MISMATCH if version.job in names else ErrorCategory.UNKNOWN_JOB
             blocked += _block(conn, db, version, sample_id, since, category, limit)
     return blocked
 
@@ -100,16 +100,16 @@ def left_behind(conn: Connection, db: Db, known: Collection[JobVersion], own: Co
 
 
 def _sentence(job: str, count: int, *, own: bool) -> str:
-    records = counted(count, "pending record")
+    records = counted(count, "pending job")
     if count >= MOST_COUNTED:
         records = f"at least {records}"
     if own:
         return (
-            f"{records} of job {job!r} can't run here, because this program knows the job with another input; add "
+            f"{records} named {job!r} can't run here, because this program knows the job with another signature; add "
             f"theirs to the job's accepts=…, or keep a worker running of the version that enqueued them"
         )
     return (
-        f"{records} of job {job!r} can't run, because no running program knows the job with their input; start one "
+        f"{records} named {job!r} can't run, because no running program knows the job with their signature; start one "
         f"that does, or add the name to the aliases=… of a job that was renamed"
     )
 
@@ -123,7 +123,7 @@ def last_announced(conn: Connection, db: Db, pair: JobVersion) -> datetime | Non
 def runnable_blocked(conn: Connection, db: Db, jobs: Collection[str]) -> list[tuple[JobVersion, int]]:
     """Return how many records of these jobs were blocked as unknown or mismatched, for each pair."""
     c = schema.job.c
-    categories = (Category.UNKNOWN_JOB.value, Category.SCHEMA_MISMATCH.value)
+    categories = (ErrorCategory.UNKNOWN_JOB.value, ErrorCategory.SCHEMA_MISMATCH.value)
     rows = fetch(
         conn,
         select(c.job, c.fingerprint, func.count())
@@ -140,7 +140,7 @@ def _announced(conn: Connection, since: datetime, *, inclusive: bool) -> set[Job
 
 
 def _block(
-    conn: Connection, db: Db, version: JobVersion, sample_id: int, due: datetime, category: Category, limit: int
+    conn: Connection, db: Db, version: JobVersion, sample_id: int, due: datetime, category: ErrorCategory, limit: int
 ) -> list[Rescued]:
     jobs, values = db.dialect.jobs_of_version(version, sample_id)
     oldest = f"SELECT id, queue, attempt {jobs} AND run_at <= :due ORDER BY run_at LIMIT {limit}"

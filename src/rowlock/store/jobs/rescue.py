@@ -9,7 +9,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.job_options import MAX_ATTEMPTS
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
@@ -39,10 +39,10 @@ def rescue(conn: Connection, db: Db, limit: int = 200, *, crashed: bool = True) 
             back = [row for row in rows if row[3] < row[4]]
             dead = [row for row in rows if row[3] >= row[4]]
             _move(conn, db, back, State.PENDING, None, mark="NULL" if crashed else "''")
-            _move(conn, db, dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
+            _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
             keep(conn, db, [row[0] for row in rows], LOST)
         if rows:
-            return _rescued(back, State.PENDING, None) + _rescued(dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
+            return _rescued(back, State.PENDING, None) + _rescued(dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
     return []
 
 
@@ -63,11 +63,11 @@ def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
             invalid = [row for row in rows if not 1 <= row[4] <= MAX_ATTEMPTS]
             dead = [row for row in rows if 1 <= row[4] <= MAX_ATTEMPTS]
-            _move(conn, db, invalid, State.BLOCKED, Category.INVALID_POLICY)
-            _move(conn, db, dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
+            _move(conn, db, invalid, State.BLOCKED, ErrorCategory.INVALID_POLICY)
+            _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
         if rows:
-            return _rescued(invalid, State.BLOCKED, Category.INVALID_POLICY) + _rescued(
-                dead, State.DEAD, Category.ATTEMPTS_EXHAUSTED
+            return _rescued(invalid, State.BLOCKED, ErrorCategory.INVALID_POLICY) + _rescued(
+                dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED
             )
     return []
 
@@ -93,7 +93,7 @@ def _lock(conn: Connection, db: Db, ids: list[int], condition: str) -> list[Any]
 
 
 def _move(
-    conn: Connection, db: Db, rows: list[Any], state: State, category: Category | None, *, mark: str = "NULL"
+    conn: Connection, db: Db, rows: list[Any], state: State, category: ErrorCategory | None, *, mark: str = "NULL"
 ) -> None:
     """Give rows another state. This transaction has them locked, so they are as they were read."""
     if not rows:
@@ -107,5 +107,5 @@ def _move(
     conn.execute(statement, db.now_params())
 
 
-def _rescued(rows: list[Any], state: State, category: Category | None) -> list[Rescued]:
+def _rescued(rows: list[Any], state: State, category: ErrorCategory | None) -> list[Rescued]:
     return [Rescued(row[0], row[1], row[2], row[3], state, category) for row in rows]

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.model.settlement import Category, Settlement, State, success
+from rowlock.model.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store import results
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import HAND_BACKS_FREE, keep_settled
@@ -67,11 +67,11 @@ def _cancelled(conn: Connection, db: Db, ids: Sequence[int]) -> set[int]:
 
 def _is_decided(settlement: Settlement) -> bool:
     """Return whether a cancel request comes too late: the handler gave up the record, or it is cancelled already."""
-    return settlement.state is State.CANCELLED or settlement.category == Category.REJECTED
+    return settlement.state is State.CANCELLED or settlement.category == ErrorCategory.REJECTED
 
 
 def _as_cancelled(s: Settlement) -> Settlement:
-    return Settlement(s.id, s.token, State.CANCELLED, "cancelled", refund=s.refund, category=Category.CANCELLED)
+    return Settlement(s.id, s.token, State.CANCELLED, "cancelled", refund=s.refund, category=ErrorCategory.CANCELLED)
 
 
 def _write(conn: Connection, db: Db, settlements: Sequence[Settlement], *, wait: bool) -> set[int]:
@@ -137,7 +137,8 @@ def _kind(settlement: Settlement) -> _Kind:
         s.state,
         s.refund,
         s.handed_back,
-        s.outcome not in {"snooze", "returned"},  # these say nothing about the work: an earlier failure stays in sight
+        s.outcome
+        not in {"snooze", "interrupted"},  # these say nothing about the work: an earlier failure stays in sight
         s.at is not None,
         s.delay_ms is not None,
         s.result is not None,

@@ -16,7 +16,7 @@ MOST = 1_000
 SHORTEST_STEP_S = 1e-6
 """A test's clock moves by at least this."""
 FAILURES = frozenset({"failed", "timed_out", "blocked"})
-DELAYED = FAILURES | {"snooze", "returned"}
+DELAYED = FAILURES | {"snooze", "interrupted"}
 """A handler's `Retry` isn't delayed: it spends an attempt each time, so it can't go on for ever."""
 log = logging.getLogger("rowlock")
 

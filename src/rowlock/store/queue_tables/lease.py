@@ -61,7 +61,7 @@ class ByLease:
     def _claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
         with guarded(conn, db) as guards, unit(conn, db):
             rows = at_most(past.suspects, lock_rows(conn, db, self.feed, limit, past, guards), candidates.is_suspect)
-            if past.suspects and self.feed.subscription.batch:  # a row that may crash the process runs alone
+            if past.suspects and self.feed.subscription.batch_size:  # a row that may crash the process runs alone
                 rows = [row for row in rows if candidates.is_suspect(row)] or rows
             if not rows:
                 return []

@@ -11,7 +11,7 @@ from sqlalchemy import Column, ColumnElement, Table
 from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import MILLISECOND
-from rowlock.model.settlement import Category, Settlement, State
+from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.db import Db, database_now
 from rowlock.store.dialects.time_columns import accepted
 from rowlock.store.queue_tables.candidates import attempt_of, by_ids, by_name, places
@@ -151,5 +151,5 @@ def moved(conn: Connection, db: Db, feed: TableQueue, rows: Sequence[Any]) -> li
     """Move locked rows to the dead letter, and return those that moved."""
     if rows:
         rows = one_by_one(conn, db, feed, rows, lambda some: bury(conn, db, feed, [row.rl_id for row in some]))
-    dead, why = State.DEAD, Category.ATTEMPTS_EXHAUSTED
+    dead, why = State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED
     return [Rescued(row.rl_id, feed.name, feed.name, attempt_of(feed, row) - 1, dead, why) for row in rows]

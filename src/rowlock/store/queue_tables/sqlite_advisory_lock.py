@@ -67,7 +67,7 @@ class ByProcess:
             return rows, ()
         suspects = start_log.crashes(conn, feed.name, {row.rl_id: candidates.attempt_of(feed, row) for row in rows})
         kept = at_most(past.suspects, rows, lambda row: row.rl_id in suspects)
-        if feed.subscription.batch:
+        if feed.subscription.batch_size:
             kept = [row for row in kept if row.rl_id in suspects] or kept
         for id_ in suspects.keys() - {row.rl_id for row in kept}:
             feed.delays.add(id_, APART_S)

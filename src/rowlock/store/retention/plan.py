@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.model.error_text import error_class
-from rowlock.model.retention.reports import MinimumRetention, Planned
+from rowlock.model.retention.reports import MinimumRetention, RetentionPlan
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.retention.sweep import count_due, next_due
 from rowlock.store.retention.sweep_lease import peek
@@ -27,14 +27,14 @@ def plan(
     every: timedelta,
     *,
     dry_run: bool,
-) -> list[Planned]:
+) -> list[RetentionPlan]:
     """Return a plan for each declared table of this database. With `dry_run`, count the rows that are due."""
     next_at = peek(conn, db, every)[1]
-    found: list[Planned] = []
+    found: list[RetentionPlan] = []
     for subject, floor in subjects:
         kept = subject.window is None
         due, later, error = (None, None, None) if kept or not dry_run else _counted(conn, db, subject)
-        planned = Planned(
+        planned = RetentionPlan(
             database=db.name,
             table=subject.name,
             kind=subject.lifecycle.kind,

@@ -123,8 +123,8 @@ class LockSession(HandlerTransaction):
                 self.sync.rollback()
                 if not refused and not self._is_passing(error):
                     log.warning(
-                        "job %r, record %s: the database refuses it to end as %s (%s). Rowlock tries again in %g s",
-                        self.records[settlement.id].job, settlement.id, settlement.outcome, type(error).__name__,
+                        "job %s (%r): the database refuses it to end as %s (%s). Rowlock tries again in %g s",
+                        settlement.id, self.records[settlement.id].job, settlement.outcome, type(error).__name__,
                         REFUSED_MS / 1000,
                     )  # fmt: skip
                     said, refused = retry_later(settlement), True
@@ -177,7 +177,7 @@ class LockSession(HandlerTransaction):
         self.sync.rollback()
         if self.form.counted:
             back = (
-                Settlement(each.id, each.token, State.PENDING, "returned", refund=True)
+                Settlement(each.id, each.token, State.PENDING, "interrupted", refund=True)
                 for each in self.records.values()
             )
             self.finish_with(list(back))
@@ -284,7 +284,7 @@ class LockSession(HandlerTransaction):
         if sync.closed or sync.invalidated or sync.connection.driver_connection is not self._raw:
             self.broken = True
             raise DatabaseUnavailable(
-                f"database {self.db.name!r}: the session that held a record is gone, so others can claim the record"
+                f"database {self.db.name!r}: the session that held a row is gone, so others can claim the row"
             )
 
     @contextmanager

@@ -348,7 +348,7 @@ class Attempt:
     def show_stop(self, reason: StopReason | None) -> None:
         """Show in the handler's context that it should stop. From any thread."""
         if self._context is not None:
-            self._context._stop(reason)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            self._context._stop(reason)  # noqa: SLF001
         if (on_stop := self.on_stop) is not None:
             on_stop(reason)
 
@@ -409,15 +409,15 @@ class Attempt:
         """Give the handler its transaction, before it starts."""
         self.transaction = transaction
         if self._context is not None:
-            self._context._join(transaction)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            self._context._join(transaction)  # noqa: SLF001
 
     def broke_off(self, error: BaseException) -> bool:
         """Return whether the database ended the transaction, not the handler. If so, this attempt doesn't count."""
         if self.transaction is None or not self.transaction.broke_off(error):
             return False
         log.warning(
-            "job %r, record %s: attempt %d was undone, and isn't counted: %s",
-            self.record.job, self.record.id, self.record.attempt, unavailable(self.owner.db, error),
+            "job %s (%r): attempt %d was undone, and isn't counted: %s",
+            self.record.id, self.record.job, self.record.attempt, unavailable(self.owner.db, error),
         )  # fmt: skip
         return True
 
@@ -475,9 +475,9 @@ class Attempt:
                 state=self.owner.resources.state,
                 database=db.name,
             )
-            self._context._is_held = self.is_held  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            self._context._is_held = self.is_held  # noqa: SLF001
             if (reports := self.owner.progress) is not None:
-                self._context._on_progress = partial(reports.tell, self.id, self.token)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+                self._context._on_progress = partial(reports.tell, self.id, self.token)  # noqa: SLF001
             if self.transaction is not None:
                 self.join(self.transaction)
             if self.stop is not None or self.owner.resources.draining:
@@ -513,11 +513,11 @@ class Attempt:
         last = self.death_logged = self.cause is not None  # the rows of a batch get a line each when they are settled
         state = {"rowlock_state": "dead"} if last else {}
         log_failure(
-            error, "job %r, record %s: attempt %d%s failed%s%s",
-            record.job, record.id, record.attempt, most, ", and its handler still runs" if still_runs else "",
+            error, "job %s (%r): attempt %d%s failed%s%s",
+            record.id, record.job, record.attempt, most, ", and its handler still runs" if still_runs else "",
             "; the job is dead" if last else "",
             level=logging.ERROR if last else logging.WARNING,
-            extra={"rowlock_job": record.job, "rowlock_record": record.id, **state},
+            extra={"rowlock_job": record.job, "rowlock_job_id": record.id, **state},
         )  # fmt: skip
         for hook in resources.failure:
             try:
@@ -538,10 +538,10 @@ class Attempt:
         if self.begun is None or self.left:
             return
         record = self.record
-        why = "another worker can have the record" if self.lost else "it had been settled as timed out"
+        why = "another worker can have the job" if self.lost else "it had been settled as timed out"
         log.warning(
-            "job %r, record %s: the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
-            record.job, record.id, record.attempt, monotonic() - self.begun, why,
+            "job %s (%r): the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
+            record.id, record.job, record.attempt, monotonic() - self.begun, why,
         )  # fmt: skip
 
 

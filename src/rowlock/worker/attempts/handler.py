@@ -11,7 +11,7 @@ from rowlock.model.backoff import Backoff
 from rowlock.model.locks import Lease
 from rowlock.model.outcomes import Dead, Retry
 from rowlock.model.payload.versions import SchemaMismatch
-from rowlock.model.settlement import Blocked, Category, Raised, Returned, State, decide_row
+from rowlock.model.settlement import Blocked, ErrorCategory, Raised, Returned, State, decide_row
 from rowlock.store.queue_tables.candidates import UNREADABLE
 from rowlock.store.sessions.protocols import Given
 from rowlock.worker.monitoring.error_log import log
@@ -72,9 +72,9 @@ def decode(plan: HandlerSpec, payload: bytes | str) -> Any:
     try:
         return plan.decode(payload)
     except SchemaMismatch:
-        raise Refused(Blocked(Category.SCHEMA_MISMATCH)) from None
+        raise Refused(Blocked(ErrorCategory.SCHEMA_MISMATCH)) from None
     except (CorruptPayload, RecursionError):
-        raise Refused(Blocked(Category.CORRUPT_PAYLOAD)) from None
+        raise Refused(Blocked(ErrorCategory.CORRUPT_PAYLOAD)) from None
     except BaseException as error:  # noqa: BLE001 - also a SystemExit only fails the attempt
         raise Refused(Raised(error)) from None
 
@@ -136,7 +136,7 @@ class Rows:
     ) -> None:  # fmt: skip
         self.db = db
         self.subscription = subscription
-        self.batch = subscription.batch
+        self.batch = subscription.batch_size
         self.backoff = subscription.backoff or backoff
         self.given = Given(_ms(lease), _ms(subscription.timeout), _ms(subscription.poll or poll))
         self._plan = RowHandler(subscription, overrun.total_seconds())

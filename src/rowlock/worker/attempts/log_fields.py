@@ -9,7 +9,7 @@ from rowlock.worker.attempts.stray_tasks import current
 
 
 class _WithFields:
-    """A factory of log records. It adds the fields `rowlock_job` and `rowlock_record`."""
+    """A factory of log records. It adds the fields `rowlock_job` and `rowlock_job_id`."""
 
     def __init__(self, make: Any) -> None:
         self._make = make
@@ -18,7 +18,7 @@ class _WithFields:
         line: logging.LogRecord = self._make(*args, **more)
         attempt = current.get()
         if attempt is not None and line.name != "rowlock":  # Rowlock's own lines name them by themselves
-            line.rowlock_job, line.rowlock_record = attempt.record.job, attempt.record.id
+            line.rowlock_job, line.rowlock_job_id = attempt.record.job, attempt.record.id
         return line
 
 

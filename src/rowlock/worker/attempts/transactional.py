@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.monitoring.outage import ServiceHealth
 
-FINISHING = frozenset({"ack", "drop", "dead"})
+FINISHING = frozenset({"succeeded", "drop", "dead"})
 """With these outcomes, the handler's work is committed. If the record is tried again, it must not have happened."""
 AGAIN_S = 0.1
 LATER_S = 1.0
@@ -169,7 +169,7 @@ class TransactionalRun:
             guard = self._transactions.guard
             if isinstance(error, DATABASE_FAILURES):
                 return guard.failed(error)
-            log_failure(error, "a handler's transaction could not begin; its record goes back")
+            log_failure(error, "a handler's transaction could not begin; its job goes back")
             guard.beat.failed(error)
             return LATER_S
         self._fail(error)

@@ -145,7 +145,7 @@ class Slots:
                         self._run(Batch(members, sent), [member.input for member in members])
                     started += size
         except BaseException as error:  # noqa: BLE001 - whatever it is, these records must not wait for their leases
-            log.error("queue %r: %d claimed records could not be started, and go back (%s)",
+            log.error("queue %r: %d claimed jobs could not be started, and go back (%s)",
                       self.queue, len(attempts) - started, brief(error))  # fmt: skip
             for attempt in attempts[started:]:
                 self._give_back(attempt)
@@ -309,13 +309,13 @@ class Slots:
 
     def _say_lost(self, attempt: Attempt) -> None:
         record = attempt.record
-        why = "somebody else has changed the record"
+        why = "somebody else has changed the job"
         if attempt.begun is not None and attempt.plan.leased and monotonic() - attempt.renewed_at >= attempt.lease_s:
             why = f"this process stood still, or couldn't renew the lease, for the lease's {attempt.lease_s:g} s"
         log.warning(
-            "job %r, record %s: attempt %d lost its hold, since %s; another worker can have the record, and what this "
+            "job %s (%r): attempt %d lost its hold, since %s; another worker can have the job, and what this "
             "attempt does changes it no more",
-            record.job, record.id, record.attempt, why,
+            record.id, record.job, record.attempt, why,
         )  # fmt: skip
         attempt.series.lost += 1
         if self.resources.events.wanted("lost"):

@@ -79,7 +79,7 @@ class Handlers:
             self._context = None
             self._send(ended._replace(memory_mb=memory_mb()))
         # Python's own exit would first wait for the threads that handlers have left behind.
-        self._send(_end_of(atexit._run_exitfuncs))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        self._send(_end_of(atexit._run_exitfuncs))  # noqa: SLF001
 
     def _set_up(self, setup: Setup) -> None:
         threading.Thread(target=self._listen, name="rowlock-worker", daemon=True).start()
@@ -100,15 +100,15 @@ class Handlers:
         result_max = app.settings.job.payload_max
         context = self._context
         assert context is not None
-        context._on_progress = lambda progress: self._say(context, progress)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        context._on_progress = lambda progress: self._say(context, progress)  # noqa: SLF001
         record = SimpleNamespace(job=call.record_job, id=context.id)
         here: Any = SimpleNamespace(record=record, transaction=None, ended=None, context=lambda: context)
         current.set(here)
-        job.knows(call.fingerprint, call.schemas)  # compares the schema, as the worker has
-        value = job.decode(call.fingerprint, call.payload)
+        job._knows(call.fingerprint, call.schemas)  # compares the schema, as the worker has
+        value = job._decode(call.fingerprint, call.payload)
 
         def run() -> object:
-            context.answer = job.caller(result_max)(value, context)
+            context.answer = job._caller(result_max)(value, context)
             return context.answer
 
         answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
@@ -125,7 +125,7 @@ class Handlers:
                 match pickle.load(self._from_worker):  # noqa: S301 - the worker's
                     case Stop(reason):
                         if self._context is not None:
-                            self._context._stop(reason)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+                            self._context._stop(reason)  # noqa: SLF001
                     case Ping():
                         self._send(Ended())
                     case Flush() as flush:
@@ -166,13 +166,13 @@ def _event_loop() -> asyncio.AbstractEventLoop:
 
 def _middleware_of(app: Program, in_worker: list[str]) -> list[Middleware]:
     """Return the middleware. Raise if it isn't the worker's: a job must not run without its tenant, for example."""
-    here = [middleware.name_of(each) for each in app.hooks.middleware]
+    here = [middleware.name_of(each) for each in app._hooks.middleware]
     if here != in_worker:
         raise SafeError(
             f"the worker has the middleware {in_worker}, but the handler's process has {here}; register middleware "
             f"when the application is imported or in its factory"
         )
-    return app.hooks.middleware
+    return app._hooks.middleware
 
 
 def _job(name: str) -> tuple[Job[Any, Any], Program]:

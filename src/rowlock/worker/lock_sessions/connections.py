@@ -121,7 +121,7 @@ class LockConnections:
         session = self._by_token.get(attempt.parts[0].token)
         if session is None:
             raise DatabaseUnavailable(
-                f"database {self.db.name!r}: the connection that held record {attempt.id} is closed; the record is free"
+                f"database {self.db.name!r}: the connection that held row {attempt.id} is closed; the row is free"
             )
         return session.held
 
@@ -249,7 +249,7 @@ class LockConnections:
     def _ended(self, task: asyncio.Task[object]) -> None:
         self._ending.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("database %r: a connection that held a record could not be closed in order (%s)",
+            log.error("database %r: a connection that held a row could not be closed in order (%s)",
                       self.db.name, brief(error))  # fmt: skip
         self.on_room()
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from rowlock.model.settlement import Category, Settlement, State
+from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.queue_tables.sqlite_advisory_lock import APART_S
 from rowlock.store.sessions import start_log
 from rowlock.store.types import Rescued
@@ -88,16 +88,18 @@ class Suspects:
     async def _give_up(self, session: Session, records: list[Claimed]) -> None:
         """End records whose every attempt was cut off, most likely by a crash of its process."""
         dead = [
-            Settlement(each.id, each.token, State.DEAD, "exhausted", category=Category.ATTEMPTS_EXHAUSTED, refund=True)
+            Settlement(
+                each.id, each.token, State.DEAD, "exhausted", category=ErrorCategory.ATTEMPTS_EXHAUSTED, refund=True
+            )
             for each in records
         ]
         await self._connections.finish(session, dead)
         log.warning(
-            "queue %r: gave up %d records, because each of their attempts ended with a crash of the process or a lost "
+            "queue %r: gave up %d rows, because each of their attempts ended with a crash of the process or a lost "
             "session", self._slots.queue, len(records),
         )  # fmt: skip
         told = [
-            Rescued(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, Category.ATTEMPTS_EXHAUSTED)
+            Rescued(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
             for each in records
         ]
         resources = self._slots.resources

@@ -82,9 +82,9 @@ class Announcer(Service):
             blocked = await self.ask(db.arun_if_due(block_unknown, registry.pairs, self._unknown_ms))
             if blocked:
                 log.warning(
-                    "database %r: blocked %s, because no running program has known their job and input for %g s; "
-                    "deploy a program that does, then run `rowlock records release`",
-                    db.name, counted(len(blocked), "record"), self._unknown_ms / 1000,
+                    "database %r: blocked %s, because no running program has known their name and signature for %g s; "
+                    "deploy a program that does, then run `rowlock jobs release`",
+                    db.name, counted(len(blocked), "job"), self._unknown_ms / 1000,
                 )  # fmt: skip
                 self._resources.events.tell_moved(blocked, db.name, self._resources.tally)
         return min(self._pause_s, LOOK_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
@@ -93,9 +93,9 @@ class Announcer(Service):
         db, registry = self.db, self._registry
         blocked = await self.ask(db.aread(runnable_blocked, registry.names))
         # A program with `declare(input=…)` goes on enqueueing, so its jobs shouldn't wait for a later round.
-        unnamed = {JobVersion(name, job.parameters.unnamed_fingerprint) for name, job in registry.names.items()}
+        unnamed = {JobVersion(name, job._parameters.unnamed_fingerprint) for name, job in registry.names.items()}
         await self._load_schemas({*registry.pairs, *unnamed, *(pair for pair, _ in blocked)})
-        own = {job.parameters.fingerprint: job.parameters.schema for job in registry.jobs}
+        own = {job._parameters.fingerprint: job._parameters.schema for job in registry.jobs}
         if not own.keys() <= db.payload_schemas.keys():  # schedules rely on this
             await self.ask(db.arun(payload_schemas.save, own))
             db.payload_schemas.update(own)
@@ -127,8 +127,8 @@ class Announcer(Service):
     def _say_runnable(self, count: int) -> None:
         if count:
             log.warning(
-                "database %r: %s can run again, because this program knows them; `rowlock records release` requeues "
-                "them", self.db.name, counted(count, "blocked record"),
+                "database %r: %s can run again, because this program knows them; `rowlock jobs release` requeues "
+                "them", self.db.name, counted(count, "blocked job"),
             )  # fmt: skip
 
     def _warn(self, left: Mapping[str, str]) -> None:

@@ -49,7 +49,7 @@ class Closer(Service):
 
     async def work(self) -> float:
         """End a page of batches. Return 0 if there may be more."""
-        fault_points.hit("closer")
+        fault_points.hit("batches")
         if self._soon is not None:
             self._soon.cancel()
             self._soon = None

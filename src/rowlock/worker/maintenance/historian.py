@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 PAUSE_S = 60.0
-SUCCEEDED = ("ack", "drop")
+SUCCEEDED = ("succeeded", "drop")
 FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
 
 

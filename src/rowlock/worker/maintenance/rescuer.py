@@ -50,12 +50,12 @@ class Rescuer(Service):
         buried = await self.ask(self.db.arun_if_due(bury, MOST))
         if rescued:
             log.warning("database %r: %s of workers that are gone can run again",
-                        self.db.name, counted(len(rescued), "record"))  # fmt: skip
+                        self.db.name, counted(len(rescued), "job"))  # fmt: skip
             self._tell(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
         if buried:
             log.warning("database %r: gave up %s with no attempts left or with invalid limits",
-                        self.db.name, counted(len(buried), "record"))  # fmt: skip
+                        self.db.name, counted(len(buried), "job"))  # fmt: skip
             self._tell(buried)
         return 0.0 if more or MOST in (len(rescued), len(buried)) else self._pause_s
 
@@ -64,9 +64,7 @@ class Rescuer(Service):
         page = await self.ask(self.db.arun_if_due(apply_cancels, self._cancelled_up_to))
         self._cancelled_up_to = page.next or 0
         if page.records:
-            log.info(
-                "database %r: cancelled %s that no worker held", self.db.name, counted(len(page.records), "record")
-            )
+            log.info("database %r: cancelled %s that no worker held", self.db.name, counted(len(page.records), "job"))
             self._tell(page.records)
         return page.next is not None
 

@@ -96,7 +96,7 @@ class Scheduler(Service):
             if job.name not in self._warned:
                 self._warned.add(job.name)
                 log.warning(
-                    "job %r: somebody accepted another schedule than %r, so this program makes no more records for it; "
+                    "job %r: somebody accepted another schedule than %r, so this program makes no more jobs for it; "
                     "restart it with the accepted schedule", job.name, str(job.schedule.cron),
                 )  # fmt: skip
             return None

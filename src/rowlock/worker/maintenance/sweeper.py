@@ -73,7 +73,7 @@ class Sweeper(Service):
         longest_s = program.settings.job.sweep_ms / 1000
         self.guard.worked(longest_s + RECLAIM_S + PATIENCE_S)  # so a user's guard that hangs shows in the health report
         begun = monotonic()
-        lifecycles, overrides = program.lifecycles, program.settings.retention.overrides
+        lifecycles, overrides = program._lifecycles, program.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, program.subscriptions)
         sweep = Sweep(
             db, subjects, turn, databases=program.databases, blocking=self._blocking, until=begun + longest_s,
@@ -133,6 +133,6 @@ def sweepers(program: Program, resources: WorkerResources, outages: Mapping[str,
     made: list[Sweeper] = []
     for name, db in program.databases.items():
         beat = resources.health.beat("sweeper" if len(program.databases) == 1 else f"sweeper@{name}")
-        outage = outages.get(name) or Outage(db, resources.events, program.meter)
+        outage = outages.get(name) or Outage(db, resources.events, program._meter)
         made.append(Sweeper(program, db, ServiceHealth(outage, beat), resources.events))
     return made

@@ -1,4 +1,4 @@
-"""Tells hooks and listeners what happens. A hook that fails never fails the record."""
+"""Tells hooks and listeners what happens. A hook that fails never fails the job."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from rowlock.model.context import Context, Middleware, headers_of
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, headers_text
 from rowlock.model.job import Call
-from rowlock.model.settlement import Category, State
+from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.types import Rescued
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.metrics import Meter, Tally
@@ -20,14 +20,14 @@ from rowlock.worker.monitoring.metrics import Meter, Tally
 EVENTS = ("enqueued", "claimed", "settled", "lost", "dead", "blocked", "rescued", "swept", "outage")
 """The events that `app.on` takes."""
 _REASONS: dict[str | None, str] = {
-    Category.FAILED: "its last attempt failed",
-    Category.TIMED_OUT: "its last attempt timed out",
-    Category.ATTEMPTS_EXHAUSTED: "it has no attempts left",
-    Category.REJECTED: "its handler gave up",
-    Category.UNKNOWN_JOB: "no running worker knows this job",
-    Category.SCHEMA_MISMATCH: "its arguments don't fit the function",
-    Category.CORRUPT_PAYLOAD: "its payload can't be read",
-    Category.INVALID_POLICY: "its stored attempts or timeout are out of bounds",
+    ErrorCategory.FAILED: "its last attempt failed",
+    ErrorCategory.TIMED_OUT: "its last attempt timed out",
+    ErrorCategory.ATTEMPTS_EXHAUSTED: "it has no attempts left",
+    ErrorCategory.REJECTED: "its handler gave up",
+    ErrorCategory.UNKNOWN_JOB: "no running worker knows this job",
+    ErrorCategory.SCHEMA_MISMATCH: "its arguments don't fit the function",
+    ErrorCategory.CORRUPT_PAYLOAD: "its payload can't be read",
+    ErrorCategory.INVALID_POLICY: "its stored attempts or timeout are out of bounds",
 }
 
 
@@ -54,18 +54,18 @@ class Event:
     name: str
     """One of `EVENTS`."""
     id: int | None = None
-    """The record's id."""
+    """The job's id."""
     job: str | None = None
-    """The job's name, as it is stored with the record."""
+    """The job's name, as it is stored."""
     queue: str | None = None
     attempt: int | None = None
     """The number of the attempt, 1 for the first."""
     outcome: str | None = None
     """settled: how the attempt ended. dead, blocked: the category. outage: begun or over. swept: the table."""
     seconds: float | None = None
-    """settled, lost: how long the handler ran. claimed: how long the record was due, or visible if that is less."""
+    """settled, lost: how long the handler ran. claimed: how long the job was due, or visible if that is less."""
     state: str | None = None
-    """The record's state now: pending, running, succeeded, dead, blocked or cancelled."""
+    """The job's state now: pending, running, succeeded, dead, blocked or cancelled."""
     database: str | None = None
     """The name of the database."""
     count: int | None = None
@@ -94,9 +94,9 @@ class Events:
                 self.complain(listener, error, f"listener of {event.name!r}")
 
     def tell_moved(self, records: Sequence[Rescued], database: str, tally: Tally, *, rescued: bool = False) -> None:
-        """Count records that were requeued or ended without a handler, and call the listeners.
+        """Count jobs that were requeued or ended without a handler, and call the listeners.
 
-        For a record that has ended, the event is `settled`, as if a handler had ended it. Its outcome is `exhausted` if
+        For a job that has ended, the event is `settled`, as if a handler had ended it. Its outcome is `exhausted` if
         it had no attempts left.
         """
         for record in records:
@@ -124,9 +124,9 @@ class Events:
         """Write the one ERROR line of a dead or blocked job, unless it is `logged` already, and emit its event."""
         if not logged:
             log_failure(
-                event.error, "job %r, record %s is %s (%s): %s%s", event.job, event.id, event.name, event.outcome,
+                event.error, "job %s (%r) is %s (%s): %s%s", event.id, event.job, event.name, event.outcome,
                 _REASONS.get(event.outcome, "it can't run"), f": {detail}" if detail else "",
-                extra={"rowlock_job": event.job, "rowlock_record": event.id, "rowlock_state": event.name},
+                extra={"rowlock_job": event.job, "rowlock_job_id": event.id, "rowlock_state": event.name},
             )  # fmt: skip
         self.tell(event)
 
@@ -156,11 +156,11 @@ class Events:
         return answers
 
     def complain(self, hook: Callable[..., object], error: BaseException, what: str) -> None:
-        """Log that a hook failed, but only the first time, so that it can't write a line for each record."""
+        """Log that a hook failed, but only the first time, so that it can't write a line for each job."""
         if id(hook) in self._complained:
             return
         self._complained.add(id(hook))
         name = getattr(hook, "__qualname__", type(hook).__name__)
         log_failure(
-            error, "the %s %s failed; this doesn't affect the record, and further failures aren't logged", what, name
+            error, "the %s %s failed; this doesn't affect the job, and further failures aren't logged", what, name
         )  # fmt: skip

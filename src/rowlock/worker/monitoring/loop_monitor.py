@@ -75,7 +75,7 @@ class LoopMonitor:
             job = self._job_of(task)
             what = f"task {task.get_name()!r}" if job is None else f"task of {job}"
         # The documented way to another thread's stack.
-        frame = sys._current_frames().get(self._thread)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        frame = sys._current_frames().get(self._thread)  # noqa: SLF001
         if frame is not None:
             what += f" at {frame.f_code.co_filename}:{frame.f_lineno}:{frame.f_code.co_name}"
         return what

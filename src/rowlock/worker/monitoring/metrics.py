@@ -51,7 +51,7 @@ class Metric:
     samples: tuple[Sample, ...]
 
     def value(self, **labels: str) -> float:
-        """Return the sum of the samples with these labels, 0 if there are none."""
+        """Return the sum of the samples with these `labels`, 0 if there are none."""
         return sum(each.value for each in self.samples if labels.items() <= each.labels.items())
 
 
@@ -197,13 +197,13 @@ class Meter:
             return Metric(name, "histogram", help, pair, samples)
 
         found = [
-            counter("rowlock_enqueued", "Records written", lambda s: s.enqueued),
-            counter("rowlock_duplicates", "Enqueues that met a record with their key", lambda s: s.duplicates),
+            counter("rowlock_enqueued", "Jobs written", lambda s: s.enqueued),
+            counter("rowlock_duplicates", "Enqueues that met a job with their key", lambda s: s.duplicates),
             counter("rowlock_claimed", "Attempts started", lambda s: s.claimed),
             counters("rowlock_settled", "Attempts whose end was written", "outcome", lambda s: s.settled),
-            counter("rowlock_lost", "Attempts that lost their hold on the record", lambda s: s.lost),
-            counter("rowlock_rescued", "Records taken over from workers that are gone", lambda s: s.rescued),
-            counters("rowlock_blocked", "Records blocked", "category", lambda s: s.blocked),
+            counter("rowlock_lost", "Attempts that lost their hold on the job", lambda s: s.lost),
+            counter("rowlock_rescued", "Jobs taken over from workers that are gone", lambda s: s.rescued),
+            counters("rowlock_blocked", "Jobs blocked", "category", lambda s: s.blocked),
             metric("rowlock_outages", "counter", "Times that a database began to fail", ("database",),
                     (({"database": name}, count) for name, count in outages.items())),
             histogram("rowlock_queue_latency_seconds", "From due, or visible if that was later, to claimed",

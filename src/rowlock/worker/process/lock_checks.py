@@ -23,7 +23,7 @@ async def refuse_useless_locks(app: Program, db: Database, worker: Worker) -> No
     keyed = [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
     if db.pooler and keyed and await bounded(db, on_a_thread(lambda: changes_sessions(db)), TRY_S):
         raise StartRefused(
-            f"subscription {keyed[0]!r} holds its records by locks of a database session, but database {db.name!r} "
+            f"subscription {keyed[0]!r} holds its rows by locks of a database session, but database {db.name!r} "
             f"({where(db)}) is reached through a transaction pooler, such as PgBouncer, which gives each transaction "
             f"another session; give the database's own address, or use claim=Lease(…)"
         )
@@ -32,7 +32,7 @@ async def refuse_useless_locks(app: Program, db: Database, worker: Worker) -> No
         return
     if cluster := await bounded(db, db.aread(lambda conn, db: db.dialect.cluster(conn)), TRY_S):
         raise StartRefused(
-            f"subscription {locked[0]!r} holds its records by locks, but database {db.name!r} ({where(db)}) is "
+            f"subscription {locked[0]!r} holds its rows by locks, but database {db.name!r} ({where(db)}) is "
             f"{cluster}, where a lock on one server doesn't stop workers on the others; use claim=Lease(…). Or let all "
             f'programs write to one server, and say so in the settings: database.{db.name}.writers = "one"'
         )

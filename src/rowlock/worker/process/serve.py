@@ -69,7 +69,7 @@ async def run(
     try:
         with live.known(app):
             asked = startup.mode_of(app, mode)
-            live.supervisor = supervised(lambda: app.meter.totals()[0], live.retire)
+            live.supervisor = supervised(lambda: app._meter.totals()[0], live.retire)
             dead = () if live.supervisor is None else live.supervisor.dead
             if (asgi := startup.asgi_of(app, asked)) is not None:
                 live.http = http.Http(asgi, app.settings.http, live.stop, shared=live.supervisor is not None)
@@ -85,7 +85,7 @@ async def run(
                 handler.flush()
     if not drained and live.worker is not None and live.worker.running:
         # Returning would make the event loop wait for the handlers that didn't end.
-        leave_now("ended with handlers that could not be stopped; their records run again when their leases end")
+        leave_now("ended with handlers that could not be stopped; their jobs run again when their leases end")
     return 0 if drained else 1
 
 
@@ -202,7 +202,7 @@ def health(app: Program) -> HealthReport:
         status = own if number == 0 or status == "ok" else status
         for name, report in reports.items():
             loops[name if name not in loops else f"{name}#{number + 1}"] = report
-    claimed, lost, settled = app.meter.totals()
+    claimed, lost, settled = app._meter.totals()
     return {
         "status": status,
         "loops": loops,
@@ -212,7 +212,7 @@ def health(app: Program) -> HealthReport:
 
 def metrics(app: Program) -> dict[str, Metric]:
     """Return the application's metrics in this process by name. From any thread."""
-    return app.meter.read() | gauges(workers(app))
+    return app._meter.read() | gauges(workers(app))
 
 
 def workers(app: Program) -> list[Worker]:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import asyncio  # importing it takes long, and the command must handle signals before that
 
 HANDLED = (signal.SIGTERM, signal.SIGINT)
-SECOND_SIGNAL = "a second signal: the process ends at once; its records run again when their leases end"
+SECOND_SIGNAL = "a second signal: the process ends at once; its jobs run again when their leases end"
 ECHO_S = 0.2
 """GNU timeout and some shells send a signal twice. Within so short a time, nobody means it as a second one."""
 EXIT_S = 5.0
@@ -99,7 +99,7 @@ def limit_exit(code: int) -> None:
         if left := [
             each.name for each in threading.enumerate() if not each.daemon and each is not threading.main_thread()
         ]:
-            atexit._run_exitfuncs()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+            atexit._run_exitfuncs()  # noqa: SLF001
             leave_now(f"the process exits without waiting longer for these threads: {', '.join(left)}", code)
 
     for timer in (

@@ -112,7 +112,7 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
     if short := [each.name for each in (*worker.jobs[db.name].jobs, *subscriptions) if outlives_lease(each, db)]:
         log.warning(
             "database %r is one SQLite file, and its writers take turns; the leases of %s are shorter than their "
-            "timeouts, so a write transaction that is open for longer than such a lease makes the record run again",
+            "timeouts, so a write transaction that is open for longer than such a lease makes the job run again",
             db.name, ", ".join(map(repr, short)),
         )  # fmt: skip
     if paused_queues:  # perhaps last month, and the worker would look broken
@@ -139,7 +139,7 @@ def planned(app: Program, *, queues: Collection[str] | None = None) -> Worker:
 def _refuse_handler_processes(worker: Worker) -> None:
     for database, queues in worker.served.items():
         for job in worker.jobs[database].jobs:
-            if job.in_process and job.queue in queues:
+            if job.executor == "process" and job.queue in queues:
                 raise StartRefused(
                     f'job {job.name!r} has executor="process", which needs POSIX processes, and Windows doesn\'t have '
                     f'them; use executor="thread" here, serve only other queues with --queue, or use WSL'
@@ -167,7 +167,7 @@ def mode_of(app: Program, mode: str | None) -> str:
         )
     jobs = has_work(app)
     http = app.settings.http.app is not None
-    sweeps = bool(app.lifecycles)
+    sweeps = bool(app._lifecycles)
     if jobs and mode is None and of_file is None and origin != "settings":
         raise StartRefused(
             f"{origin}: runtime.mode is missing; an application with jobs says there what this deployment runs: api, "
@@ -194,7 +194,7 @@ def asgi_of(app: Program, mode: str) -> Any:
 
 def has_work(app: Program) -> bool:
     """Return whether a worker has anything to do: a job with a handler, or a subscription."""
-    return any(job.has_handler for job in app.jobs.values()) or bool(app.subscriptions)
+    return any(job.has_handler for job in app.declared_jobs.values()) or bool(app.subscriptions)
 
 
 def changed_schedules(app: Program, db: Database, look: schedules.Look) -> list[str]:

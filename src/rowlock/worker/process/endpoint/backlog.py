@@ -59,7 +59,7 @@ class Backlog:
         try:
             found = [count for db in self._app.databases.values() for count in db.run(counts, STATES)]
         except Exception as error:  # noqa: BLE001 - the worker's own loops say more about a database that is down
-            log_failure(error, "the records of the queues can't be counted")
+            log_failure(error, "the jobs of the queues can't be counted")
         else:
             self._found, self._counted_at = found, monotonic()
 
@@ -80,6 +80,6 @@ def metrics_of(found: Collection[Count], queues: Collection[str] = ()) -> list[M
     records = tuple(Sample({"queue": queue, "state": kind}, count) for (queue, kind), count in numbers.items())
     oldest = tuple(Sample({"queue": queue}, age) for queue, age in ages.items())
     return [
-        Metric("rowlock_records", "gauge", "Records that aren't done", ("queue", "state"), records),
-        Metric("rowlock_oldest_due_seconds", "gauge", "Age of the oldest due record", ("queue",), oldest),
+        Metric("rowlock_jobs", "gauge", "Jobs that aren't done", ("queue", "state"), records),
+        Metric("rowlock_oldest_due_seconds", "gauge", "Age of the oldest due job", ("queue",), oldest),
     ]
