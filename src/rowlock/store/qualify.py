@@ -2,19 +2,20 @@
 
 Statements are written with bare names, directly after an upper-case keyword or a comma. They are qualified as they are
 sent, so they don't depend on a session's `search_path` or `USE`, and nothing is set in a caller's session.
+The pattern isn't a SQL parser, so it must never see a handler's or a caller's own statements.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, Engine, event
 
-from rowlock.store import schema
+from rowlock.store import connection_events, schema
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
@@ -36,25 +37,34 @@ def _qualified(quoted_schema: str, statement: str) -> str:
 
 
 def qualify_engine(engine: Engine, db: Db) -> None:
-    """Qualify all statements of one of Rowlock's own engines."""
+    """Qualify the statements of one of Rowlock's own engines, except where `set_verbatim` turns that off."""
+
+    def rewrite(conn: Connection, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+        verbatim = conn.get_execution_options().get("rowlock_verbatim")
+        return statement if verbatim else qualified(db, statement), parameters
+
     if db.schema is not None:
-        _listen(engine, db)
+        event.listen(engine, "before_cursor_execute", rewrite, retval=True)
+
+
+def set_verbatim(conn: Connection, db: Db, *, verbatim: bool) -> None:
+    """Set whether one of Rowlock's own connections leaves SQL unchanged, because a handler is using it."""
+    if db.schema is not None:
+        conn.execution_options(rowlock_verbatim=verbatim)
 
 
 @contextmanager
 def qualifying(conn: Connection | None, db: Db) -> Generator[None]:
-    """Qualify the statements that the block sends on a caller's connection, if there is one."""
-    listener = None if conn is None or db.schema is None else _listen(conn, db)
-    try:
+    """Qualify the statements that the block sends on a caller's or a handler's connection, if there is one."""
+    if conn is None or db.schema is None:
         yield
-    finally:
-        if listener is not None:
-            event.remove(conn, "before_cursor_execute", listener)
+        return
 
-
-def _listen(target: Engine | Connection, db: Db) -> Callable[..., Any]:
     def rewrite(_conn: Connection, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
         return qualified(db, statement), parameters
 
-    event.listen(target, "before_cursor_execute", rewrite, retval=True)
-    return rewrite
+    remove = connection_events.listen(conn, "before_cursor_execute", rewrite, retval=True)
+    try:
+        yield
+    finally:
+        remove()

@@ -11,16 +11,17 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Any, NoReturn
 
-from sqlalchemy import event
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
 from rowlock.errors import TransactionMisuse
 from rowlock.model.settlement import Settlement
+from rowlock.store.connection_events import listen
 from rowlock.store.db import Db
 from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.driver_errors import broke_off
+from rowlock.store.qualify import set_verbatim
 from rowlock.store.sessions.protocols import RecordSource
 from rowlock.store.sockets import shut
 from rowlock.store.types import SettleResult
@@ -59,7 +60,7 @@ class HandlerTransaction:
         """The number of running flushes. One that fails rolls back, and `finish` misses the savepoint."""
         self.dropped = False
         """Whether a reply may still be on its way to a stopped handler. The connection can't be used again."""
-        self._listeners: dict[str, Callable[..., None]] = {}
+        self._listener_removers: list[Callable[[], None]] = []
         self._initial: SessionState | None = None
         """The state to restore. None if no handler has had the session since it was last reset."""
         self._resettable = True
@@ -122,13 +123,13 @@ class HandlerTransaction:
         self._prepare_session()
         self._initial = self.sync.info[INITIAL_STATE]
         self.sync.exec_driver_sql(f"SAVEPOINT {self._mark}")
-        self._listeners = {
+        listeners: dict[str, Callable[..., None]] = {
             "commit": self._refuse_commit,
             "rollback": self._refuse_rollback,
             "before_cursor_execute": self._watch,
         }
-        for name, refuse in self._listeners.items():
-            event.listen(self.sync, name, refuse)
+        self._listener_removers = [listen(self.sync, name, listener) for name, listener in listeners.items()]
+        set_verbatim(self.sync, self.db, verbatim=True)
 
     def _prepare_session(self) -> None:
         """Read the session's state, once. Behind a pooler, each transaction has another session to read and set up."""
@@ -187,6 +188,7 @@ class HandlerTransaction:
 
     def settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write all settlements or none, without a commit. After `BUSY`, ask again: somebody has a row locked."""
+        set_verbatim(self.sync, self.db, verbatim=False)
         several = len(settlements) > 1
         self.sync.info[JOINED] = WHOLE
         try:
@@ -238,9 +240,9 @@ class HandlerTransaction:
 
     def quiet(self) -> None:
         """Stop watching for commits and rollbacks, because others use the connection next."""
-        for name, refuse in self._listeners.items():
-            event.remove(self.sync, name, refuse)
-        self._listeners = {}
+        while self._listener_removers:
+            self._listener_removers.pop()()
+        set_verbatim(self.sync, self.db, verbatim=False)
 
     def close(self) -> None:
         """Return the connection to its pool. Never raises."""
