@@ -6,10 +6,14 @@ import asyncio
 import importlib.metadata
 import importlib.util
 import os
+import signal
+import socket
 import ssl
+import sys
+import threading
 import traceback
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import Any
 
@@ -19,6 +23,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, QueueTable, RowLock
 from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
+from rowlock.store.dialects.postgresql.session import Greeting
 from rowlock.testing import TestApp
 from rowlock.worker.maintenance.listener import Listener
 from support.databases import Database
@@ -79,13 +84,14 @@ async def encryption(target: Any) -> set[bool]:
         return {await db.arun(is_encrypted), db.run(is_encrypted)}
 
 
-async def assert_refused(target: Any, reason: str, kind: type[Exception] = LoginRefused) -> None:
+async def assert_refused(target: Any, reason: str, kind: type[Exception] = LoginRefused) -> list[Exception]:
     async with opened(target) as app:
         with pytest.raises(kind, match=reason) as on_loop:
             await app.amigrate()
         with pytest.raises(kind, match=reason) as sync:
             app.migrate()
     assert "S3CR3T" not in f"{on_loop.value} {sync.value}"
+    return [on_loop.value, sync.value]
 
 
 # --- URLs ----------------------------------------------------------------------------------------------------
@@ -193,6 +199,14 @@ async def test_the_scheme_of_mariadb_is_refused_for_mysql(database: Database) ->
     ("url", "says"),
     [
         ("postgresql://app:a@S3CR3T@db/shop", "percent-encode"),
+        ("postgresql://app:a@S3CR3T?x=y@db/shop", "percent-encode"),
+        ("postgresql://app:a@S3CR3T/x?y@db/shop", "percent-encode"),
+        ("postgresql://db:5432/shop?password=a@S3CR3T", "percent-encode"),
+        ("postgresql://db/shop?ssl", "ssl of its URL has no value"),
+        ("postgresql://a,b/shop?sslmode:require", "sslmode of its URL has no value"),
+        ("mysql://db/shop?ssl-ca=&charset=utf8mb4", "ssl-ca of its URL has no value"),
+        ("mysql://db/shop?connect_timeout=soon", "URL is invalid.*soon"),
+        ("postgresql:///shop?host=a,b&port=1,2,3", "URL is invalid.*ports"),
         ("postgresql://app:S3CR3T/shop", "can't be read"),
         ("postgresql://db/shop?ssl=true&sslmode=disable", "contradict"),
         ("mysql://db/shop?ssl-mode=DISABLED&ssl-ca=ca.pem", "both on and off"),
@@ -204,6 +218,33 @@ def test_an_unclear_url_is_refused(url: str, says: str) -> None:  # contract: C8
     with pytest.raises(UnsupportedDatabase, match=says) as refused:
         App(url).migrate()
     assert "S3CR3T" not in "".join(traceback.format_exception(refused.value))
+
+
+def test_unencoded_characters_are_accepted_where_they_are_unambiguous() -> None:  # contract: C8
+    url = App("postgresql://me@azure:a?b/c@db/shop?sslrootcert=/etc/openssl@3/ca.pem").databases["default"].url
+    assert (url.username, url.password, url.host) == ("me@azure", "a?b/c", "db")
+
+
+def test_a_list_of_hosts_can_have_ipv6_addresses() -> None:  # contract: C8
+    url = App("postgresql://app@[::1]:6432,[::2],db/shop").databases["default"].url
+    assert url.query == {"host": "::1,::2,db", "port": "6432,5432,5432"}
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_async_calls_get_past_a_silent_host(dialect: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rowlock.store.dialects.postgresql.connecting.CONNECT_TIMEOUT_S", 2)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = plain(secured(dialect).new_url()).replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
+        async with opened(url) as app:
+            assert await app.databases["default"].arun(is_encrypted)
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+async def test_a_prerelease_server_is_accepted(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rowlock.store.dialects.postgresql.dialect.greeting", lambda _: Greeting(1, "19beta1", False))
+    async with opened(database.url) as app:
+        assert app.databases["default"].run(lambda conn, _: conn.scalar(sa.select(7))) == 7
 
 
 # --- engines -------------------------------------------------------------------------------------------------
@@ -342,9 +383,59 @@ async def test_an_async_call_on_a_sync_engine_can_be_cancelled(dialect: str, dri
         assert await ask("SELECT 7") == 7
 
 
-async def test_a_creators_malformed_connection_string_is_not_quoted() -> None:  # contract: C8
-    creator = partial(importlib.import_module("psycopg2").connect, "postgresql://app:S3CR3T%x@db/shop")
-    await assert_refused(sa.create_engine("postgresql+psycopg2://", creator=creator), "can't be parsed")
+@pytest.mark.parametrize(
+    ("driver", "dsn"),
+    [
+        ("psycopg2", "postgresql://app:S3CR3T%x@db/shop"),
+        ("psycopg2", "postgresql+psycopg2://app:S3CR3T@db/shop?sslmode=require"),
+        ("psycopg2", "postgresql://app:S3CR3T/x@db/shop"),
+        ("psycopg2", "postgresql://app:x@S3CR3T@db/shop"),
+        ("psycopg", "host=db password=a S3CR3T=="),
+        ("asyncpg", "postgresql://app:S3CR3T/x@db/shop"),
+    ],
+)
+async def test_a_creators_malformed_connection_string_is_not_quoted(driver: str, dsn: str) -> None:  # contract: C8
+    creator = partial(importlib.import_module(driver).connect, dsn)
+    option = "async_creator" if driver == "asyncpg" else "creator"
+    engine = engine_of(sa.make_url("postgresql://"), driver, **{option: creator})
+    for error in await assert_refused(engine, "can't be parsed"):
+        assert "S3CR3T" not in "".join(traceback.format_exception(error))
+
+
+async def test_a_refusal_that_is_not_utf8_is_readable() -> None:  # contract: C8
+    creator = "FATAL: Passwort für app ist falsch".encode("latin-1").decode  # fails as psycopg2 does
+    await assert_refused(
+        sa.create_engine("postgresql+psycopg2://", creator=creator), "app ist falsch", DatabaseUnavailable
+    )
+
+
+def test_a_sync_call_does_not_wait_forever_for_an_async_creator(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rowlock.store.bridge.CONNECT_TIMEOUT_S", 0.05)
+    gave_up = threading.Event()
+
+    async def creator() -> None:
+        gave_up.wait(5)
+        raise RuntimeError
+
+    with pytest.raises(DatabaseUnavailable, match="TimeoutError"):
+        App(create_async_engine("postgresql+asyncpg://", async_creator=creator)).migrate()
+    gave_up.set()
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.parametrize("dialect", ["postgresql"])
+def test_a_fork_does_not_wait_for_its_parents_connection_thread(database: Database) -> None:  # contract: C8
+    with closing(App(engine_of(database.parsed, "asyncpg"))) as app, app.databases["default"].begin() as conn:
+        if (child := os.fork()) == 0:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(10)
+            try:
+                conn.scalar(sa.select(1))
+            finally:
+                os._exit(0 if "connection is closed" in str(sys.exception()) else 1)
+        assert os.waitpid(child, 0)[1] == 0
+        assert conn.scalar(sa.select(7)) == 7
 
 
 def test_another_driver_is_refused_by_name() -> None:  # contract: C8

@@ -83,7 +83,7 @@ async def test_the_setting_finds_the_tables_whatever_a_session_sets(
     app.migrate()
     assert app.migrate() == {"default": []}
     assert app.databases["default"].run(migrations.check) == []
-    with engine.connect().execution_options(schema_translate_map={None: tenant}) as conn:
+    with engine.execution_options(schema_translate_map={None: tenant}).connect() as conn:
         bill.using(conn).enqueue()
         conn.rollback()
         conn.exec_driver_sql(switch(engine, tenant))
@@ -104,6 +104,28 @@ async def test_the_setting_finds_the_tables_whatever_a_session_sets(
         await wait_until_async(lambda: sorted(job.state for job in app.records.list().items) == expected)
     await app.aclose()
     assert sa.inspect(engine).get_table_names() == sa.inspect(engine).get_table_names(tenant) == []
+
+
+@SERVERS
+@pytest.mark.parametrize("form", FORMS)
+async def test_the_setting_leaves_a_handlers_own_sql_alone(
+    app_factory: AppFactory, database: Database, engine: sa.Engine, home: str, form: str
+) -> None:
+    # contract: E3
+    app, bill = in_schema(app_factory, database, home)
+    mail = Queue(Live(app_factory, database), form, "attempt", "run_at")
+    mail.add("a")
+    run(engine, "CREATE TABLE invoice (n integer, rowlock_job integer)")
+
+    @app.subscribe(mail.described, timeout=30, transactional=True)
+    def send(body: bytes, ctx: Context) -> None:
+        id_ = bill.using(ctx.connection).enqueue().id
+        ctx.connection.exec_driver_sql(f"INSERT INTO invoice (n, rowlock_job) VALUES (7, {id_})")
+
+    async with app.worker():
+        [id_] = await wait_until_async(lambda: run(engine, "SELECT rowlock_job FROM invoice"))
+        await wait_until_async(lambda: app.records.get(id_).state == "succeeded")
+    await app.aclose()
 
 
 def test_a_translate_map_leaves_the_tables_alone(app: App, ping: Any, engine: sa.Engine) -> None:
@@ -239,16 +261,18 @@ async def test_a_row_is_settled_in_its_own_table(
 
 
 @POSTGRESQL
-@pytest.mark.parametrize("by_listener", [False, True])
+@pytest.mark.parametrize("by_listener", ["", "committed", "uncommitted"])
 def test_the_engines_own_settings_reach_every_handler(
-    database: Database, engine: sa.Engine, tenant: str, by_listener: bool
+    database: Database, engine: sa.Engine, tenant: str, by_listener: str
 ) -> None:
     # contract: E3
     options = {} if by_listener else {"options": f"-csearch_path={tenant} -cshop.region=eu"}
     given = sa.create_engine(database.sync_url, connect_args=options)
     if by_listener:
-        settings = f"SET search_path = {tenant}; SET shop.region = eu; COMMIT"
-        sa.event.listen(given, "connect", lambda raw, _: raw.execute(settings), insert=True)
+        settings = f"SET search_path = {tenant}; SET shop.region = eu"
+        commits = by_listener == "committed"
+        settings += "; COMMIT" if commits else ""
+        sa.event.listen(given, "connect", lambda raw, _: raw.execute(settings), insert=commits)
     app, seen = App(given, settings={"job": {"workers": 1}}), list[str]()
 
     @app.job(max_attempts=1, timeout=30, name="j", transactional=True)

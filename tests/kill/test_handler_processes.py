@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import signal
 import sys
@@ -11,7 +12,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from support.kill import is_gone
+from support.kill import URL, is_gone
+from support.secured import secured
 from support.story import Table, all_on_sqlite, mostly_slow
 from support.waiting import wait_until
 
@@ -75,6 +77,29 @@ def follow(ctx: Context) -> None:
     worker.term()
     assert worker.wait() == 0
     assert is_gone(first.pid)
+
+
+# contract: R3, C8
+@pytest.mark.parametrize("dialect", ["postgresql"])
+def test_it_connects_with_the_workers_tls_settings(kill_kit: Any, dialect: str) -> None:
+    server = secured(dialect)
+    options = "sslmode=verify-full&sslrootcert={ca}&sslcert={client_pem}&sslkey={client_pem}"
+    url = server.with_options(server.new_url("strict"), options)
+    kit = kill_kit(
+        """
+@jobs.job(name="count", max_attempts=1, timeout=30, executor="process")
+def count(n: int, ctx: Context) -> None:
+    if n:
+        count.enqueue(n - 1)
+    note("count", ctx)
+""",
+        job=JOB,
+    )
+    worker = kit.start(url=url).ready()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(URL, url)
+        importlib.import_module(kit.name).count.enqueue(2)
+    assert worker.pid not in {effect.pid for effect in kit.wait_for("count", 3)}
 
 
 # contract: R3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import importlib.util
 import os
 import re
 import signal
@@ -106,6 +107,8 @@ def status(port: int, path: str) -> int | None:
 @pytest.mark.parametrize(("dialect", "server"), CASES)
 def test_requests_enqueue(app: App, database: Database, engine: sa.Engine, tmp_path: Path, server: str) -> None:
     # contract: E8 E2 K4
+    if server.startswith("uwsgi") and os.environ.get("CI") != "true" and not importlib.util.find_spec("pyuwsgi"):
+        pytest.skip("uWSGI isn't installed; it is in the extra dev-compiled")
     (tmp_path / "shop.py").write_text(SHOP)
     (tmp_path / "green.py").write_text(EVENTLET)
     port, log, paths = free_port(), tmp_path / "log", [f"/{n}" for n in range(12)]
@@ -149,3 +152,15 @@ def test_a_worker_refuses_a_monkey_patched_process(tmp_path: Path, patch: str, p
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.returncode == 1
     assert f"{patch.partition('.')[0]} has monkey-patched this process" in done.stderr
+
+
+def test_sync_calls_on_an_async_engine_are_refused_under_gevent() -> None:
+    # contract: E8 C8
+    program = (
+        "import gevent.monkey; gevent.monkey.patch_all()\n"
+        "from sqlalchemy.ext.asyncio import create_async_engine\n"
+        "from rowlock import App\n"
+        "App(create_async_engine('postgresql+asyncpg://127.0.0.1:1/shop')).migrate()\n"
+    )
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert "UnsupportedDatabase: gevent has monkey-patched this process" in done.stderr

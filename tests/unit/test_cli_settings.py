@@ -120,7 +120,8 @@ def test_no_part_of_the_library_reads_the_environment_but_for_references_and_the
         if re.search(r"os\.environ|getenv|environ\[", file.read_text()) and "demo" not in file.parts
     }
     supervised = {"worker/process_name.py", "worker/process/supervision/child.py"}  # what a supervisor tells a process
-    assert readers <= supervised | {
+    libpq = {"store/dialects/postgresql/connecting.py"}  # picks a driver that obeys PGSSLMODE and the like
+    assert readers <= supervised | libpq | {
         "model/settings/url.py", "model/settings/reader.py", "cli/lookup.py", "testing/servers.py", "testing/plugin.py",
     }, readers  # fmt: skip
 

@@ -23,10 +23,12 @@ from typing import Any
 from sqlalchemy import Dialect, Engine
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from rowlock.errors import UnsupportedDatabase
+from rowlock.store.green_threads import patched_by
 from rowlock.store.sockets import shut
 
 CONNECT_TIMEOUT_S = 20.0
-"""The max time that a coroutine waits for a connection. The application's engine may have no timeout."""
+"""The max time that a caller waits for a connection. The application's engine may have no timeout."""
 
 
 class _DriverThread(threading.Thread):
@@ -36,10 +38,15 @@ class _DriverThread(threading.Thread):
         super().__init__(name="rowlock-connection", daemon=True)
         self.engine = engine
         self.connection: Any = None
-        self.stopped = False
+        self._stopped = False
         self._pid = os.getpid()
         # Looked up now, not at import: gevent replaces the class, and may do so after the application was loaded.
         self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
+
+    @property
+    def stopped(self) -> bool:
+        """Whether calls are no longer served. A forked process inherits this object, but not the thread."""
+        return self._stopped or self._pid != os.getpid()
 
     def run(self) -> None:
         if self.engine.dialect.is_async:
@@ -77,7 +84,7 @@ class _DriverThread(threading.Thread):
             return await_only(self._acall(function, timeout))
         future = self._submit(function)
         try:
-            return future.result()
+            return future.result(timeout)
         finally:
             self._abort_unless_done(future)
 
@@ -101,13 +108,13 @@ class _DriverThread(threading.Thread):
 
     def abort(self) -> None:
         """`stop`, and wake a call that waits for the server."""
-        if not self.stopped and self.connection is not None and self._pid == os.getpid():
+        if not self.stopped and self.connection is not None:
             shut(self.engine.dialect.get_driver_connection(self.connection))
         self.stop()
 
     def stop(self) -> None:
         """Let the thread close the connection and end. Don't wait for it."""
-        self.stopped = True
+        self._stopped = True
         self._calls.put(None)
 
 
@@ -157,6 +164,11 @@ class BridgedConnection(_Proxy):
     """A new DBAPI connection of `engine`, for a pool of the other kind."""
 
     def __init__(self, engine: Engine) -> None:
+        if engine.dialect.is_async and (library := patched_by()):  # greenlets can't each run an event loop
+            raise UnsupportedDatabase(
+                f"{library} has monkey-patched this process, so sync calls can't use an async engine "
+                f"({engine.driver}); give App a URL, a sync engine, or both engines: App((engine, async_engine))"
+            )
         thread = _DriverThread(engine)
         thread.start()
         try:

@@ -51,7 +51,11 @@ _BAD_OPTION = re.compile(
     r"invalid connection option|invalid \S+ value|unexpected keyword argument|bad value for"
     r"|unrecognized configuration parameter|unsupported startup parameter|parameter must be one of"
 )
-_BAD_DSN = re.compile(r'missing "=" after|percent-encoded|\bURI\b')  # libpq quotes the string, with its password
+_BAD_DSN = re.compile(
+    r'missing "=" after|percent-encoded|\bURI\b|(translate host name|resolve host) \S*@'  # libpq and psycopg
+    r"|invalid DSN|bad query field|invalid literal for int"  # asyncpg
+)
+_BAD_DSN_PART = re.compile(r'invalid (?:connection option|integer value) "(.*?)"')
 _LOGIN = "the user, the password and the database's name in its URL"
 _SECRET_OPTION = re.compile(r"pass(word|wd)|secret|token", re.IGNORECASE)
 
@@ -80,9 +84,7 @@ def connect_failed(db: Db, error: Exception) -> LoginRefused | DatabaseUnavailab
 
     No payload has been sent at that point, so the reason can't contain one.
     """
-    reason = " ".join(str(driver_error(error)).split())
-    if _BAD_DSN.search(reason):
-        return refused(db, error, "the connection string", "it can't be parsed")
+    reason = _message(error)
     look_at = None
     if _BAD_OPTION.search(reason):
         look_at = "the options in its URL"
@@ -103,6 +105,23 @@ def connect_failed(db: Db, error: Exception) -> LoginRefused | DatabaseUnavailab
     for secret in filter(None, (db.url.password, *options)):
         reason = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", reason)
     return refused(db, error, look_at, reason) if look_at else unavailable(db, error, reason)
+
+
+def is_bad_dsn(db: Db, error: Exception) -> bool:
+    """Return whether the driver can't parse a connection string. Its message may then quote the password."""
+    if not _is_from_driver(db, error):
+        return False
+    message = _message(error)
+    if part := _BAD_DSN_PART.search(message):  # an option of the URL is safe to name
+        return not any(part[1] in (name, *values) for name, values in db.url.normalized_query.items())
+    return _BAD_DSN.search(message) is not None
+
+
+def _message(error: Exception) -> str:
+    original = driver_error(error)
+    # psycopg2 fails to decode the refusal of a server whose messages aren't UTF-8.
+    text = original.object.decode(errors="replace") if isinstance(original, UnicodeDecodeError) else str(original)
+    return " ".join(text.split())
 
 
 def _is_from_driver(db: Db, error: Exception) -> bool:

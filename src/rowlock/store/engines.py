@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Dialect, Engine, create_engine, event
 from sqlalchemy.engine import URL, Connection
-from sqlalchemy.exc import DisconnectionError
+from sqlalchemy.exc import ArgumentError, DisconnectionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, create_async_engine
 from sqlalchemy.pool import AsyncAdaptedQueuePool, Pool, PoolProxiedConnection, QueuePool
 
@@ -22,7 +22,7 @@ from rowlock.errors import RowlockError, UnsupportedDatabase
 from rowlock.store import sockets
 from rowlock.store.bridge import BridgedConnection, bridged_dialect
 from rowlock.store.dialects import DIALECTS
-from rowlock.store.driver_errors import connect_failed
+from rowlock.store.driver_errors import connect_failed, is_bad_dsn, refused
 from rowlock.store.migrations import meta
 from rowlock.store.qualify import qualify_engine
 from rowlock.store.targets import Target, given_engines
@@ -81,7 +81,10 @@ class _OwnEngine(Engine):
         except Exception as error:
             if self._db.dialect.one_writer or isinstance(error, RowlockError | PoolerFound):
                 raise
-            raise connect_failed(self._db, error) from error
+            if not is_bad_dsn(self._db, error):
+                raise connect_failed(self._db, error) from error
+            failure = refused(self._db, error, "the connection string", "it can't be parsed")
+        raise failure  # outside of `except`, so that the driver's message isn't even its context
 
 
 def sync_engine(db: Db, target: Target, most: int | None, *, for_handlers: bool = False) -> Engine:
@@ -144,10 +147,13 @@ def _from_url(db: Db, *, is_async: bool, **options: Any) -> Engine | None:
     if (recipe := db.dialect.recipe(db, is_async=is_async)) is None:
         return None
     options |= {"connect_args": recipe.connect_args, "pool_logging_name": LOGGING_NAME}
-    if is_async:
-        engine = create_async_engine(recipe.url, poolclass=AsyncAdaptedQueuePool, **options).sync_engine
-    else:
-        engine = create_engine(recipe.url, **options)
+    try:
+        if is_async:
+            engine = create_async_engine(recipe.url, poolclass=AsyncAdaptedQueuePool, **options).sync_engine
+        else:
+            engine = create_engine(recipe.url, **options)
+    except (ArgumentError, ValueError) as error:
+        raise UnsupportedDatabase(f"database {db.name!r}: its URL is invalid: {error}") from error
     if recipe.do_connect is not None:
         event.listen(engine, "do_connect", recipe.do_connect)
     return engine
@@ -206,13 +212,13 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
     def set_up(dbapi_connection: Any) -> None:
         if engine.driver == "mysqldb":
             sockets.remember(dbapi_connection)
+        dbapi_connection.commit()  # keep what the application's listeners have set in an open transaction
         if for_handlers:  # on SQLite the `begin` event begins
             isolation = "AUTOCOMMIT" if db.dialect.one_writer else "READ COMMITTED"
             engine.dialect.set_isolation_level(dbapi_connection, isolation)
         else:
             # A user's engine gives a connection that isn't in autocommit mode. Not by an execution option: at each
             # return to the pool SQLAlchemy would give the session the isolation level back that the engine has (C7).
-            dbapi_connection.commit()
             engine.dialect.set_isolation_level(dbapi_connection, "AUTOCOMMIT")
         db.dialect = DIALECTS[_server_kind(engine, db, dbapi_connection)]
         if for_handlers:

@@ -19,6 +19,15 @@ Target: TypeAlias = str | URL | Engine | AsyncEngine | tuple[Engine, AsyncEngine
 SCHEMES = {"postgres": "postgresql", "mysql2": "mysql"}
 """Schemes that hosting providers use, and SQLAlchemy doesn't know."""
 _SEVERAL_HOSTS = re.compile(r"(postgres[^:]*://(?:[^@]*@)?)([^@/?,]+(?:,[^@/?,]+)+)([/?][^@]*)?")
+_UNENCODED_AT = re.compile(
+    r"""[^:]+://[^:/]*:(
+        [^@]*@(?![^@/?]*/[^@?]*\?[\w-]+=).*@  # user:pass@word@host, but not user:password@host/db?option=a@b
+        | \d+/[^@?]*\?[\w-]+=                 # host:5432/db?password=pass@word
+    )""",
+    re.VERBOSE,
+)
+"""SQLAlchemy would take the text after such an @ for the host, so a part of the password would show up in messages."""
+_EMPTY_TLS_OPTION = re.compile(r"[?&](\w*ssl[\w-]*|channel_binding)(?:=|:[\w-]*)?(?:&|$)", re.IGNORECASE)
 
 
 def is_target(value: object) -> bool:
@@ -64,16 +73,27 @@ def url_of(target: Target, name: str) -> URL:
 
 def _parsed(text: str, name: str) -> URL:
     try:
-        if several := _SEVERAL_HOSTS.fullmatch(text):  # libpq's host1:port1,host2:port2
-            hosts = [host if ":" in host else f"{host}:5432" for host in several[2].split(",")]
-            return make_url(several[1] + (several[3] or "")).update_query_dict({"host": hosts})
-        url = make_url(text)
+        several = _SEVERAL_HOSTS.fullmatch(text)
+        url = _with_hosts(make_url(several[1] + (several[3] or "")), several[2]) if several else make_url(text)
     except (ArgumentError, ValueError):
         url = None
-    # After an unencoded @, the rest of the password would be read as the address, and show up in messages.
-    if url is None or (url.password is not None and "@" in f"{url.host}{url.database}"):
+    if url is None or (url.password is not None and _UNENCODED_AT.match(text)):
         raise UnsupportedDatabase(
             f"database {name!r}: its URL can't be read as one; write sqlite:///file.db, postgresql://…, mysql://… or "
-            f"mariadb://…, and percent-encode special characters in the password, such as %40 for @"
+            f"mariadb://…, and percent-encode special characters in the password and the options, such as %40 for @"
+        )
+    if empty := _EMPTY_TLS_OPTION.search(text):  # SQLAlchemy would drop it, and TLS would be optional
+        raise UnsupportedDatabase(
+            f"database {name!r}: the option {empty[1]} of its URL has no value; write {empty[1]}=VALUE, or remove it"
         )
     return url
+
+
+def _with_hosts(url: URL, hosts: str) -> URL:
+    """Return the URL with libpq's `host1:port1,host2:port2` as options."""
+    addresses = [host if re.search(r":\d+$", host) else f"{host}:5432" for host in hosts.split(",")]
+    if "[" not in hosts:
+        return url.update_query_dict({"host": addresses})
+    # SQLAlchemy would split an IPv6 address at its first colon.
+    names, ports = zip(*(address.rsplit(":", 1) for address in addresses), strict=True)
+    return url.update_query_dict({"host": ",".join(name.strip("[]") for name in names), "port": ",".join(ports)})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -15,6 +14,7 @@ from rowlock.model.validation import counted
 from rowlock.store import schedules
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
+from rowlock.store.green_threads import patched_by
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.own_thread import on_a_thread
@@ -87,16 +87,11 @@ async def _look_at(app: Program, db: Database, worker: Worker, dead: Collection[
 
 def refuse_green_threads() -> None:
     """Raise `StartRefused` in a monkey-patched process. Call it before starting a thread, which would block all."""
-    for module, is_patched, threads in (
-        ("gevent.monkey", "is_module_patched", "threading"),
-        ("eventlet.patcher", "is_monkey_patched", "thread"),
-    ):
-        if module in sys.modules and getattr(sys.modules[module], is_patched)(threads):
-            raise StartRefused(
-                f"{module.partition('.')[0]} has monkey-patched this process, and a worker needs real threads to renew "
-                f"its leases. Enqueueing works here. Run the worker with `rowlock run`, and patch only in the web "
-                f"server's entry point"
-            )
+    if library := patched_by():
+        raise StartRefused(
+            f"{library} has monkey-patched this process, and a worker needs real threads to renew its leases. "
+            f"Enqueueing works here. Run the worker with `rowlock run`, and patch only in the web server's entry point"
+        )
 
 
 def _prepared(conn: Connection, db: Database, rows: Rows) -> None:

@@ -50,8 +50,10 @@ def _sync_driver(url: URL) -> str:
 
 def _suits_asyncpg(url: URL) -> bool:
     """Return whether asyncpg, the fastest driver, would connect exactly as libpq does."""
+    hosts = ",".join(url.normalized_query.get("host", ()))
     return (
         set(url.query) <= {"host", "port", "sslmode"}
+        and "," not in hosts  # asyncpg has one timeout for all hosts, so it never gets past a silent one
         and url.query.get("sslmode") in (None, "disable", "prefer", "require")
         and not any(name.startswith(LIBPQ_VARIABLES) for name in os.environ)
         and importlib.util.find_spec("asyncpg") is not None
