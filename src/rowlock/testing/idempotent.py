@@ -48,6 +48,8 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
         for at in range(1, clean.passed + 1):
             for restore in restores:
                 restore()
+            for db in t.databases.values():
+                db.version_sets.clear()  # the restore has deleted these rows, and a claim needs them
             crashes = Crashes(job, at)
             found = _run(t, job, id_, crashes, observe)
             if found != expected:

@@ -47,12 +47,13 @@ class Rescuer(Service):
         more = await self._cancel()
         crashed = not self.guard.outage.is_recent
         rescued = await self.ask(self.db.arun_if_due(partial(rescue, crashed=crashed), MOST))
-        buried = await self.ask(self.db.arun_if_due(bury, MOST))
         if rescued:
             log.warning("database %r: %s of workers that are gone can run again",
                         self.db.name, counted(len(rescued), "record"))  # fmt: skip
             self._tell(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
+        # Only now: if this step fails, the jobs that the rescue found dead must have been reported.
+        buried = await self.ask(self.db.arun_if_due(bury, MOST))
         if buried:
             log.warning("database %r: gave up %s with no attempts left or with invalid limits",
                         self.db.name, counted(len(buried), "record"))  # fmt: skip
