@@ -8,7 +8,10 @@ from pathlib import Path
 
 from rowlock.store.sessions.file_lock import FileLock
 
-HOLD = "import sys; from pathlib import Path; from rowlock.store.sessions.file_lock import FileLock; "
+HOLD = (
+    "import sys; sys.modules['filelock'] = None; "  # it is installed only on Windows
+    "from pathlib import Path; from rowlock.store.sessions.file_lock import FileLock; "
+)
 
 
 def test_one_holder_at_a_time(tmp_path: Path) -> None:

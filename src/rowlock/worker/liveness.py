@@ -16,6 +16,7 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from rowlock.store.sessions.file_lock import try_lock
 from rowlock.worker import forks, process_name
 
 STALE_S = 86_400
@@ -35,7 +36,7 @@ def hold() -> None:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
             undo.callback(path.unlink)
             undo.callback(os.close, descriptor)
-            if not _lock(descriptor):
+            if not try_lock(descriptor):
                 return
             os.write(descriptor, _LOCKED)
             undo.pop_all()
@@ -52,16 +53,9 @@ def is_dead(name: str) -> bool:
         return False
     try:
         with _path(name).open("r+b", buffering=0) as file:
-            return file.read() == _LOCKED and _lock(file.fileno())
+            return file.read() == _LOCKED and try_lock(file.fileno())
     except OSError:
         return False
-
-
-def _lock(descriptor: int) -> bool:
-    # Not filelock.FileLock: it creates a missing file, and can fall back to a lock that the system doesn't release.
-    from filelock import lock_descriptor
-
-    return lock_descriptor(descriptor, blocking=False)
 
 
 def _path(name: str) -> Path:

@@ -5,12 +5,26 @@ The system releases it when the process dies, for whatever reason.
 
 from __future__ import annotations
 
-from contextlib import suppress
+import os
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    import filelock
+_held: set[FileLock] = set()
+
+
+def try_lock(descriptor: int) -> bool:
+    """Lock an open file until it is closed. Return False if somebody else has the lock. Raises OSError."""
+    try:
+        import fcntl
+    except ImportError:  # Windows
+        from filelock import lock_descriptor
+
+        return lock_descriptor(descriptor, blocking=False)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 class FileLock:
@@ -19,18 +33,18 @@ class FileLock:
     def __init__(self, path: Path) -> None:
         self.path = path
         self._note = Path(f"{path}.pid")  # on Windows, others can't read a locked file
-        self._held: filelock.BaseFileLock | None = None
+        self._descriptor: int | None = None
 
     def take(self, note: str = "") -> bool:
         """Take the lock if it is free. Others can then `read` the note. Raises OSError if the file can't be created."""
-        import filelock  # not in processes that only enqueue: it installs fork and audit hooks
-
-        lock = filelock.FileLock(self.path, thread_local=False)
-        try:
-            lock.acquire(blocking=False)
-        except filelock.Timeout:
-            return False
-        self._held = lock
+        with ExitStack() as undo:
+            descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o666)
+            undo.callback(os.close, descriptor)
+            if not try_lock(descriptor):
+                return False
+            undo.pop_all()
+        self._descriptor = descriptor
+        _held.add(self)
         if note:
             with suppress(OSError):
                 self._note.write_text(note, "utf-8")
@@ -46,7 +60,7 @@ class FileLock:
         """Return whether anybody is known to have the lock now. Any thread can ask."""
         probe = FileLock(self.path)
         try:
-            return self._held is not None or (self.path.exists() and not probe.take())
+            return self._descriptor is not None or (self.path.exists() and not probe.take())
         except OSError:
             return False
         finally:
@@ -54,6 +68,17 @@ class FileLock:
 
     def give_back(self) -> None:
         """Release the lock, if it is held."""
-        lock, self._held = self._held, None
-        if lock is not None:
-            lock.release()
+        _held.discard(self)
+        descriptor, self._descriptor = self._descriptor, None
+        if descriptor is not None:
+            os.close(descriptor)
+
+
+def _close_in_fork() -> None:
+    """Close the inherited files. Otherwise the fork would keep their locks after its parent has died."""
+    for lock in tuple(_held):
+        lock.give_back()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_close_in_fork)
