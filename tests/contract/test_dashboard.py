@@ -16,6 +16,7 @@ from starlette.exceptions import HTTPException
 from rowlock import App, Backoff, BatchEnded, Context, DeclarationError, Jobs
 from rowlock.model.limits import read_limit
 from rowlock.store import schema
+from rowlock.store.admin import failures
 from rowlock.store.admin.limits import declare
 from rowlock.store.history import add, history
 from rowlock.store.workers import write_alive
@@ -292,10 +293,12 @@ def test_only_its_own_forms_change_something(shop: App, ada: Visitor, table: Job
         ada.post("/change", **form, headers={"sec-fetch-site": "same-site"}),
         ada.post("/change", **form, headers={"origin": "https://evil.example"}),
         ada.post("/change", **form, headers={"origin": "null"}),
+        ada.post("/change", **form, headers={"origin": "http://["}),
     ]
     ada.client.cookies.clear()
     refused.append(ada.client.post("/change", data={**form, "token": ""}))
-    assert [response.status_code for response in refused] == [403] * 7
+    assert [response.status_code for response in refused] == [403] * 8
+    assert "pass the Host header" in refused[4].text
     assert ada.get(f"/change?action=replay&id={dead}").status_code == 200  # a look
     assert table.states() == ["dead"]
     assert ada.post("/change", **form, headers={"origin": "http://testserver"}).status_code == 303
@@ -541,3 +544,15 @@ def test_each_database_has_its_pages(app_factory: Callable[..., App], database_u
     assert "elsewhere" not in ada.text("/jobs")
     assert f"elsewhere {id}" in ada.text("/in/other/jobs")
     assert "1 record cancelled" in ada.told(ada.post("/in/other/change", action="cancel", id=id))
+
+
+def test_a_failure_group_stays_if_its_newest_job_is_deleted_meanwhile(
+    shop: App, table: JobTable, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D1
+    def delete_first(*arguments: Any) -> Any:
+        shop.records.purge(newest)
+        return listed(*arguments)
+
+    listed, (_, newest) = failures.listed, letters(shop, table, 2)
+    monkeypatch.setattr(failures, "listed", delete_first)
+    assert [group.count for group in shop.records.failures()] == [2]

@@ -16,6 +16,7 @@ from rowlock.model.settlement import State
 from rowlock.store.admin import pause
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.database import Database
+from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import Program
 from rowlock.worker.registry import slots_of, slots_of_subscription
@@ -70,13 +71,13 @@ class Queues:
 
         Only records in one of these states count.
         """
-        return pick(self._program.databases, database).run(self._list, states)
+        return pick(self._program.databases, database).run(in_snapshot(self._list), states)
 
     async def alist(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[QueueInfo, ...]:
         """`list` from a coroutine."""
-        return await pick(self._program.databases, database).aread(self._list, states)
+        return await pick(self._program.databases, database).aread(in_snapshot(self._list), states)
 
     def _change(
         self, change: Callable[..., Operation[bool]], name: str, *, by: str | None = None, database: str | None = None

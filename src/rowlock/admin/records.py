@@ -121,11 +121,11 @@ class Records:
 
         Of each state, only the newest 10,000 records are looked at.
         """
-        return tuple(self._database(database).run(failures))
+        return tuple(self._database(database).run(in_snapshot(failures)))
 
     async def afailures(self, *, database: str | None = None) -> tuple[Failure, ...]:
         """`failures` from a coroutine."""
-        return tuple(await self._database(database).aread(failures))
+        return tuple(await self._database(database).aread(in_snapshot(failures)))
 
     def explain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
         """Say why a record isn't running, or how it ended: a fixed word, a sentence, and the facts.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rowlock.databases import pick
 from rowlock.store import workers
+from rowlock.store.db import in_snapshot
 from rowlock.store.workers import WorkerInfo
 from rowlock.worker.application import Program
 
@@ -16,8 +17,8 @@ class Workers:
 
     def list(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
         """Return the workers that are alive, and those that fell silent within the last hour."""
-        return tuple(pick(self._program.databases, database).run(workers.list_))
+        return tuple(pick(self._program.databases, database).run(in_snapshot(workers.list_)))
 
     async def alist(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
         """`list` from a coroutine."""
-        return tuple(await pick(self._program.databases, database).aread(workers.list_))
+        return tuple(await pick(self._program.databases, database).aread(in_snapshot(workers.list_)))

@@ -14,7 +14,6 @@ from collections import deque
 from functools import cached_property
 from ipaddress import ip_address
 from time import monotonic, time
-from urllib.parse import urlsplit
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -122,8 +121,9 @@ def check_sender(request: Request, token: str) -> None:
     Raises HTTPException.
     """
     site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
-    if site is None and origin is not None:  # an old browser, or plain HTTP
-        site = "same-origin" if urlsplit(origin).netloc == request.headers.get("host") else "cross-site"
+    # Old browsers send no Sec-Fetch-Site, and no browser does over plain HTTP.
+    if site is None and origin is not None and origin.partition("://")[2] != request.headers.get("host"):
+        raise HTTPException(403, "This form was sent from another host. A proxy has to pass the Host header on.")
     own = request.cookies.get(TOKEN, "")
     if site not in {None, "same-origin", "none"} or not own or not hmac.compare_digest(own.encode(), token.encode()):
         raise HTTPException(403, "This form wasn't sent from the dashboard, or is too old. Load the page again.")

@@ -22,6 +22,7 @@ from rowlock.store import batches as batch_store
 from rowlock.store.admin.bulk import Done
 from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.records import Record, below_newest, list_, matching
+from rowlock.store.db import in_snapshot
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.history import history
 from rowlock.web.chart import bars
@@ -136,7 +137,7 @@ def jobs(page: Page) -> Response:
     wanted, floor = checked_filter(**filter), 0
     if filter.keys() - {"state"} and wanted.state in {None, State.SUCCEEDED} and not page.asked("all"):
         floor = db.run(below_newest, SEARCHED)
-    found = db.run(list_, wanted, limit=PAGE, after=after, above=floor)
+    found = db.run(in_snapshot(list_), wanted, limit=PAGE, after=after, above=floor)
     counts: dict[State, tuple[int, bool]] = dict.fromkeys(State, (0, False))
     for each in page.views.records.counts(database=page.database):
         count, estimated = counts[each.state]
@@ -221,7 +222,7 @@ def batches(page: Page) -> Response:
 
 def batch(page: Page) -> Response:
     """Show one batch, and how its records have ended."""
-    return page.draw("batch.html", batch=page.db.run(batch_store.get, int(page.path["id"])))
+    return page.draw("batch.html", batch=page.db.run(in_snapshot(batch_store.get), int(page.path["id"])))
 
 
 def queues(page: Page) -> Response:
