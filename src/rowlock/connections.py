@@ -58,7 +58,8 @@ class Binding:
             raise TransactionMisuse(
                 f"{who} can't be used in a generator that a thread pool runs, such as a sync FastAPI dependency: "
                 f"enqueues after its `yield` wouldn't join the transaction. Move the block into the endpoint, or into "
-                f"an `async def` dependency, which works for sync sessions and sync endpoints, too"
+                f"an `async def` dependency, which works for sync sessions and sync endpoints, too. If the block has "
+                f"no `yield` in it, move it into a plain function"
             )
         outer = self._variable.get()
         bound = _Bound(connection, outer)
@@ -68,7 +69,9 @@ class Binding:
         finally:
             bound.ended = True
             # By value, not by token: a fixture may end in a copy of the context in which it began.
-            self._variable.set(outer)
+            # A generator can also be closed inside somebody else's block, whose binding must stay.
+            if self._variable.get() is bound:
+                self._variable.set(outer)
 
     def current(self) -> Sync | Async | None:
         """Return the innermost bound connection whose block has not ended."""
@@ -93,14 +96,18 @@ def _entered_by_thread_pool() -> bool:
     """Return whether a thread pool is entering the calling block, so that its body will run in another context.
 
     Python can't tell that a context is about to be dropped. But the stack shows who holds the block: the first caller
-    that isn't itself a context manager or a generator. With an ExitStack, any caller can hold it.
+    that isn't itself a context manager or a generator. If no `with` statement enters it, but a call, such as that of an
+    ExitStack, any caller can hold it.
     """
-    frame, entering, in_exit_stack = inspect.currentframe(), True, False
-    while frame is not None and (entering or in_exit_stack) and (frame := frame.f_back) is not None:
+    frame, entering, by_call = inspect.currentframe(), True, False
+    while frame is not None and (entering or by_call) and (frame := frame.f_back) is not None:
         if frame.f_globals.get("__name__", "").startswith(_THREAD_POOLS):
             return entering
         code = frame.f_code
-        in_exit_stack |= code.co_name == "enter_context"
+        if code.co_name == "__enter__":  # a wrapping context manager: what counts is how that one is entered
+            by_call = False
+        elif code.co_name == "enter_context" or (entering and "__enter__" in code.co_names):
+            by_call = True  # a `with` statement doesn't name the method
         entering = code.co_name in ("__enter__", "enter_context") or bool(code.co_flags & inspect.CO_GENERATOR)
     return False
 

@@ -125,7 +125,7 @@ class LeaseLost(RowlockError):
 
 
 class TransactionMisuse(RowlockError):
-    """A handler asked for a transaction that it doesn't have, or ended its own; or `app.bind` can't work here."""
+    """A handler asked for a transaction that it doesn't have, or ended its own; or a call can't join the caller's."""
 
 
 class CorruptPayload(RowlockError):

@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from operator import attrgetter
 from typing import Any
@@ -245,3 +246,62 @@ def test_a_binding_reaches_a_fastapi_endpoint_or_is_refused(app: App, ping: Any,
             post(order, dependency)
     assert post(order, coroutine) == post(binds_itself, unbound) == 422
     assert not app.records.list().items
+
+
+@pytest.mark.databases("sqlite", reason="E2: it is about context variables")
+def test_the_end_of_one_binding_leaves_a_later_one_alone(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E2
+    with Session(engine) as first, Session(engine) as second, ExitStack() as earlier:
+        earlier.enter_context(app.bind(first))
+        with app.bind(second):
+            earlier.close()  # as when the garbage collector closes a generator
+            ping.enqueue()
+    assert not app.records.list().items
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T9: SQLite has no isolation levels")
+def test_an_extra_run_sees_one_that_is_newer_than_the_callers_snapshot(shop: Shop) -> None:
+    # contract: T9
+    with shop.engine.connect().execution_options(isolation_level="REPEATABLE READ") as conn:
+        conn.execute(OWN.select())
+        shop.app.schedules.run("daily")
+        with pytest.raises(Exception, match=r'overlap="skip"|serializ|changed since last read'):
+            shop.app.schedules.run("daily", connection=conn)
+
+
+@pytest.mark.databases("postgresql", reason="F4: elsewhere, an UPDATE sees rows that are newer than the snapshot")
+def test_a_rate_limit_is_not_changed_from_a_snapshot(shop: Shop) -> None:
+    # contract: F4
+    shop.app.limit("mail", rate=1, every="1h")
+    shop.app.databases["default"].run(declare, shop.app.declared_limits.values())
+    with shop.engine.connect().execution_options(isolation_level="REPEATABLE READ") as conn:
+        with pytest.raises(TransactionMisuse, match="READ COMMITTED"):
+            shop.app.limits.set("mail", rate=100, connection=conn)
+        shop.app.limits.set("api", at_once=9, connection=conn)
+
+
+@pytest.mark.databases("sqlite", reason="E2: it is about context variables")
+def test_a_generator_in_a_thread_pool_can_call_helpers_that_end_their_blocks(shop: Shop) -> None:
+    # contract: E2
+    @contextmanager
+    def unit_of_work():
+        with ExitStack() as stack:
+            stack.enter_context(shop.app.bind(session))
+            yield
+
+    def ends_its_blocks() -> None:
+        with unit_of_work(), shop.app.batch(then=shop.then):
+            shop.job.enqueue()
+
+    def leaves_it_open() -> None:
+        shop.app.bind(session).__enter__()
+
+    def dependency(helper: Any):
+        yield helper()
+
+    before = shop.committed()
+    with Session(shop.engine) as session, ThreadPoolExecutor(1) as pool:
+        pool.submit(next, dependency(ends_its_blocks)).result()
+        with pytest.raises(TransactionMisuse):
+            pool.submit(next, dependency(leaves_it_open)).result()
+    assert shop.committed() == before

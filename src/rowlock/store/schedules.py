@@ -244,9 +244,12 @@ def resume(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
 def _run_now(conn: Connection, db: Database, job: AnyJob, request: EnqueueRequest, by: str | None) -> Enqueued:
     now, skips = database_now(conn, db), _schedule(job).overlap == "skip"
     if skips:
-        if not read(conn, db).of(job):  # no worker has seen the schedule yet
+        if not (seen := read(conn, db).of(job)):  # no worker has seen the schedule yet
             _insert(conn, db, [_first(db, job, now, floor_minute(now), None)])
-        if _is_active(conn, last := last_of(_locked(conn, db, job.names)).last_id):
+        last = last_of(_locked(conn, db, job.names)).last_id
+        # In MySQL's REPEATABLE READ, only the locking read sees a run that is newer than the caller's snapshot.
+        is_newer = last not in {None, *(each.last_id for each in seen)}
+        if is_newer or _is_active(conn, last):
             raise InvalidState(
                 f'schedule {job.name!r} has overlap="skip", and its last run (record {last}) is still pending or '
                 f"running; wait for it, or cancel it"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from sqlalchemy import ColumnElement, func, or_, select
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import FilterError, NotFound
+from rowlock.errors import FilterError, NotFound, TransactionMisuse
 from rowlock.model.durations import whole_ms
 from rowlock.model.limits import Limit
 from rowlock.model.validation import did_you_mean, shown
@@ -108,7 +108,7 @@ def list_(conn: Connection, db: Db) -> tuple[LimitInfo, ...]:
 def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: str | None) -> Operation[None]:
     """Set numbers of a limit, or take them back with None. Raises `NotFound`, `FilterError`."""
 
-    def write(conn: Connection) -> None:
+    def write(conn: Connection, *, from_snapshot: bool = False) -> None:
         c = schema.limit.c
         there = {row.name: row for row in conn.execute(select(schema.limit))}
         if name not in there:
@@ -120,6 +120,11 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
             raise FilterError(
                 f"limit {shown(name)} has no rate in the program, so there is no window of time for this number; "
                 f"set at_once, or declare the limit with rate= and every="
+            )
+        if from_snapshot and there[name].rate is not None:
+            raise TransactionMisuse(
+                f"rate limit {shown(name)} can't be changed in this transaction, which doesn't see the jobs that "
+                f"began to wait after its snapshot; use READ COMMITTED, or leave out connection="
             )
         conn.execute(schema.limit.update().where(c.name == db.dialect.as_text(name)).values(dict(numbers)))
         _reopen(conn, db, name)
@@ -134,4 +139,4 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
         yield Step(write_alone, On.OWN)
     else:  # in the caller's transaction, which `limit_lock` would commit
         yield Step(db.take_limit_lock)
-        yield Step(write)
+        yield Step(lambda conn: write(conn, from_snapshot=db.dialect.is_blind(conn)))
