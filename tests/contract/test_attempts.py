@@ -7,6 +7,7 @@ import logging
 import random
 import threading
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -187,7 +188,7 @@ async def test_past_the_overrun_it_is_settled_while_the_lease_is_held_and_its_sl
 EXITS = (SystemExit(3), KeyboardInterrupt(), GeneratorExit(), BaseException("S3CR3T"), asyncio.CancelledError())
 
 
-def handlers_that_raise(error: BaseException) -> list[Any]:
+def handlers_that_raise(error: BaseException, in_tasks: bool) -> list[Any]:
     def sync() -> None:
         raise error
 
@@ -211,14 +212,15 @@ def handlers_that_raise(error: BaseException) -> list[Any]:
             children.create_task(later())
 
     handlers = [sync, plain, later]
-    if not isinstance(error, asyncio.CancelledError):  # a child may well be cancelled
+    if in_tasks and not isinstance(error, asyncio.CancelledError):  # a child may well be cancelled
         handlers += [awaited_child, group]
         if isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
             handlers.append(forgotten_child)
     return handlers
 
 
-async def test_nothing_that_a_handler_raises_ends_the_worker(make: Callable[..., Live]) -> None:
+@pytest.mark.parametrize("own_loop", [True, False])
+async def test_nothing_that_a_handler_raises_ends_the_worker(make: Callable[..., Live], own_loop: bool) -> None:
     # contract: R4
     live = make()
     expected: dict[int, str] = {}
@@ -230,9 +232,15 @@ async def test_nothing_that_a_handler_raises_ends_the_worker(make: Callable[...,
     jobs = [
         (live.jobs.job(max_attempts=1, timeout=30, name=f"{handler.__name__} {error!r}")(handler), error)
         for error in EXITS
-        for handler in handlers_that_raise(error)
+        for handler in handlers_that_raise(error, in_tasks=own_loop)
     ]
-    async with live.worker():
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(live.app.aclose)
+        if own_loop:
+            stack.enter_context(live.app.worker_thread())
+        else:
+            await stack.enter_async_context(live.app.worker())
+        assert asyncio.get_running_loop().get_task_factory() is None
         for job, error in jobs:
             expected[job.enqueue().id] = f"{job.name}: {error!r}"
         for id_, what in expected.items():

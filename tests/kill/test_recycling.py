@@ -158,3 +158,58 @@ def convert() -> None:
     kit.release("middle")
     assert supervisor.wait() == 0
     assert [(row.state, row.attempt) for row in Table(engine).rows()] == [("succeeded", 1), ("pending", 0)]
+
+
+# contract: M6
+def test_other_children_that_the_shutdown_signal_ends_spend_no_attempt(kill_kit: Any, engine: sa.Engine) -> None:
+    kit = kill_kit("""
+import multiprocessing, signal, subprocess
+from concurrent.futures import ProcessPoolExecutor
+
+@jobs.job(name="work", max_attempts=1, timeout=60)
+def work(in_pool: bool) -> None:
+    hold("middle")
+    app.stop()
+    if in_pool:
+        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+            pool.submit(signal.raise_signal, signal.SIGTERM).result()
+    else:
+        subprocess.run("sh -c 'kill $$'; exit $?", shell=True, check=True)
+""")
+    kit.module.work.enqueue_many([False, True])
+    worker = kit.start()
+    kit.wait_for("middle", 2)
+    kit.release("middle")
+    assert worker.wait() == 0
+    assert [(row.state, row.attempt) for row in Table(engine).rows()] == [("pending", 0)] * 2
+
+
+# contract: K1
+def test_a_process_that_starts_too_large_is_not_replaced_while_idle(kill_kit: Any, engine: sa.Engine) -> None:
+    counting = """
+from rowlock.worker.process.supervision import child
+child.LOOK_S, check = 0.1, child.Supervised._reason_to_replace
+child.Supervised._reason_to_replace = lambda self: (check(self), note("checked"))[0]
+"""
+    kit = kill_kit(LONG, after=counting)
+    supervisor = kit.start("--max-memory=1")
+    assert len({each.pid for each in kit.wait_for("checked", 2)}) == 1
+    assert "at its start; raise --max-memory" in supervisor.stderr
+
+
+# contract: K1
+def test_a_blocked_worker_does_not_outlive_its_terminal(kill_kit: Any, engine: sa.Engine) -> None:
+    blocks = """
+@jobs.job(name="work", max_attempts=1, timeout=100)
+async def work() -> None:
+    from rowlock.worker.process.supervision import child
+    child.ORPHAN_S = 0
+    note("blocked")
+    time.sleep(40)
+"""
+    kit = kill_kit(blocks, runtime={"mode": "worker", "shutdown_ms": 1_000})
+    kit.module.work.enqueue()
+    supervisor = kit.start("--max-jobs=9")
+    [blocked] = kit.wait_for("blocked")
+    os.killpg(supervisor.pid, signal.SIGKILL)  # like a hang-up, but also under nohup
+    wait_until(lambda: is_gone(blocked.pid), 15, kit.story)

@@ -147,7 +147,8 @@ def test_a_changed_program_starts_again(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(WORK.replace('"start"', '"old"').replace("await ahold", "#"), job=JOB)
     kit.module.work.enqueue()
     supervisor = kit.start("--reload")
-    kit.wait_for("old")
+    [old] = kit.wait_for("old")
+    assert os.getpgid(old.pid) == supervisor.pid  # so a debugger has the terminal
     program = kit.folder / f"{kit.name}.py"
     text = program.read_text()
     program.write_text("this is no Python")

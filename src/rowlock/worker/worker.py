@@ -71,6 +71,8 @@ class Worker:
         self.on_stuck: Callable[[], None] = lambda: None
         self.max_memory_mb: int | None = None
         """The size at which a handler process is replaced. Set it before `start`."""
+        self.owns_loop = True
+        """False on the application's event loop, whose task factory stays untouched. Set it before `start`."""
         self._lifespan = Lifespan(app.open_state)
         self._resources: WorkerResources | None = None
         self.pipelines: list[DatabaseWorker] = []
@@ -194,7 +196,8 @@ class Worker:
             on_stuck=self._stuck,
             state=state,
         )
-        stray_tasks.install(loop)
+        if self.owns_loop:
+            stray_tasks.install(loop)
         log_fields.install()
         self.pipelines = [
             DatabaseWorker(
@@ -261,7 +264,8 @@ class Worker:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
         resources.threads.close(join_s)
         self._app.meter.end(resources.tally)
-        stray_tasks.uninstall(resources.loop)
+        if self.owns_loop:
+            stray_tasks.uninstall(resources.loop)
         await self._lifespan.stop()
 
     @staticmethod

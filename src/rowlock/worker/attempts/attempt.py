@@ -7,6 +7,7 @@ import logging
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import BrokenExecutor
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from subprocess import CalledProcessError
@@ -547,7 +548,9 @@ class Attempt:
 
 def _child_was_stopped(error: BaseException) -> bool:
     """Return whether a shutdown signal ended the handler's subprocess. systemd and Ctrl+C signal every process."""
-    return isinstance(error, CalledProcessError) and error.returncode in (-signal.SIGTERM, -signal.SIGINT)
+    if isinstance(error, CalledProcessError):  # shells and the JVM report a signal as 128 + its number
+        return any(error.returncode in (-number, 128 + number) for number in (signal.SIGTERM, signal.SIGINT))
+    return isinstance(error, BrokenExecutor)
 
 
 def _completed(value: Any, error: BaseException | None) -> End | None:

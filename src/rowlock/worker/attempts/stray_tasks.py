@@ -2,7 +2,7 @@
 
 asyncio lets SystemExit and KeyboardInterrupt of any task end the loop. For tasks that a handler starts, a task
 factory puts a wrapper around the coroutine that turns them into a failure of the attempt. It does nothing for
-tasks that no attempt started.
+tasks that no attempt started. A worker on the application's own loop doesn't install it.
 """
 
 from __future__ import annotations

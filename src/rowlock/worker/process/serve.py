@@ -69,7 +69,7 @@ async def run(
     try:
         with live.known(app):
             asked = startup.mode_of(app, mode)
-            live.supervisor = supervised(lambda: app.meter.totals()[0], live.retire)
+            live.supervisor = supervised(lambda: app.meter.totals()[0], live.retire, _grace_s(app))
             dead = () if live.supervisor is None else live.supervisor.dead
             if (asgi := startup.asgi_of(app, asked)) is not None:
                 live.http = http.Http(asgi, app.settings.http, live.stop, shared=live.supervisor is not None)
@@ -117,7 +117,9 @@ async def _serve(app: Program, live: _Live, worker: Worker | None) -> bool:
 
 
 @asynccontextmanager
-async def embedded(app: Program, *, queues: Collection[str] | None = None) -> AsyncGenerator[Worker]:
+async def embedded(
+    app: Program, *, queues: Collection[str] | None = None, owns_loop: bool = False
+) -> AsyncGenerator[Worker]:
     """Run a worker on the running event loop while the block lasts. It handles no signals.
 
     If a database is down, this fails at once. The end of the block waits for running attempts, for `shutdown_ms` and a
@@ -128,6 +130,7 @@ async def embedded(app: Program, *, queues: Collection[str] | None = None) -> As
     idle = app.settings.runtime.mode == "api" or any(other.http for other in _live.get(app, ()))
     with live.known(app):
         worker = await startup.prepare(app, queues=queues)
+        worker.owns_loop = owns_loop
         if idle:
             yield worker
             return
@@ -156,7 +159,7 @@ def in_thread(app: Program, *, queues: Collection[str] | None = None) -> Generat
     async def serve() -> None:
         loop, over = asyncio.get_running_loop(), asyncio.Event()
         try:
-            async with embedded(app, queues=queues):
+            async with embedded(app, queues=queues, owns_loop=True):
                 ending.append(lambda: loop.call_soon_threadsafe(over.set))
                 begun.set()
                 await over.wait()

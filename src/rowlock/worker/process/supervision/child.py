@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import signal
 import socket
@@ -10,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from select import select
-from time import monotonic
+from time import monotonic, sleep
 from typing import TYPE_CHECKING, NamedTuple
 
 from rowlock.model.validation import counted
@@ -21,9 +22,13 @@ from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, leave_now
 if TYPE_CHECKING:
     from rowlock.worker.process.endpoint.reporter import Reporter
 
+log = logging.getLogger("rowlock")
+
 VARIABLE = "ROWLOCK_SUPERVISED"
 LOOK_S = 1.0
 REPORT_S = 5.0
+ORPHAN_S = 30.0
+"""How long after `shutdown_ms` a process without its supervisor exits, even if its event loop is blocked."""
 REPLACE = "replace "
 IMPORTED = "imported"
 ALONE = "alone"
@@ -53,11 +58,13 @@ class Orders(NamedTuple):
 class Supervised:
     """This process's way to its supervisor. If that dies, this process shuts down as after a SIGTERM."""
 
-    def __init__(self, orders: Orders, jobs: Callable[[], int], retire: Callable[[], None]) -> None:
+    def __init__(self, orders: Orders, jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> None:
         """`jobs` returns how many jobs this process has started. `retire` is called on another thread."""
         self._orders = orders
         self._jobs = jobs
         self._retire = retire
+        self._shutdown_s = shutdown_s
+        self._started_too_large = False
         self.max_memory_mb = orders.max_memory_mb
         self._socket = socket.socket(fileno=orders.socket)
         self._socket.set_inheritable(False)
@@ -73,6 +80,9 @@ class Supervised:
 
     def tell_ready(self, what: str, *, is_alone: bool) -> None:
         """Say that this process may claim from now on, and whether no other one can while it runs."""
+        if self.max_memory_mb is not None and (used := memory_mb()) >= self.max_memory_mb:
+            self._started_too_large = True
+            log.warning("this process uses %.0f MB at its start; raise --max-memory %d", used, self.max_memory_mb)
         if is_alone:
             self._say(ALONE)
         self.say_report()
@@ -109,6 +119,9 @@ class Supervised:
         if not SIGNALS.received:
             os.kill(os.getpid(), signal.SIGTERM)
         SIGNALS.is_supervised = False
+        # Nobody else would end it: signals to the supervisor's terminal or process group don't reach this session.
+        sleep(self._shutdown_s + ORPHAN_S)
+        leave_now("the supervisor is gone, and the shutdown hangs; the jobs run again when their leases end")
 
     def _is_supervised(self) -> bool:
         """Wait a moment for a command, and return whether the supervisor is still there."""
@@ -130,12 +143,14 @@ class Supervised:
         max_jobs, max_mb = self._orders.max_jobs, self.max_memory_mb
         if max_jobs is not None and (jobs := self._jobs()) >= max_jobs:
             return f"it has started {counted(jobs, 'job')} (--max-jobs {max_jobs})"
+        if self._started_too_large and not self._jobs():  # its replacement would be just as large
+            return None
         if max_mb is not None and (used := memory_mb()) >= max_mb:
             return f"it uses {used:.0f} MB (--max-memory {max_mb})"
         return None
 
 
-def supervised(jobs: Callable[[], int], retire: Callable[[], None]) -> Supervised | None:
+def supervised(jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> Supervised | None:
     """Return the way to this process's supervisor, or None if it has none."""
     given = os.environ.pop(VARIABLE, None)  # programs that a handler starts have none
-    return None if given is None else Supervised(Orders(*json.loads(given)), jobs, retire)
+    return None if given is None else Supervised(Orders(*json.loads(given)), jobs, retire, shutdown_s)

@@ -61,7 +61,15 @@ NO_PROCESS = Report(False, False, {"status": "starting", "loops": {}}, {})
 class Process:
     """One worker process."""
 
-    def __init__(self, command: Sequence[str], dead: Sequence[str], max_jobs: int | None, max_mb: int | None) -> None:
+    def __init__(
+        self,
+        command: Sequence[str],
+        dead: Sequence[str],
+        max_jobs: int | None,
+        max_mb: int | None,
+        *,
+        keeps_terminal: bool,
+    ) -> None:
         self.began_at = monotonic()
         self.is_ready = False
         self.is_retired = False
@@ -80,10 +88,10 @@ class Process:
         id = secrets.token_hex(4)
         orders = Orders(theirs.fileno(), list(dead), max_jobs, max_mb)
         try:
-            # It leads a process group, so that its subprocesses can be found after its death.
+            # In a session of its own, its subprocesses can be found after its death.
             self._process = subprocess.Popen(  # noqa: S603 - the same command, by the same user
                 command, env=environ | {VARIABLE: json.dumps(orders), process_name.VARIABLE: id},
-                pass_fds=[theirs.fileno()], start_new_session=True,
+                pass_fds=[theirs.fileno()], start_new_session=not keeps_terminal,
             )  # fmt: skip
         except OSError:
             self._socket.close()
@@ -136,8 +144,9 @@ class Process:
         self.kill_at = min(self.kill_at, monotonic() + LAST_WORDS_S)
 
     def kill(self) -> None:
-        """Kill its process group, which has the subprocesses of its handlers, too."""
-        with suppress(OSError):  # the group is empty
+        """Kill it, and the process group that it leads, which has the subprocesses of its handlers."""
+        self._process.kill()
+        with suppress(OSError):  # there is no such group
             os.killpg(self.pid, signal.SIGKILL)
 
     def _command(self, command: bytes) -> None:
@@ -257,7 +266,7 @@ class Supervisor:
                 self._retire_replaced()
                 return
             try:
-                process = Process(self._command, self._dead, *self._limits)
+                process = Process(self._command, self._dead, *self._limits, keeps_terminal=self._changes is not None)
             except OSError as error:
                 self._back_off()
                 log.warning("a worker process can't start (%s); the next try is in %g s", error, self._pause_s)
@@ -331,7 +340,8 @@ class Supervisor:
         if self._endpoint is not None and not any(each.reads_backlog for each in self._processes):
             process.let_read_backlog()
         self._dead = [name for name in self._dead if name not in process.dead]
-        self._start_s = max(START_S, 3 * (monotonic() - process.began_at))
+        if self._changes is None:  # with --reload, an import may be waiting in a debugger
+            self._start_s = max(START_S, 3 * (monotonic() - process.began_at))
         self._retire_replaced()
         if not self._is_up:
             self._is_up = True
