@@ -119,4 +119,4 @@ def complaints(workers: Iterable[Worker], *, dead: int | None = None) -> list[st
     `dead` is the id of a job whose death is expected.
     """
     lines = [line for worker in workers for line in worker.stderr.splitlines()]
-    return [line for line in lines if not _EXPECTED.match(line) and f" {dead} is dead (" not in line]
+    return [line for line in lines if not _EXPECTED.match(line) and not re.search(rf"job {dead} .* is dead \(", line)]

@@ -16,6 +16,7 @@ from rowlock.model.settlement import State
 from rowlock.store.admin import pause
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.database import Database
+from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import Program
 from rowlock.worker.registry import slots_of, slots_of_subscription
@@ -89,13 +90,13 @@ class Queues:
             states: The states whose jobs are counted, by default all.
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return pick(self._program.databases, database).run(self._list, states)
+        return pick(self._program.databases, database).run(in_snapshot(self._list), states)
 
     async def alist(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[QueueInfo, ...]:
         """`list` from a coroutine."""
-        return await pick(self._program.databases, database).aread(self._list, states)
+        return await pick(self._program.databases, database).aread(in_snapshot(self._list), states)
 
     def _change(
         self, change: Callable[..., Operation[bool]], name: str, *, by: str | None = None, database: str | None = None

@@ -155,11 +155,11 @@ class StoredJobs:
         Args:
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return tuple(self._database(database).run(failures))
+        return tuple(self._database(database).run(in_snapshot(failures)))
 
     async def afailures(self, *, database: str | None = None) -> tuple[Failure, ...]:
         """`failures` from a coroutine."""
-        return tuple(await self._database(database).aread(failures))
+        return tuple(await self._database(database).aread(in_snapshot(failures)))
 
     def explain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
         """Explain why a job isn't running, or how it ended.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rowlock.databases import pick
 from rowlock.store import workers
+from rowlock.store.db import in_snapshot
 from rowlock.store.workers import WorkerInfo
 from rowlock.worker.application import Program
 
@@ -20,8 +21,8 @@ class Workers:
         Args:
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return tuple(pick(self._program.databases, database).run(workers.list_))
+        return tuple(pick(self._program.databases, database).run(in_snapshot(workers.list_)))
 
     async def alist(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
         """`list` from a coroutine."""
-        return tuple(await pick(self._program.databases, database).aread(workers.list_))
+        return tuple(await pick(self._program.databases, database).aread(in_snapshot(workers.list_)))
