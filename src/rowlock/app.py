@@ -72,7 +72,7 @@ class Parts:
 
     settings: Settings
     databases: Databases
-    _meter: Meter = field(default_factory=Meter)
+    meter: Meter = field(default_factory=Meter)
     """Counts enqueues and attempts."""
     worker: Callable[..., AbstractAsyncContextManager[object]] = serve.embedded
     worker_thread: Callable[..., AbstractContextManager[None]] = serve.in_thread
