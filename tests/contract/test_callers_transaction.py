@@ -2,6 +2,7 @@
 
 import inspect
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from operator import attrgetter
 from typing import Any
@@ -13,7 +14,8 @@ from fastapi.testclient import TestClient
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, registry
 
-from rowlock import App, BatchEnded, Context, Jobs, Lease, QueueTable, TransactionMisuse
+from rowlock import App, BatchEnded, Context, JobGroup, Lease, QueueTable
+from rowlock.errors import TransactionMisuse
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.testing import TestApp
@@ -28,7 +30,7 @@ OWN = sa.Table(
 class Shop:
     """An application in which each call has something to change."""
 
-    def __init__(self, app: App, jobs: Jobs, ping: Any, engine: sa.Engine) -> None:
+    def __init__(self, app: App, jobs: JobGroup, ping: Any, engine: sa.Engine) -> None:
         @jobs.job(**ONCE)
         def then(batch: BatchEnded) -> None: ...
 
@@ -44,7 +46,7 @@ class Shop:
         OWN.create(engine)
         for name in ("daily", "paused", "changed", "removed"):
             jobs.job(**ONCE, name=name, schedule="0 0 * * *", overlap="skip")(nothing)
-        app.limit("api", at_once=5)
+        app.limit("api", concurrency=5)
         app.databases["default"].run(declare, app.declared_limits.values())
         app.queues.pause("paused")
         app.schedules.pause("paused")
@@ -64,14 +66,14 @@ class Shop:
             "app.enqueue_many": given([ping.prepare(), app.declared_jobs["daily"].prepare()]),
             "job.enqueue_many": given([None] * 2),
             "subscription.insert": given("7"),
-            "app.limits.set": given("api", at_once=1),
+            "app.limits.set": given("api", concurrency=1),
             "app.limits.reset": given("api"),
             "app.queues.pause": given("default"),
             "app.queues.resume": given("paused"),
-            "app.records.cancel": given(pending),
-            "app.records.replay": given(dead),
-            "app.records.purge": given(dead),
-            "app.records.release": given(blocked),
+            "app.jobs.cancel": given(pending),
+            "app.jobs.replay": given(dead),
+            "app.jobs.purge": given(dead),
+            "app.jobs.release": given(blocked),
             "app.schedules.accept": given("changed"),
             "app.schedules.forget": given("gone"),
             "app.schedules.run": given("daily"),
@@ -98,14 +100,14 @@ def async_twin(name: str) -> str:
 
 
 @pytest.fixture
-def shop(app: App, jobs: Jobs, ping: Any, engine: sa.Engine) -> Shop:
+def shop(app: App, jobs: JobGroup, ping: Any, engine: sa.Engine) -> Shop:
     return Shop(app, jobs, ping, engine)
 
 
 @pytest.mark.databases("sqlite", reason="E2: only signatures are read")
 def test_every_call_that_takes_a_connection_is_covered_here(shop: Shop) -> None:
     # contract: E2
-    owners = ["app", "job", "subscription", *(f"app.{name}" for name in vars(shop.app) if name[0] != "_")]
+    owners = ["app", "job", "subscription", *(f"app.{name}" for name in dir(shop.app) if name[0] != "_")]
     found = {
         f"{owner}.{name}"
         for owner in owners
@@ -159,7 +161,7 @@ def test_a_batch_block_is_a_savepoint(shop: Shop, connect: Any) -> None:
     assert shop.committed() == before | {"own": {(1, None, None, None)}}
 
 
-def test_a_failed_batch_block_keeps_what_its_handler_added_before(shop: Shop, jobs: Jobs) -> None:
+def test_a_failed_batch_block_keeps_what_its_handler_added_before(shop: Shop, jobs: JobGroup) -> None:
     # contract: P3 E7
     class Own: ...
 
@@ -244,4 +246,63 @@ def test_a_binding_reaches_a_fastapi_endpoint_or_is_refused(app: App, ping: Any,
         with pytest.raises(TransactionMisuse, match="`async def` dependency"):
             post(order, dependency)
     assert post(order, coroutine) == post(binds_itself, unbound) == 422
-    assert not app.records.list().items
+    assert not app.jobs.list().items
+
+
+@pytest.mark.databases("sqlite", reason="E2: it is about context variables")
+def test_the_end_of_one_binding_leaves_a_later_one_alone(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: E2
+    with Session(engine) as first, Session(engine) as second, ExitStack() as earlier:
+        earlier.enter_context(app.bind(first))
+        with app.bind(second):
+            earlier.close()  # as when the garbage collector closes a generator
+            ping.enqueue()
+    assert not app.jobs.list().items
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T9: SQLite has no isolation levels")
+def test_an_extra_run_sees_one_that_is_newer_than_the_callers_snapshot(shop: Shop) -> None:
+    # contract: T9
+    with shop.engine.connect().execution_options(isolation_level="REPEATABLE READ") as conn:
+        conn.execute(OWN.select())
+        shop.app.schedules.run("daily")
+        with pytest.raises(Exception, match=r'overlap="skip"|serializ|changed since last read'):
+            shop.app.schedules.run("daily", connection=conn)
+
+
+@pytest.mark.databases("postgresql", reason="F4: elsewhere, an UPDATE sees rows that are newer than the snapshot")
+def test_a_rate_limit_is_not_changed_from_a_snapshot(shop: Shop) -> None:
+    # contract: F4
+    shop.app.limit("mail", rate=1, every="1h")
+    shop.app.databases["default"].run(declare, shop.app.declared_limits.values())
+    with shop.engine.connect().execution_options(isolation_level="REPEATABLE READ") as conn:
+        with pytest.raises(TransactionMisuse, match="READ COMMITTED"):
+            shop.app.limits.set("mail", rate=100, connection=conn)
+        shop.app.limits.set("api", concurrency=9, connection=conn)
+
+
+@pytest.mark.databases("sqlite", reason="E2: it is about context variables")
+def test_a_generator_in_a_thread_pool_can_call_helpers_that_end_their_blocks(shop: Shop) -> None:
+    # contract: E2
+    @contextmanager
+    def unit_of_work():
+        with ExitStack() as stack:
+            stack.enter_context(shop.app.bind(session))
+            yield
+
+    def ends_its_blocks() -> None:
+        with unit_of_work(), shop.app.batch(then=shop.then):
+            shop.job.enqueue()
+
+    def leaves_it_open() -> None:
+        shop.app.bind(session).__enter__()
+
+    def dependency(helper: Any):
+        yield helper()
+
+    before = shop.committed()
+    with Session(shop.engine) as session, ThreadPoolExecutor(1) as pool:
+        pool.submit(next, dependency(ends_its_blocks)).result()
+        with pytest.raises(TransactionMisuse):
+            pool.submit(next, dependency(leaves_it_open)).result()
+    assert shop.committed() == before

@@ -81,7 +81,7 @@ def test_the_file_is_what_the_command_shows_and_what_an_object_would_be(
     ],
     ids=["unknown key", "null", "out of bounds", "missing secret", "no JSON"],
 )
-@pytest.mark.parametrize("command", [["check"], ["migrate"], ["records", "list"], ["run", "--no-wait"]], ids=" ".join)
+@pytest.mark.parametrize("command", [["check"], ["migrate"], ["jobs", "list"], ["run", "--no-wait"]], ids=" ".join)
 def test_a_file_that_is_wrong_stops_every_command_with_its_path(
     folder: Path, write: Callable[[Any], None], cli: Cli, command: list[str], change: Any, says: str
 ) -> None:
@@ -120,7 +120,8 @@ def test_no_part_of_the_library_reads_the_environment_but_for_references_and_the
         if re.search(r"os\.environ|getenv|environ\[", file.read_text()) and "demo" not in file.parts
     }
     supervised = {"worker/process_name.py", "worker/process/supervision/child.py"}  # what a supervisor tells a process
-    assert readers <= supervised | {
+    libpq = {"store/dialects/postgresql/connecting.py"}  # picks a driver that obeys PGSSLMODE and the like
+    assert readers <= supervised | libpq | {
         "model/settings/url.py", "model/settings/reader.py", "cli/lookup.py", "testing/servers.py", "testing/plugin.py",
     }, readers  # fmt: skip
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rowlock.admin.filters import checked_after, checked_by, checked_limit
 from rowlock.databases import pick
-from rowlock.errors import FilterError
+from rowlock.errors import ArgumentError
 from rowlock.model.validation import shown
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
@@ -15,7 +15,7 @@ from rowlock.worker.application import Program
 class Audit:
     """What operators did in the last 90 days: when, what, how many, and by whom if that was given.
 
-    `database` is as in `app.records`. If there is a database named `telemetry`, it has the entries of all databases.
+    `database` is as in `app.jobs`. If there is a database named `telemetry`, it has the entries of all databases.
     """
 
     def __init__(self, program: Program) -> None:
@@ -30,10 +30,20 @@ class Audit:
         after: int | None = None,
         database: str | None = None,
     ) -> AuditPage:
-        """Return a page of entries, newest first. `action` and `by` are filters.
+        """Return a page of entries, newest first.
 
-        `limit` is 1..1,000. The page has `.items`, and `.next`, which is the `after` of the next page, or None on the
-        last one. Raises FilterError.
+        Args:
+            action: Only entries of this action.
+            by: Only entries of this person or program.
+            limit: The size of the page, 1..1,000.
+            after: The `next` of the previous page.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Returns:
+            A page with `items`, and `next`, which is None on the last page.
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
         db, action, by = self._home(database), _checked_action(action), checked_by(by)
         return db.run(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))
@@ -58,5 +68,5 @@ class Audit:
 
 def _checked_action(action: Action | str | None) -> str | None:
     if action is not None and action not in tuple(Action):
-        raise FilterError(f"action is {shown(action)}; the actions are {', '.join(Action)}")
+        raise ArgumentError(f"action is {shown(action)}; the actions are {', '.join(Action)}")
     return None if action is None else Action(action).value

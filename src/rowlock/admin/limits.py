@@ -8,8 +8,8 @@ from typing import Unpack
 from rowlock.admin.filters import ActionOptions, checked_by, checked_number
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
-from rowlock.errors import FilterError
-from rowlock.model.limits import AT_ONCE_MAX, RATE_MAX
+from rowlock.errors import ArgumentError
+from rowlock.model.limits import CONCURRENCY_MAX, RATE_MAX
 from rowlock.store.admin import limits
 from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.database import Database
@@ -17,21 +17,21 @@ from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import Program
 
-_DECLARED = {"set_at_once": None, "set_rate": None}
+_DECLARED = {"set_concurrency": None, "set_rate": None}
 
 
 class Limits:
-    """The limits of an application, for operators.
-
-    `ActionOptions` has the options of `set` and `reset`. With `connection`, which can be everything that an enqueue
-    takes, the change is part of that transaction.
-    """
+    """The limits of an application, for operators."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
 
     def list(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
-        """Return the limits of a database, with the numbers that count now. Workers write them there at their start."""
+        """Return the limits of a database, with the numbers that count now. Workers write them there at their start.
+
+        Args:
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+        """
         return pick(self._program.databases, database).run(in_snapshot(limits.list_))
 
     async def alist(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
@@ -39,25 +39,44 @@ class Limits:
         return await pick(self._program.databases, database).aread(in_snapshot(limits.list_))
 
     def set(
-        self, name: str, *, at_once: int | None = None, rate: int | None = None, connection: Sync | None = None,
+        self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Sync | None = None,
         **options: Unpack[ActionOptions],
     ) -> None:  # fmt: skip
-        """Change how many records of a limit can be in work at once, or start in its window. 0 lets none start.
+        """Change how many jobs of a limit can be in work at once, or start in its window. 0 lets none start.
 
-        This counts for all workers from their next claim on, and outlives deploys, until `reset`. Raises NotFound,
-        FilterError.
+        This counts for all workers from their next claim on, and outlives deploys, until `reset`.
+
+        Args:
+            name: The limit's name.
+            concurrency: The most jobs that run at the same time, 0..10,000.
+            rate: The most jobs that start in the declared window, 0..1,000,000.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Raises:
+            NotFound: No worker has declared this limit.
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        run(*self._set(name, at_once, rate, **options), connection, who="limits.set")
+        run(*self._set(name, concurrency, rate, **options), connection, who="limits.set")
 
     async def aset(
-        self, name: str, *, at_once: int | None = None, rate: int | None = None, connection: Async | None = None,
+        self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Async | None = None,
         **options: Unpack[ActionOptions],
     ) -> None:  # fmt: skip
         """`set` from a coroutine."""
-        await arun(*self._set(name, at_once, rate, **options), connection, who="limits.aset")
+        await arun(*self._set(name, concurrency, rate, **options), connection, who="limits.aset")
 
     def reset(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
-        """Let the declared numbers of a limit count again. Raises NotFound."""
+        """Let the declared numbers of a limit count again.
+
+        Args:
+            name: The limit's name.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Raises:
+            NotFound: No worker has declared this limit.
+        """
         run(*self._change(name, _DECLARED, **options), connection, who="limits.reset")
 
     async def areset(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> None:
@@ -65,16 +84,16 @@ class Limits:
         await arun(*self._change(name, _DECLARED, **options), connection, who="limits.areset")
 
     def _set(
-        self, name: str, at_once: int | None, rate: int | None, **options: Unpack[ActionOptions]
+        self, name: str, concurrency: int | None, rate: int | None, **options: Unpack[ActionOptions]
     ) -> tuple[Database, Operation[None]]:
-        given = {"at_once": (at_once, AT_ONCE_MAX), "rate": (rate, RATE_MAX)}
+        given = {"concurrency": (concurrency, CONCURRENCY_MAX), "rate": (rate, RATE_MAX)}
         numbers = {
             f"set_{what}": checked_number(number, what=what, high=high)
             for what, (number, high) in given.items()
             if number is not None
         }
         if not numbers:
-            raise FilterError(f"limit {name!r}: nothing to set; give at_once, rate or both")
+            raise ArgumentError(f"limit {name!r}: nothing to set; give concurrency, rate or both")
         return self._change(name, numbers, **options)
 
     def _change(

@@ -16,6 +16,7 @@ from rowlock.model.settlement import State
 from rowlock.store.admin import pause
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.database import Database
+from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import Program
 from rowlock.worker.registry import slots_of, slots_of_subscription
@@ -31,25 +32,30 @@ class QueueInfo:
     workers: int | None
     """How many attempts one process of this program runs at once. None if this program doesn't serve the queue."""
     counts: tuple[Count, ...]
-    """Its number of records in each state, as in `records.counts()`."""
+    """Its number of jobs in each state, as in `jobs.counts()`."""
     table: str | None = None
     """For a subscription, the name of its queue table. Rows of queue tables aren't counted. None for jobs."""
 
 
 class Queues:
-    """The queues of an application, for operators.
-
-    `ActionOptions` has the options of `pause` and `resume`. With `connection`, which can be everything that an enqueue
-    takes, the change is part of that transaction.
-    """
+    """The queues of an application, for operators."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
 
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """Stop all workers from claiming records of a queue, until it is resumed. Attempts in work go on to their end.
+        """Stop all workers from claiming jobs of a queue, until it is resumed. Attempts in work go on to their end.
 
-        The queue can belong to another program. Returns False if it was paused already. Raises FilterError.
+        Args:
+            name: The queue's name. It can belong to another program.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Returns:
+            False if it was paused already.
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
         """
         return run(*self._change(pause.pause, name, **options), connection, who="queues.pause")
 
@@ -58,7 +64,19 @@ class Queues:
         return await arun(*self._change(pause.pause, name, **options), connection, who="queues.apause")
 
     def resume(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """End a pause. Workers notice it within a poll. Returns False if the queue wasn't paused."""
+        """End a pause. Workers notice it within a poll.
+
+        Args:
+            name: The queue's name. It can belong to another program.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Returns:
+            False if the queue wasn't paused.
+
+        Raises:
+            ArgumentError: An argument has a wrong type or is out of bounds.
+        """
         return run(*self._change(pause.resume, name, **options), connection, who="queues.resume")
 
     async def aresume(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
@@ -66,17 +84,19 @@ class Queues:
         return await arun(*self._change(pause.resume, name, **options), connection, who="queues.aresume")
 
     def list(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[QueueInfo, ...]:
-        """Return the queues that this program serves, that have records or are paused, and its subscriptions.
+        """Return the queues that this program serves, that have jobs or are paused, and its subscriptions.
 
-        Only records in one of these states count.
+        Args:
+            states: The states whose jobs are counted, by default all.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return pick(self._program.databases, database).run(self._list, states)
+        return pick(self._program.databases, database).run(in_snapshot(self._list), states)
 
     async def alist(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[QueueInfo, ...]:
         """`list` from a coroutine."""
-        return await pick(self._program.databases, database).aread(self._list, states)
+        return await pick(self._program.databases, database).aread(in_snapshot(self._list), states)
 
     def _change(
         self, change: Callable[..., Operation[bool]], name: str, *, by: str | None = None, database: str | None = None
@@ -86,7 +106,7 @@ class Queues:
 
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
         program = self._program
-        jobs = {job.queue for job in program.jobs.values() if job.database == db.name and job.has_handler}
+        jobs = {job.queue for job in program.declared_jobs.values() if job.database == db.name and job.has_handler}
         consumed = {each.name for each in program.subscriptions}
         served = jobs | set(program.declared_queues) | (set(program.settings.job.queues) - consumed)
         paused = pause.paused(conn, db)

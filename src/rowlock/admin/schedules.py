@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 class ScheduleState(StrEnum):
-    """Whether a schedule agrees with its cursor, the row that says up to which minute its records were made."""
+    """Whether a schedule agrees with its cursor, the row that says up to which minute its jobs were made."""
 
     OK = "ok"
     NEW = "new"
@@ -36,7 +36,7 @@ class ScheduleState(StrEnum):
     CHANGED = "changed"
     """Its cron text has changed. No worker starts before the new one is accepted."""
     PAUSED = "paused"
-    """It makes no records until somebody resumes it."""
+    """It makes no jobs until somebody resumes it."""
     GONE = "gone"
     """Only its cursor is left. The schedule was removed, or belongs to another program."""
 
@@ -52,23 +52,19 @@ class ScheduleInfo:
     cron: str | None
     """Its cron text, or None if it is gone."""
     last: datetime | None
-    """The minute of its last record, or None."""
+    """The minute of its last job, or None."""
     next: datetime | None
-    """The minute of its next record, or None if it is gone, changed or paused."""
+    """The minute of its next job, or None if it is gone, changed or paused."""
     lag: timedelta
-    """How late its next record is. Zero, or a few milliseconds, while a worker runs."""
+    """How late its next job is. Zero, or a few milliseconds, while a worker runs."""
     last_minute: datetime | None
-    """Every minute up to this one is done: its record was made, or it was skipped."""
-    zone: str = "UTC"
+    """Every minute up to this one is done: its job was made, or it was skipped."""
+    timezone: str = "UTC"
     """The time zone of its cron text."""
 
 
 class Schedules:
-    """The schedules of an application, for operators.
-
-    `by` names the person or program that does it, for the audit. With `connection`, which can be everything that an
-    enqueue takes, the change is part of that transaction.
-    """
+    """The schedules of an application, for operators."""
 
     def __init__(self, program: Program) -> None:
         self._program = program
@@ -86,8 +82,16 @@ class Schedules:
     def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """Accept the changed cron text of a schedule. It applies from this minute on, and earlier minutes are skipped.
 
-        `name` is the job's. Returns False if nothing had changed. Raises NotFound if the application has no such
-        schedule, or if no worker has seen it yet.
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            False if nothing had changed.
+
+        Raises:
+            NotFound: The application has no such schedule, or no worker has seen it yet.
         """
         return run(*self._change(schedules.accept, name, by), connection, who="schedules.accept")
 
@@ -98,7 +102,14 @@ class Schedules:
     def forget(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
         """Delete the cursor of a schedule that the application no longer has. If it comes back, it begins anew.
 
-        Raises NotFound if no cursor has this name, and InvalidState if the application has the schedule.
+        Args:
+            name: The name that the scheduled job had.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
+
+        Raises:
+            NotFound: No cursor has this name.
+            InvalidState: The application still has the schedule.
         """
         run(*self._forget(name, **options), connection, who="schedules.forget")
 
@@ -107,10 +118,21 @@ class Schedules:
         await arun(*self._forget(name, **options), connection, who="schedules.aforget")
 
     def run(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> int:
-        """Make one extra record of a scheduled job now, and return its id. The schedule goes on as before.
+        """Enqueue one extra run of a scheduled job now. The schedule goes on as before.
 
-        Raises NotFound if the application has no such schedule. With `overlap="skip"`, this run counts like a scheduled
-        one, and the call raises InvalidState while the last run is pending or running.
+        With `overlap="skip"`, this run counts like a scheduled one.
+
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            The id of the new job.
+
+        Raises:
+            NotFound: The application has no such schedule.
+            InvalidState: The schedule has `overlap="skip"`, and its last run is pending or running.
         """
         return run(*self._change(self._run_now, name, by), connection, who="schedules.run")
 
@@ -119,9 +141,18 @@ class Schedules:
         return await arun(*self._change(self._run_now, name, by), connection, who="schedules.arun")
 
     def pause(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
-        """Stop a schedule for all workers, until it is resumed. Records that are there already still run.
+        """Stop a schedule for all workers, until it is resumed. Jobs that are there already still run.
 
-        Returns False if it was paused already. Raises NotFound if the application has no such schedule.
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            False if it was paused already.
+
+        Raises:
+            NotFound: The application has no such schedule.
         """
         return run(*self._change(schedules.pause, name, by), connection, who="schedules.pause")
 
@@ -132,7 +163,16 @@ class Schedules:
     def resume(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """End the pause of a schedule. It goes on from this minute, and the minutes of the pause are skipped.
 
-        Returns False if it wasn't paused. Raises NotFound if the application has no such schedule.
+        Args:
+            name: The name of the scheduled job.
+            by: The person or program that does it, for the audit log, at most 255 bytes.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+
+        Returns:
+            False if it wasn't paused.
+
+        Raises:
+            NotFound: The application has no such schedule.
         """
         return run(*self._change(schedules.resume, name, by), connection, who="schedules.resume")
 
@@ -143,19 +183,19 @@ class Schedules:
     # --- inside -------------------------------------------------------------------------------------------
 
     def _run_now(self, db: Database, job: Job[Any, Any], by: str | None) -> Operation[int]:
-        events = Events(self._program.hooks)
+        events = Events(self._program._hooks)
         request = events.enqueuing(job.prepare())
         made = yield from schedules.run_now(db, job, request, by)
-        events.enqueued(self._program.meter, job.name, db.name, [request], [made])
+        events.enqueued(self._program._meter, job.name, db.name, [request], [made])
         db.wakeups.enqueued([request], [made])
         return made.id
 
     def _change(
         self, change: Callable[[Database, Job[Any, Any], str | None], Operation[T]], name: str, by: str | None
     ) -> tuple[Database, Operation[T]]:
-        job = self._program.jobs.get(job_name(name, what="schedule"))
+        job = self._program.declared_jobs.get(job_name(name, what="schedule"))
         if job is None or job.schedule is None:
-            scheduled = [job.name for job in self._program.jobs.values() if job.schedule is not None]
+            scheduled = [job.name for job in self._program.declared_jobs.values() if job.schedule is not None]
             hint = did_you_mean(name, scheduled) or "; `rowlock schedules list` shows what there is"
             raise NotFound(f"the application has no schedule {shown(name)}{hint}")
         db = self._program.databases[job.database]
@@ -164,7 +204,7 @@ class Schedules:
     def _forget(
         self, name: str, *, by: str | None = None, database: str | None = None
     ) -> tuple[Database, Operation[None]]:
-        job = self._program.jobs.get(job_name(name, what="schedule"))
+        job = self._program.declared_jobs.get(job_name(name, what="schedule"))
         if job is not None and job.schedule is not None:
             raise InvalidState(
                 f"schedule {shown(name)} isn't gone: {job!r} has it, and a worker would create its cursor again; "
@@ -187,7 +227,7 @@ def _info(db: Database, job: Job[Any, Any], look: Look) -> ScheduleInfo:
     if not there:
         following = next(cron.between(look.now, None), None)
         return ScheduleInfo(
-            job.name, db.name, ScheduleState.NEW, cron.text, None, following, timedelta(0), None, cron.zone
+            job.name, db.name, ScheduleState.NEW, cron.text, None, following, timedelta(0), None, cron.timezone
         )
     last = schedules.last_of(there)
     if schedules.is_changed(job, there):
@@ -198,7 +238,7 @@ def _info(db: Database, job: Job[Any, Any], look: Look) -> ScheduleInfo:
         state, following = ScheduleState.OK, due_at(schedule, last.last_minute)
     lag = timedelta(0) if following is None else max(look.now - following, timedelta(0))
     return ScheduleInfo(
-        job.name, db.name, state, cron.text, last.last_run_at, following, lag, last.last_minute, cron.zone
+        job.name, db.name, state, cron.text, last.last_run_at, following, lag, last.last_minute, cron.timezone
     )
 
 

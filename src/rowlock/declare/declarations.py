@@ -12,11 +12,11 @@ from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.model.durations import Duration, show
-from rowlock.model.group import Jobs
+from rowlock.model.durations import show
+from rowlock.model.group import JobGroup
 from rowlock.model.job import Job
 from rowlock.model.job_options import AttemptLimits
-from rowlock.model.limits import Limit, read_limit
+from rowlock.model.limits import Limit
 from rowlock.model.queue_table.subscription import Subscription, refuse_twice
 from rowlock.model.retention.lifecycle import dedupe_floor
 from rowlock.model.settings.settings import JobSettings
@@ -43,7 +43,7 @@ class Declarations:
         self.queues: dict[str, int | None] = {}
         """The slots of each declared queue. None: the settings give the number."""
 
-    def adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+    def add_jobs(self, jobs: Sequence[Job[Any, Any]]) -> None:
         """Add jobs, all or none. Their group calls this.
 
         Raises DeclarationError for a name or alias that another job has, and for a `dedupe_for` that is longer than
@@ -52,7 +52,7 @@ class Declarations:
         with self._lock:
             taken = dict(self.jobs)
             for job in jobs:
-                job.inherit(self._defaults)
+                job._inherit(self._defaults)
                 _ = job.max_attempts  # raises if nobody has stated it
                 self._check_caps(job.where, job.timeout, job.lease, job.overrun)
                 for name in job.names:
@@ -67,7 +67,7 @@ class Declarations:
                     self._lifecycles.add_floor("rowlock_job", dedupe_floor(job.name, job.dedupe_for))
             self.jobs = MappingProxyType(taken)
 
-    def adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
+    def add_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         """Add subscriptions, all or none. Raises DeclarationError if one has the same table and group as another."""
         with self._lock:
             taken = self.subscriptions
@@ -94,11 +94,7 @@ class Declarations:
                 )
 
     def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
-        """Declare a queue of jobs, and how many `workers` (slots) one process has for it, 1..256.
-
-        Without `workers`, the settings give the number. `claim` is refused: jobs are always held by leases. Raises
-        DeclarationError, or DeclarationTypeError for a value of a wrong type.
-        """
+        """Validate and add a queue. See `App.queue`."""
         name = check_text(name, what="app.queue: name", high=QUEUE_BYTES, refuse=DECLARING)
         if claim is not None:
             raise DeclarationError(
@@ -110,26 +106,17 @@ class Declarations:
             workers = check_int(workers, what=what, low=1, high=256, refuse=DECLARING)
         self.queues[name] = workers
 
-    def limit(
-        self, name: str, *, at_once: int | None = None, rate: int | None = None,
-        every: Duration | None = None, per: str | None = None,
-    ) -> None:  # fmt: skip
-        """Declare a limit for the records of all jobs with `limit=name`, over all workers of a database.
-
-        At most `at_once` (1..10,000) of them are in work at the same time. At most `rate` (1..1,000,000) start in any
-        window of the length `every`, a timedelta, seconds or a text such as "1m". With `per="{customer}"`, each
-        customer is counted separately. Raises DeclarationError.
-        """
-        new = read_limit(name, at_once, rate, every, per)
-        if name in self.limits:
-            raise DeclarationError(f"limit {shown(name)} is declared already; give it another name")
-        self.limits[name] = new
+    def add_limit(self, limit: Limit) -> None:
+        """Add a limit. Raises DeclarationError if its name is taken."""
+        if limit.name in self.limits:
+            raise DeclarationError(f"limit {shown(limit.name)} is declared already; give it another name")
+        self.limits[limit.name] = limit
 
 
 # --- finding groups --------------------------------------------------------------------------------------------
 
 
-def groups_of(include: Iterable[Jobs | str]) -> list[Jobs]:
+def groups_of(include: Iterable[JobGroup | str]) -> list[JobGroup]:
     """Return the groups that `include` names: groups themselves, or modules that have groups in their namespace.
 
     All modules of a package are searched, also those of packages inside it. Raises DeclarationError, and whatever the
@@ -139,16 +126,16 @@ def groups_of(include: Iterable[Jobs | str]) -> list[Jobs]:
         raise DeclarationTypeError(
             f'include is {shown(include)}; give a list of modules and groups, for example ["newsroom.job"]'
         )
-    found: dict[int, Jobs] = {}
+    found: dict[int, JobGroup] = {}
     for each in include:
-        groups = [each] if isinstance(each, Jobs) else _groups_of_module(each)
+        groups = [each] if isinstance(each, JobGroup) else _groups_of_module(each)
         found.update((id(group), group) for group in groups)
     return list(found.values())
 
 
-def _groups_of_module(name: object) -> list[Jobs]:
+def _groups_of_module(name: object) -> list[JobGroup]:
     if not isinstance(name, str):
-        raise DeclarationTypeError(f"include contains {shown(name)}; give a Jobs group or a module's name")
+        raise DeclarationTypeError(f"include contains {shown(name)}; give a JobGroup or a module's name")
     try:
         module = importlib.import_module(name)
     except ModuleNotFoundError as exc:
@@ -163,15 +150,17 @@ def _groups_of_module(name: object) -> list[Jobs]:
     if not groups:
         ignored = ignored_beside(module)
         raise DeclarationError(
-            f"include names the module {name!r}, which has no Jobs group in its namespace; "
-            f"declare one there with jobs = Jobs(), or name the module that has it"
+            f"include names the module {name!r}, which has no JobGroup in its namespace; "
+            f"declare one there with jobs = JobGroup(), or name the module that has it"
             f"{f'. Python ignores {ignored}, because it has the same name' if ignored else ''}"
         )
     return groups
 
 
-def _groups_in(module: ModuleType) -> list[Jobs]:
-    return [value for each in _with_modules_below(module) for value in vars(each).values() if isinstance(value, Jobs)]
+def _groups_in(module: ModuleType) -> list[JobGroup]:
+    return [
+        value for each in _with_modules_below(module) for value in vars(each).values() if isinstance(value, JobGroup)
+    ]
 
 
 def _with_modules_below(module: ModuleType) -> Iterator[ModuleType]:

@@ -16,16 +16,21 @@ from rowlock.store.retention.lifecycles import Lifecycles
 class Retaining:
     """The methods of an application that declare retention."""
 
-    def __init__(self, lifecycles: Lifecycles) -> None:
-        self._lifecycles = lifecycles
+    _lifecycles: Lifecycles
 
     def lifecycle(self, table: Any, lifecycle: Lifecycle, *, database: str = "default") -> None:
         """Declare how long the rows of a table are kept.
 
-        `table` is a SQLAlchemy Table or a mapped class, with a primary key. `database` is the name of its database.
-        Rows are deleted with a plain DELETE, so the ORM's cascades don't run, only the database's. Raises
-        DeclarationError if the table is declared already, lacks a column, or would keep its rows for less time than a
-        `retention_floor` asks for.
+        Rows are deleted with a plain DELETE, so the ORM's cascades don't run, only the database's.
+
+        Args:
+            table: A SQLAlchemy Table or a mapped class, with a primary key.
+            lifecycle: The class of its rows, and when they are deleted.
+            database: The name of the table's database.
+
+        Raises:
+            DeclarationError: The table is declared already, lacks a column, or would keep its rows for less time than a
+                `retention_floor` asks for.
         """
         self._lifecycles.declare(table, lifecycle, database)
 
@@ -44,7 +49,16 @@ class Retaining:
         Rowlock's and may first clean up outside of the database. It can be called twice for the same row.
 
         With several guards, each gets the rows that the one before has returned. If a guard raises, or returns anything
-        else, the whole batch stays. Raises DeclarationError.
+        else, the whole batch stays.
+
+        Args:
+            table: A table that was given to `lifecycle`.
+
+        Returns:
+            A decorator that registers the function and returns it.
+
+        Raises:
+            DeclarationError: The table or the function is invalid.
         """
 
         def declare(guard: G) -> G:

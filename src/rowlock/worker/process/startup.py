@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -15,6 +14,7 @@ from rowlock.model.validation import counted
 from rowlock.store import schedules
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
+from rowlock.store.green_threads import patched_by
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.own_thread import on_a_thread
@@ -87,16 +87,11 @@ async def _look_at(app: Program, db: Database, worker: Worker, dead: Collection[
 
 def refuse_green_threads() -> None:
     """Raise `StartRefused` in a monkey-patched process. Call it before starting a thread, which would block all."""
-    for module, is_patched, threads in (
-        ("gevent.monkey", "is_module_patched", "threading"),
-        ("eventlet.patcher", "is_monkey_patched", "thread"),
-    ):
-        if module in sys.modules and getattr(sys.modules[module], is_patched)(threads):
-            raise StartRefused(
-                f"{module.partition('.')[0]} has monkey-patched this process, and a worker needs real threads to renew "
-                f"its leases. Enqueueing works here. Run the worker with `rowlock run`, and patch only in the web "
-                f"server's entry point"
-            )
+    if library := patched_by():
+        raise StartRefused(
+            f"{library} has monkey-patched this process, and a worker needs real threads to renew its leases. "
+            f"Enqueueing works here. Run the worker with `rowlock run`, and patch only in the web server's entry point"
+        )
 
 
 def _prepared(conn: Connection, db: Database, rows: Rows) -> None:
@@ -112,7 +107,7 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
     if short := [each.name for each in (*worker.jobs[db.name].jobs, *subscriptions) if outlives_lease(each, db)]:
         log.warning(
             "database %r is one SQLite file, and its writers take turns; the leases of %s are shorter than their "
-            "timeouts, so a write transaction that is open for longer than such a lease makes the record run again",
+            "timeouts, so a write transaction that is open for longer than such a lease makes the job run again",
             db.name, ", ".join(map(repr, short)),
         )  # fmt: skip
     if paused_queues:  # perhaps last month, and the worker would look broken
@@ -139,7 +134,7 @@ def planned(app: Program, *, queues: Collection[str] | None = None) -> Worker:
 def _refuse_handler_processes(worker: Worker) -> None:
     for database, queues in worker.served.items():
         for job in worker.jobs[database].jobs:
-            if job.in_process and job.queue in queues:
+            if job.executor == "process" and job.queue in queues:
                 raise StartRefused(
                     f'job {job.name!r} has executor="process", which needs POSIX processes, and Windows doesn\'t have '
                     f'them; use executor="thread" here, serve only other queues with --queue, or use WSL'
@@ -167,7 +162,7 @@ def mode_of(app: Program, mode: str | None) -> str:
         )
     jobs = has_work(app)
     http = app.settings.http.app is not None
-    sweeps = bool(app.lifecycles)
+    sweeps = bool(app._lifecycles)
     if jobs and mode is None and of_file is None and origin != "settings":
         raise StartRefused(
             f"{origin}: runtime.mode is missing; an application with jobs says there what this deployment runs: api, "
@@ -194,7 +189,7 @@ def asgi_of(app: Program, mode: str) -> Any:
 
 def has_work(app: Program) -> bool:
     """Return whether a worker has anything to do: a job with a handler, or a subscription."""
-    return any(job.has_handler for job in app.jobs.values()) or bool(app.subscriptions)
+    return any(job.has_handler for job in app.declared_jobs.values()) or bool(app.subscriptions)
 
 
 def changed_schedules(app: Program, db: Database, look: schedules.Look) -> list[str]:
