@@ -392,7 +392,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
         self.schedule: Schedule | None = policy.schedule
         self._parameters = versions.present
-        self._dedupe_ms: int = whole_ms(policy.dedupe_for)
+        self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock
         self.limit: str | None = policy.limit
         """The name of the job's limit."""

@@ -68,7 +68,7 @@ class Insertion:
             for number, each in enumerate(requests)
         ]  # fmt: skip
         self._begin()
-        self.windowed = bool(job._dedupe_ms and self._keyed)
+        self.windowed = bool(job.dedupe_ms and self._keyed)
         """Whether succeeded records count as duplicates, too, for as long as `dedupe_for` says."""
 
     def _begin(self) -> None:
@@ -172,7 +172,7 @@ class Insertion:
         """Return the succeeded records that still count as duplicates."""
         if not self.windowed or not keys:
             return ()
-        return self._db.dialect.find_recent(conn, self._db, self._job.names, keys, self._job._dedupe_ms)
+        return self._db.dialect.find_recent(conn, self._db, self._job.names, keys, self._job.dedupe_ms)
 
     # --- writing ------------------------------------------------------------------------------------------
 

@@ -126,7 +126,7 @@ def planned(app: Program, *, queues: Collection[str] | None = None) -> Worker:
         )
     app.validate(queues=queues)
     worker = Worker(app, queues=queues)
-    if not has_fork() and app.module:  # without a module, as in a test case, such jobs run on threads
+    if not has_fork() and app._imports:  # without imports, as in a test case, such jobs run on threads
         _refuse_handler_processes(worker)
     return worker
 
