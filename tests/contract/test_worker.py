@@ -209,7 +209,9 @@ async def test_failing_statements_are_tried_again_and_an_outage_is_said_once(
     if what in ("deadlock", "lock wait"):
         assert not lines  # passing: nothing to talk about
     else:
-        assert 1 <= len(begun) <= 3  # the five loops share one outage, or one more if it was over in between
+        # Loops that fail together share an outage. These can come one after the other: the services at the start, the
+        # first claim, the claim that settles, and the settler.
+        assert 1 <= len(begun) <= 4
         assert len(lines) == 2 * len(begun)
     assert "S3CR3T" not in caplog.text
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -94,7 +93,7 @@ class Producer(Service):
         if started:
             self._worked_at = monotonic()
         if more:
-            await asyncio.sleep(0)  # short handlers end in their first step, so that the next claim is for all slots
+            await slots.let_short_handlers_end(started)
             return 0.0
         if sure and self.claimer.met_limited:
             return 0.0  # a look says when the next record can start, which may be before the next poll

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -42,6 +44,8 @@ if TYPE_CHECKING:
 
 NOT_HERE_MS = 1_000
 """How long a record waits if it can't be started here, because its earlier handler still runs in this process."""
+SHORT_S = 0.001
+"""A handler that ends within this time takes less than a claim."""
 
 
 class SettlementWriter(Protocol):
@@ -109,6 +113,7 @@ class Slots:
         self.nothing_due_at = float("-inf")
         """When the last look found nothing due. What is claimed later became visible after that."""
         self._overran = 0
+        self._short_in_a_row = 0
         self.here: dict[Any, Attempt] = {}
         """The attempts whose handlers run, by record id. Until one ends, its record isn't started here again."""
         self._changed: asyncio.Future[None] | None = None
@@ -151,6 +156,18 @@ class Slots:
                 self._give_back(attempt)
             return 0
         return len(attempts)
+
+    async def let_short_handlers_end(self, started: int) -> None:
+        """Give the handlers that have just started up to `SHORT_S` to end, if the last ones were all that short.
+
+        Otherwise the first thread to end triggers a claim for its slot alone, and the slots stay split over two claims.
+        """
+        newest = list(islice(reversed(self.running), started))
+        await asyncio.sleep(0)  # short async handlers end in their first step
+        if self._short_in_a_row >= self.size:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SHORT_S):
+                    await self.until(lambda: self.resources.draining or self.running.keys().isdisjoint(newest))
 
     def _prepare(self, attempt: Attempt, unseen_s: float) -> bool:
         """Read the record's input. Return False if the record isn't run: then it is settled, or goes back."""
@@ -287,7 +304,9 @@ class Slots:
         """Free the attempt's slot."""
         self.running.pop(attempt.token, None)
         if attempt.begun is not None:
-            attempt.series.seconds.observe((attempt.ended or attempt.begun) - attempt.begun)
+            seconds = (attempt.ended or attempt.begun) - attempt.begun
+            attempt.series.seconds.observe(seconds)
+            self._short_in_a_row = self._short_in_a_row + 1 if seconds < SHORT_S else 0
         if attempt.overran:
             self._overran -= 1
         for part in attempt.parts:
@@ -340,11 +359,12 @@ class Slots:
     async def until(self, fact: Callable[[], bool]) -> None:
         """Wait until `fact` holds. It is checked whenever an outcome is fixed, or a handler ends."""
         while not fact():
-            self._changed = self.resources.loop.create_future()
+            changed = self._changed = self.resources.loop.create_future()
             try:
-                await self._changed
+                await changed
             finally:
-                self._changed = None
+                if self._changed is changed:  # else the shutdown has begun to wait meanwhile
+                    self._changed = None
 
     def _tell_change(self) -> None:
         if self._changed is not None and not self._changed.done():

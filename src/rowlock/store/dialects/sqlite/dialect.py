@@ -44,9 +44,6 @@ from rowlock.store.utc_datetime import from_text, to_text
 if TYPE_CHECKING:
     from rowlock.store.types import DbLike
 
-MANY = 8
-"""From this many records on, it is cheaper to try one update of all than to ask first which ones are still held."""
-
 
 class SQLite(Dialect):
     """SQLite 3.35 and newer, in files."""
@@ -172,36 +169,10 @@ class SQLite(Dialect):
             now = db.now_params()["rl_now"]
             names = [name for name in PARAMETERS if f"{{{name}}}" in assignments]
             first = records[0]
-            same = all(record[name] == first[name] for record in records[1:] for name in names)
-            if same and len(records) >= MANY and self._all_at_once(conn, assignments, records, now):
-                return {record["id"] for record in records}
-            return self._those_held(conn, assignments, records, now, same=same)
-
-    @staticmethod
-    def _all_at_once(conn: Connection, assignments: str, records: Records, now: str) -> bool:
-        """Update all records without asking first which are held. Return False, and change nothing, if one isn't."""
-        conn.exec_driver_sql("SAVEPOINT rowlock_all")
-        all_held = conn.exec_driver_sql(*sql.fenced(assignments, records, now)).rowcount == len(records)
-        if not all_held:
-            conn.exec_driver_sql("ROLLBACK TO rowlock_all")
-        conn.exec_driver_sql("RELEASE rowlock_all")
-        return all_held
-
-    @staticmethod
-    def _those_held(
-        conn: Connection, assignments: str, records: Records, now: str, *,
-        same: bool,
-    ) -> set[int]:  # fmt: skip
-        ids = conn.exec_driver_sql(*sql.holding(records, now)).scalar_one()
-        held = set[int]() if ids is None else set(map(int, ids.split(",")))
-        own = [record for record in records if record["id"] in held]
-        if not own:
-            return held
-        if same:
-            conn.exec_driver_sql(*sql.fenced(assignments, own, now))
-        else:
-            conn.exec_driver_sql(sql.fenced_each(assignments), [dict(record) | {"rl_now": now} for record in own])
-        return held
+            if all(record[name] == first[name] for record in records[1:] for name in names):
+                return set(conn.exec_driver_sql(*sql.fenced(assignments, records, now)).scalars().all())
+            each = sql.fenced_each(assignments)
+            return {one["id"] for one in records if conn.exec_driver_sql(each, {**one, "rl_now": now}).rowcount}
 
     def raw(self, column: str) -> str:
         return f"CAST({self.quoted(column)} AS BLOB)"

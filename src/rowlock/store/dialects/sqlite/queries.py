@@ -59,18 +59,13 @@ def _owners(records: Records, room: int, now: str) -> list[Any]:
     return [*values, *none, *none, now]
 
 
-def holding(records: Records, now: str) -> tuple[str, tuple[Any, ...]]:
-    """Find the ids that are held. They come in one value, because fetching many rows is slow in Python."""
-    room = places(len(records))
-    return f"SELECT group_concat(id) FROM rowlock_job WHERE {_owned(room)}", tuple(_owners(records, room, now))
-
-
 def fenced(assignments: str, records: Records, now: str) -> tuple[str, tuple[Any, ...]]:
     """Update records whose values are all the same."""
     room = places(len(records))
     changes, names = _marked(assignments)
     values = [now if name == "now" else records[0][name] for name in names]
-    return f"UPDATE rowlock_job AS t SET {changes} WHERE {_owned(room)}", (*values, *_owners(records, room, now))
+    statement = f"UPDATE rowlock_job AS t SET {changes} WHERE {_owned(room)} RETURNING id"
+    return statement, (*values, *_owners(records, room, now))
 
 
 def fenced_each(assignments: str) -> str:
