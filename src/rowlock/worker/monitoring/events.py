@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -146,9 +145,11 @@ class Events:
         self, meter: Meter, job: str, database: str, requests: Sequence[EnqueueRequest], answers: list[Enqueued]
     ) -> list[Enqueued]:
         """Count what was enqueued, and call the listeners. Return `answers`."""
-        created = Counter(request.queue for request, each in zip(requests, answers, strict=True) if each.created)
-        for queue, number in Counter(request.queue for request in requests).items():
-            meter.enqueued(queue, job, created[queue], number - created[queue])
+        by_queue: dict[str, list[bool]] = {}
+        for request, each in zip(requests, answers, strict=True):
+            by_queue.setdefault(request.queue, []).append(each.created)
+        for queue, created in by_queue.items():
+            meter.enqueued(queue, job, created.count(True), created.count(False))
         if self.wanted("enqueued"):
             for request, each in zip(requests, answers, strict=True):
                 if each.created:

@@ -143,8 +143,8 @@ _INSERT = """
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
                          timeout_ms, headers, token, created_at{more})"""
 _CONFLICT = """
-    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING
-RETURNING token, id"""
+    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING"""
+_RETURNING = "\nRETURNING token, id"
 
 
 _ROW_TYPES = {
@@ -166,14 +166,15 @@ def _due(run_at: str, delay_ms: str, now: str, exact: bool) -> str:
     return run_at if exact else f"COALESCE({now} + {delay_ms} * interval '1 millisecond', GREATEST({run_at}, {now}))"
 
 
-@lru_cache(maxsize=8)
-def insert_one(now: str, exact: bool, limited: bool) -> str:
-    value = {name: f"CAST(:{name} AS {kind})" for name, kind in _ROW_TYPES.items()}
+@lru_cache(maxsize=128)
+def insert_one(now: str, given: tuple[str, ...], exact: bool, limited: bool) -> str:
+    """One row. Only the `given` values are parameters, and the others NULL. Without a key, nothing can conflict."""
+    value = {name: f"CAST({f':{name}' if name in given else 'NULL'} AS {kind})" for name, kind in _ROW_TYPES.items()}
     columns, values = _limited(value) if limited else ("", "")
     return f"""{_INSERT.format(more=columns)}
 VALUES (:job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
         {_due(value["run_at"], value["delay_ms"], now, exact)}, 0, :max_attempts, :timeout_ms, {value["headers"]},
-        CAST(:nonce AS text), {now}{values}){_CONFLICT}"""
+        CAST(:nonce AS text), {now}{values}){_CONFLICT if "key" in given else ""}{_RETURNING}"""
 
 
 @lru_cache(maxsize=64)
@@ -187,7 +188,7 @@ SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["k
        {value["priority"]}, 'pending', {_due(value["run_at"], value["delay_ms"], now, exact)}, 0,
        CAST(:max_attempts AS integer), CAST(:timeout_ms AS integer), {value["headers"]}, r.nonce, {now}{values}
   FROM unnest({arrays}) WITH ORDINALITY AS r({", ".join(varying)}, n)
- ORDER BY r.n{_CONFLICT}"""
+ ORDER BY r.n{_CONFLICT}{_RETURNING}"""
 
 
 AND_NOTIFY = """,
