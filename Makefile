@@ -8,7 +8,7 @@
 #   make demo       the newsroom; another folder of Markdown with INPUT=path
 #   make mutants    leaves out each condition of ownership in a copy, and shows which test notices
 #   make docs       the documentation as a site, in site/      make screenshots   the dashboard's pictures; needs Chromium
-#   make bench      Rowlock beside the raw loop           ARGS="…" goes on to pytest, the demo or the bench
+#   make bench      Rowlock beside its peers              ARGS="…" goes on to pytest, the demo or the bench
 
 VENV := .venv
 BIN := $(VENV)/bin

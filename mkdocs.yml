@@ -70,4 +70,5 @@ nav:
       - Commands: cli.md
       - Errors: errors.md
       - SQL tables: tables.md
+  - Performance: performance.md
   - Design: design.md

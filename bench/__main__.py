@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import importlib.metadata
 import importlib.util
+import shutil
 import statistics
 import sys
 from collections.abc import Callable, Sequence
@@ -12,26 +14,16 @@ from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import claims, drain, enqueue, latency, notify, pages, processes, program, schedules, sweep, tables
+from bench import claims, drain, enqueue, idle, notify, pages, processes, program, schedules, sweep, tables
+from bench.everyday import report, scenarios
+from bench.everyday.libraries import PEERS
 from bench.places import Place, place
-from bench.results import Results
+from bench.results import Results, read
 
-PARTS = (
-    "drain",
-    "limits",
-    "enqueue",
-    "latency",
-    "notify",
-    "claims",
-    "schedules",
-    "sweep",
-    "tables",
-    "processes",
-    "pages",
-)
+NOT_ON_MYSQL = ("drain", "enqueue", "claims", "sweep", "tables", "pages")
+"""These parts have hand-written SQL for the other three databases only."""
 SCHEDULES = 1_000
-ENQUEUES = 200
-KINDS = ("sqlite", "postgresql", "mariadb")
+KINDS = ("postgresql", "sqlite", "mariadb", "mysql")
 LOOPS = ("asyncio", "uvloop")
 SLOTS = (10, 100, 256)
 TABLE_SLOTS = 10
@@ -41,16 +33,26 @@ BATCHES = (1, 16)
 def main(arguments: list[str] | None = None) -> int:
     options = _options(arguments)
     results = Results(options.out, resume=options.resume)
-    measured = False
-    for kind in options.database or KINDS:
-        try:
-            with place(kind) as here:
-                for part in options.parts or PARTS:
+    kinds = [kind for kind in options.database or KINDS if _reachable(kind)]
+    if kinds and "everyday" in options.parts:
+        _everyday(kinds, options, results)
+    for kind in kinds:
+        for part in options.parts:
+            if kind == "mysql" and part in NOT_ON_MYSQL:
+                print(f"mysql: {part} is left out, it has no SQL for MySQL", file=sys.stderr)
+            elif part in PART:
+                with place(kind) as here:
                     PART[part](here, options, results)
-                measured = True
-        except (OSError, SQLAlchemyError, ImportError) as error:
-            print(f"{kind}: left out, {type(error).__name__}: {_first_line(error)}", file=sys.stderr)
-    return 0 if measured else 1
+    return 0 if kinds else 1
+
+
+def _reachable(kind: str) -> bool:
+    try:
+        with place(kind):
+            return True
+    except (OSError, SQLAlchemyError, ImportError) as error:
+        print(f"{kind}: left out, {type(error).__name__}: {_first_line(error)}", file=sys.stderr)
+        return False
 
 
 def _first_line(error: BaseException) -> str:
@@ -59,7 +61,11 @@ def _first_line(error: BaseException) -> str:
 
 def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("parts", nargs="*", choices=[*PARTS, []], help=f"{', '.join(PARTS)}; all if none is named")
+    parts = ["everyday", *PART]
+    parser.add_argument("parts", nargs="*", choices=[*parts, []], help="all if none is named")
+    parser.add_argument("--scenario", action="append", choices=scenarios.SCENARIOS, help="of the everyday part")
+    parser.add_argument("--library", action="append", choices=["rowlock", *PEERS], help="of the everyday part")
+    parser.add_argument("--jobs", type=int, help="of one everyday run: 3,000")
     parser.add_argument("--backlog", type=int, default=20_000, help="due rows of one sweep")
     parser.add_argument("--quick", action="store_true", help="a minute's look: small numbers, one round, asyncio alone")
     parser.add_argument("--resume", action="store_true", help="leave out what stands in the results' file already")
@@ -73,18 +79,72 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--history",
         type=int,
-        help="finished rows for the claims part: 1,000,000; the pages part has five times as many on a server",
+        help="finished jobs for claims and memory: 1,000,000; the pages part has five times as many on a server",
     )
     parser.add_argument("--out", type=Path, default=Path("bench-results.jsonl"))
     options = parser.parse_args(arguments)
-    full, quick = (20_000, 3, 1_000, 10_000, 1_000_000), (3_000, 1, 100, 2_000, 20_000)
-    names = ("records", "rounds", "singles", "many", "history")
+    full, quick = (20_000, 3, 1_000, 10_000, 1_000_000, 3_000), (3_000, 1, 100, 2_000, 20_000, 300)
+    names = ("records", "rounds", "singles", "many", "history", "jobs")
     for name, number in zip(names, quick if options.quick else full, strict=True):
         if getattr(options, name) is None:
             setattr(options, name, number)
+    options.parts = options.parts or parts
     options.slots = options.slots or ([100] if options.quick else list(SLOTS))
     options.loop = options.loop or (["asyncio"] if options.quick else list(LOOPS))
     return options
+
+
+def _contenders(kinds: list[str], libraries: list[str]) -> list[tuple[str, str]]:
+    """Return the pairs of library and database that can run here."""
+    pairs = [("rowlock", kind) for kind in kinds if "rowlock" in libraries]
+    has_redis = shutil.which("redis-server") and importlib.util.find_spec("redis")
+    for peer, kind in PEERS.items():
+        if peer not in libraries:
+            continue
+        if importlib.util.find_spec(peer) and (has_redis if kind == "redis" else kind in kinds):
+            pairs.append((peer, kind))
+        else:
+            print(f"{peer}: left out, it needs its package and {kind}; see docs/performance.md", file=sys.stderr)
+    return pairs
+
+
+def _everyday(kinds: list[str], options: argparse.Namespace, results: Results) -> None:
+    contenders = _contenders(kinds, options.library or ["rowlock", *PEERS])
+    runs: dict[tuple[str, str, str], list[dict[str, float]]] = {
+        (name, library, kind): []
+        for library, kind in contenders
+        for name in options.scenario or scenarios.SCENARIOS
+        if not (kind == "sqlite" and scenarios.SCENARIOS[name].delay_ms)
+        and not results.has(kind, "everyday", {"scenario": name, "library": library})
+    }
+    # Each round runs everything once, so that a busy minute of the machine doesn't hit one library alone.
+    for _ in range(options.rounds):
+        for (name, library, kind), done in runs.items():
+            done.append(scenarios.measure(scenarios.SCENARIOS[name], library, kind, options.jobs))
+            if len(done) == options.rounds:
+                medians = {figure: statistics.median(run[figure] for run in done) for figure in done[0]}
+                text = "   ".join(f"{figure} {report.number(value)}" for figure, value in medians.items())
+                row = {**medians, "jobs": options.jobs, "runs": done, "version": importlib.metadata.version(library)}
+                of = {"scenario": name, "library": library}
+                results.add(kind, "everyday", of, row, f"{name:<12}{library:<14}{text}")
+    if options.out.exists():
+        options.out.with_suffix(".svg").write_text(report.chart(report.panels(read(options.out))), encoding="utf-8")
+
+
+def _idle(here: Place, options: argparse.Namespace, results: Results) -> None:
+    if not results.has(here.kind, "idle", {}):
+        one, many = idle.measure(here, options.singles)
+        text = f"{many:.3f} ms a poll with 200 declared jobs, {one:.3f} with one   ratio {one / many:.2f}"
+        results.add(here.kind, "idle", {}, {"one_ms": one, "many_ms": many, "ratio": one / many}, text)
+
+
+def _memory(here: Place, options: argparse.Namespace, results: Results) -> None:
+    jobs = options.history
+    if not results.has(here.kind, "memory", {"jobs": jobs}):
+        early, late = scenarios.memory(here, jobs)
+        text = f"{late:.1f} MiB after {jobs:,} jobs, {early:.1f} after {jobs // 100:,}   times {late / early:.2f}"
+        row = {"early_mib": early, "late_mib": late, "times": late / early}
+        results.add(here.kind, "memory", {"jobs": jobs}, row, text)
 
 
 def _drain(here: Place, options: argparse.Namespace, results: Results) -> None:
@@ -155,16 +215,6 @@ def _enqueue(here: Place, options: argparse.Namespace, results: Results) -> None
     row = {"records": options.many, "seconds": cost["many"], "bare": cost["bare many"], "ratio": rate / base}
     text = f"many   {rate:>7,.0f}/s   bare {base:>7,.0f}/s   ratio {rate / base:.2f}"
     results.add(here.kind, "enqueue", {"what": "many"}, row, text)
-
-
-def _latency(here: Place, options: argparse.Namespace, results: Results) -> None:
-    if all(results.has(here.kind, "latency", {"from": where}) for where in latency.WHERE):
-        return
-    for where, cost in latency.measure(here, min(ENQUEUES, options.singles)).items():
-        text = (
-            f"{where:<14} p50 {cost['p50_ms']:.1f} ms, p99 {cost['p99_ms']:.1f} ms   idle {cost['idle']:.2%} of a core"
-        )
-        results.add(here.kind, "latency", {"from": where}, dict(cost), text)
 
 
 def _notify(here: Place, options: argparse.Namespace, results: Results) -> None:
@@ -249,10 +299,11 @@ def _pages(here: Place, options: argparse.Namespace, results: Results) -> None:
 
 
 PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
+    "idle": _idle,
+    "memory": _memory,
     "drain": _drain,
     "limits": _limits,
     "enqueue": _enqueue,
-    "latency": _latency,
     "notify": _notify,
     "claims": _claims,
     "schedules": _schedules,

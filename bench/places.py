@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import socket
+import subprocess
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -19,8 +21,14 @@ DEFAULTS = {
     "mariadb": os.environ.get(
         "ROWLOCK_TEST_MARIADB_URL", "mariadb://root@localhost/test?unix_socket=/run/mysqld/mysqld.sock"
     ),
+    "mysql": os.environ.get("ROWLOCK_TEST_MYSQL_URL", ""),
 }
-DRIVERS = {"postgresql": "postgresql+psycopg", "mariadb": "mariadb+pymysql", "sqlite": "sqlite+pysqlite"}
+DRIVERS = {
+    "postgresql": "postgresql+psycopg",
+    "mariadb": "mariadb+pymysql",
+    "mysql": "mysql+pymysql",
+    "sqlite": "sqlite+pysqlite",
+}
 
 
 @dataclass(frozen=True)
@@ -54,6 +62,12 @@ def place(kind: str, suffix: str = "") -> Generator[Place]:
         finally:
             shutil.rmtree(folder, ignore_errors=True)
         return
+    if kind == "redis":
+        with _redis() as url:
+            yield Place(kind, url)
+        return
+    if not DEFAULTS[kind]:
+        raise ConnectionError(f"ROWLOCK_TEST_{kind.upper()}_URL isn't set")
     name = NAME + suffix
     server = Place(kind, DEFAULTS[kind])
     server.execute(f"DROP DATABASE IF EXISTS {name}", f"CREATE DATABASE {name}")
@@ -61,7 +75,25 @@ def place(kind: str, suffix: str = "") -> Generator[Place]:
     try:
         yield Place(kind, url)
     finally:
-        server.execute(f"DROP DATABASE IF EXISTS {name}")
+        server.execute(f"DROP DATABASE IF EXISTS {name}" + (" WITH (FORCE)" if kind == "postgresql" else ""))
+
+
+@contextmanager
+def _redis() -> Generator[str]:
+    """Start a private Redis without persistence. A server that is already running is never touched."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as server,
+    ):
+        try:
+            if not any("ready to accept connections" in line.lower() for line in server.stdout or ()):
+                raise ConnectionError("redis-server didn't start")
+            yield f"redis://127.0.0.1:{port}/0"
+        finally:
+            server.kill()
 
 
 def settle_down(place: Place) -> None:

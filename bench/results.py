@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,12 +21,7 @@ class Results:
             if text and not text.endswith("\n"):  # a run that was killed while it wrote
                 with path.open("a", encoding="utf-8") as file:
                     file.write("\n")
-            for line in text.splitlines():
-                try:
-                    row = json.loads(line)
-                    self._there.add(_name(row["database"], row["part"], row["of"]))
-                except (ValueError, KeyError, TypeError):
-                    continue  # cut off in the middle of a line: measured again
+            self._there = {_name(row["database"], row["part"], row["of"]) for row in read(path)}
 
     def has(self, database: str, part: str, of: Mapping[str, Any]) -> bool:
         """Whether this stands in the file already."""
@@ -37,6 +33,15 @@ class Results:
         line = {"at": time.time(), "database": database, "part": part, "of": dict(of), **row}
         with self._path.open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")
+
+
+def read(path: Path) -> list[dict[str, Any]]:
+    """Return the results in a file, without lines that were cut off."""
+    rows = []
+    for line in path.read_text(encoding="utf-8").splitlines():
+        with suppress(ValueError):
+            rows.append(json.loads(line))
+    return rows
 
 
 def _name(database: str, part: str, of: Mapping[str, Any]) -> str:

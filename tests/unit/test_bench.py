@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
+import xml.etree.ElementTree as ET
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +15,8 @@ from support.zygote import run_python
 
 ROOT = Path(__file__).parents[2]
 SMALL = (
+    "--library=rowlock",
+    "--jobs=100",
     "--records",
     "400",
     "--rounds",
@@ -51,7 +55,7 @@ def within_ten_times_the_bounds(found: list[dict[str, Any]]) -> None:
             assert row["ratio"] > MANY.get(row["database"], 0.5) / 10, row
         elif row["of"] in ({"what": "sync"}, {"what": "async"}):
             assert row["times"] < 3 * 10, row
-        elif row["part"] == "latency":
+        elif "p50_ms" in row:
             assert row["p50_ms"] < 10 * 25, row
         elif row["part"] == "claims":
             assert row["full_ms"] < 10 * max(row["empty_ms"], 1.0), row
@@ -83,10 +87,15 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     found = rows(tmp_path)
     assert {"path": "/", "records": 5000} in [row["of"] for row in found if row["part"] == "pages"]
     assert [(row["part"], row["of"]) for row in found if row["part"] != "pages"] == [
+        *(
+            ("everyday", {"scenario": name, "library": "rowlock"})
+            for name in ("backlog", "backlog-200", "io", "steady-200")
+        ),
+        ("idle", {}),
+        ("memory", {"jobs": 5000}),
         ("drain", {"slots": 100, "loop": "asyncio"}),
         *(("limits", {"limits": name, "slots": 100}) for name in ("limit", "locks")),
         *(("enqueue", {"what": name}) for name in ("sync", "async", "keyed", "many")),
-        *(("latency", {"from": where}) for where in ("other process", "same process")),
         *(("claims", {"what": name}) for name in ("enqueue", "claim", "look")),
         ("schedules", {"what": "idle"}),
         ("sweep", {"backlog": 1000}),
@@ -94,6 +103,17 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
         *(("processes", {"what": what}) for what in ("slots", "cores")),
     ]
     within_ten_times_the_bounds(found)
+
+    (tmp_path / "assets").mkdir()
+    page = Path(shutil.copy(ROOT / "docs/performance.md", tmp_path))
+    published = run_python("-m", "bench.everyday.report", tmp_path / "out.jsonl", tmp_path, folder=ROOT)
+    assert published.returncode == 0, published.stderr
+    chart = (tmp_path / "out.svg").read_text()
+    assert (tmp_path / "assets/performance.svg").read_text() == chart
+    title, name, figure, *_ = (each.text or "" for each in ET.fromstring(chart).findall("{*}text"))
+    assert name == "Rowlock, SQLite"
+    assert float(figure.replace(",", "")) == pytest.approx(found[1]["jobs_per_s"], abs=0.5)
+    assert f"| {title} | {figure} |" in page.read_text()
 
 
 @pytest.mark.rest
@@ -114,6 +134,7 @@ def test_servers_are_within_ten_times_the_bounds_too(tmp_path: Path, kind: str) 
     if done.returncode:
         pytest.skip(done.stderr)
     found = rows(tmp_path)
-    parts = {"drain", "limits", "enqueue", "latency", "claims", "schedules", "sweep", "tables", "processes", "pages"}
+    parts = {"drain", "limits", "enqueue", "claims", "schedules", "sweep", "tables", "processes", "pages"}
+    parts |= {"everyday", "idle", "memory"}
     assert {row["part"] for row in found} == parts | ({"notify"} if kind == "postgresql" else set())
     within_ten_times_the_bounds(found)

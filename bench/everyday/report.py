@@ -1,0 +1,88 @@
+"""The everyday results as a chart and a table. `python -m bench.everyday.report RESULTS` puts both into the docs."""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+from bench.results import read
+
+DOCS = Path(__file__).parents[2] / "docs"
+MARK = "<!-- results -->"
+DATABASES = {"postgresql": "PostgreSQL", "sqlite": "SQLite", "mariadb": "MariaDB", "mysql": "MySQL", "redis": "Redis"}
+PANELS = (
+    ("backlog-200", "jobs_per_s", "Empty jobs a second: 200 declared jobs, 4 slots"),
+    ("io", "jobs_per_s", "Jobs of 10 ms a second: 20 declared jobs, 32 slots"),
+    ("network", "jobs_per_s", "Empty jobs a second with 1 ms of network delay: 200 declared jobs, 4 slots"),
+    ("backlog-200", "enqueues_per_s", "Single enqueues a second"),
+    ("steady-200", "p50_ms", "Median ms from enqueue to start, at 50 jobs a second (less is better)"),
+)
+Panels = dict[str, dict[str, float]]
+"""The values by title and contender."""
+
+
+def panels(rows: list[dict[str, Any]]) -> Panels:
+    """Return the latest figure of each contender, Rowlock's first."""
+    rows = sorted((row for row in rows if row["part"] == "everyday"), key=lambda row: row["of"]["library"] != "rowlock")
+    found: Panels = {}
+    for scenario, figure, title in PANELS:
+        for row in rows:
+            if row["of"]["scenario"] == scenario:
+                name = f"{row['of']['library'].capitalize()}, {DATABASES[row['database']]}"
+                found.setdefault(title, {})[name] = row[figure]
+    return found
+
+
+def chart(found: Panels) -> str:
+    """Return an SVG with a group of bars for each title."""
+    shapes, y = [], 0
+    for title, values in found.items():
+        y += 34
+        shapes.append(f'<text x="16" y="{y}" font-weight="bold">{title}</text>')
+        for name, value in values.items():
+            y += 22
+            width = round(430 * value / max(values.values()))
+            colour = "#0f766e" if name.startswith("Rowlock") else "#9ca3af"
+            shapes += [
+                f'<text x="200" y="{y}" text-anchor="end">{name}</text>',
+                f'<rect x="210" y="{y - 13}" width="{width}" height="16" rx="2" fill="{colour}"/>',
+                f'<text x="{216 + width}" y="{y}">{number(value)}</text>',
+            ]
+    return "\n".join([
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="720" height="{y + 24}" viewBox="0 0 720 {y + 24}"',
+        ' font-family="sans-serif" font-size="13" fill="#111827">',
+        '<rect width="100%" height="100%" rx="6" fill="#fff"/>', *shapes, "</svg>\n",
+    ])  # fmt: skip
+
+
+def table(found: Panels) -> str:
+    """Return the chart's figures in Markdown."""
+    names = list(dict.fromkeys(name for values in found.values() for name in values))
+    lines = [["", *names], ["---"] * (len(names) + 1)]
+    for title, values in found.items():
+        lines.append([title, *(number(values[name]) if name in values else "" for name in names)])
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}"
+
+
+def publish(results: Path, docs: Path) -> None:
+    """Write the chart, and replace the text between the two marks of the performance page."""
+    rows = read(results)
+    if not (found := panels(rows)):
+        raise SystemExit(f"{results} has no everyday results; run make bench ARGS=everyday")
+    (docs / "assets/performance.svg").write_text(chart(found), encoding="utf-8")
+    page = docs / "performance.md"
+    before, _, after = page.read_text(encoding="utf-8").split(MARK)
+    image = "![Bar chart of the table below](assets/performance.svg)"
+    day = time.strftime("%Y-%m-%d", time.gmtime(rows[-1]["at"]))
+    text = f"\n\n{image}\n\n{table(found)}\n\nMeasured on {day}. An empty cell wasn't measured.\n\n"
+    page.write_text(MARK.join([before, text, after]), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    publish(Path(sys.argv[1]), Path(sys.argv[2]) if sys.argv[2:] else DOCS)
