@@ -38,6 +38,7 @@ class ScriptedDatabase:
 
     def __init__(self, **answers: Callable[..., Any]) -> None:
         self.answers = answers
+        self.payload_schemas: dict[str, str] = {}
         self.calls: list[tuple[str, tuple[Any, ...]]] = []
         self.dialect = SimpleNamespace(
             one_writer=False,

@@ -272,7 +272,7 @@ async def test_what_a_program_knows_is_said_at_the_start_and_each_minute(monkeyp
     """contract: S7"""
     jobs, clock = JobGroup(), [1_000.0]
     jobs.declare("elsewhere", max_attempts=1, timeout=1)
-    answers = dict.fromkeys(("announce", "strangers", "runnable_blocked", "paused"), lambda *_: [])
+    answers = dict.fromkeys(("announce", "strangers", "runnable_blocked", "left_over", "paused"), lambda *_: [])
     db = ScriptedDatabase(**answers)
     monkeypatch.setattr("rowlock.worker.maintenance.announcer.monotonic", lambda: clock[0])
     roster = JobRegistry(App("sqlite:///unused.db", include=[jobs]), db)  # type: ignore[arg-type]

@@ -441,7 +441,7 @@ def refused(text: str, table: QueueTable = PAYLOAD, **options: Any) -> str:
             {},
             "'input' is int, but the payload of a queue table is read as a payload class.*or with str or bytes",
         ),
-        ("def handler(input: Any): ...", {}, "Any says nothing about the value; name its type"),
+        ("def handler(input: Any): ...", {}, "is read as a payload class"),
         ("handler = lambda: None", {}, "a lambda can't be a handler; write a plain function"),
     ],
 )
