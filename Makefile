@@ -77,8 +77,8 @@ demo: $(STAMP)
 	@$(BIN)/python -m rowlock demo $(if $(INPUT),--input "$(INPUT)",--input README.md --input docs) --output demo-out $(ARGS)
 
 docs: $(STAMP)
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check zensical==0.1.6
-	$(BIN)/zensical build --clean --strict
+	@$(BIN)/python -m pip install --quiet --disable-pip-version-check zensical==0.1.6 mkdocstrings-python==2.0.11
+	PATH="$(abspath $(BIN)):$$PATH" $(BIN)/zensical build --clean --strict
 
 screenshots: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m support.shop $(ARGS)

@@ -33,6 +33,30 @@ markdown_extensions:
   - tables
   - toc:
       permalink: true
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [src]
+          options:
+            filters:
+              - "!^_"
+              # Hints for the words of other libraries, and methods that only Rowlock calls.
+              - "!^(task|actor|send_task|send|apply_async|defer|defer_async|render|delay_ms|with_errors|with_workers|read|plus|value_of)$"
+            heading_level: 3
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_bases: false
+            show_if_no_docstring: true
+            show_attribute_values: false
+            show_overloads: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
 nav:
   - Home: index.md
   - Getting started: getting-started.md
@@ -70,5 +94,8 @@ nav:
       - Commands: cli.md
       - Errors: errors.md
       - SQL tables: tables.md
+      - Python API: api.md
+      - Types and exceptions: api-types.md
+      - Test kit and integrations: api-extras.md
   - Performance: performance.md
   - Design: design.md

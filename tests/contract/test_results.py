@@ -328,6 +328,7 @@ async def test_a_wait_ends_at_its_time_and_says_why(app_factory: Callable[..., A
         await count.await_result(record + 1, timeout=5)
     async with live.worker():
         assert await count.await_result(record, timeout=timedelta(seconds=20)) == 5
+        assert await asyncio.to_thread(count.wait_result, record, timeout="20s") == 5
     await live.app.aclose()
 
 
@@ -358,7 +359,7 @@ def test_a_job_that_succeeds_between_two_reads_has_not_failed(
         return explain(*args, **options)
 
     monkeypatch.setattr(type(app.jobs), "explain", late)
-    assert (app._results.wait_sync(ping, id, 0) if waits_for_it else ping.result(id)) is None
+    assert (ping.wait_result(id, timeout=0) if waits_for_it else ping.result(id)) is None
 
 
 def test_an_explanation_is_of_one_moment(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -403,4 +404,4 @@ async def test_a_wait_outlasts_an_outage_until_its_timeout(app: App, ping: Any) 
 
 def test_in_a_case_a_sync_wait_runs_what_is_due(case: TestApp, ping: Any) -> None:
     # contract: P1 X1
-    assert case.app._results.wait_sync(ping, ping.enqueue().id, 60) is None
+    assert ping.wait_result(ping.enqueue().id, timeout=60) is None

@@ -47,7 +47,7 @@ def view(path):
     with app.batch(then=then) as batch:
         note.using(batch=batch).enqueue(f"{path} batch")
     with contextlib.suppress(NotFinished):
-        app._results.wait_sync(note, id, 0.01)
+        note.wait_result(id, timeout=0.01)
 
 def wsgi(environ, respond):
     if (path := environ["PATH_INFO"]) != "/":

@@ -3,15 +3,117 @@
 from __future__ import annotations
 
 import ast
+import inspect
+import pydoc
+import re
 import subprocess
 import sys
+import tomllib
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 import rowlock
-from rowlock import public
+from rowlock import App, Context, JobGroup, otel, public, sentry, testing, types
+from rowlock.flask import Rowlock
 from rowlock.worker.process.signals import Signals
+
+ROOT = Path(__file__).parents[2]
+PUBLIC = {
+    "rowlock": """
+        Access Ack AdvisoryLock App Archive Backoff Batch BatchEnded Call Context Cron Dead Drop Enqueued Event Id Job
+        JobGroup JobRecord Lease Lifecycle Outcome QueueTable Retention Retry RowLock RowlockError SafeError Secret
+        Settings Snooze State StopReason Ttl current_context
+    """,
+    "rowlock.types": """
+        Action ActionOptions Audit AuditEntry AuditPage BatchStatus Batches Bucket BulkResult ChangeOptions
+        ConfiguredJob Count DeclareOptions EnqueueOptions ErrorCategory Explanation FailedAttempt Failure Finding
+        HealthReport JobFilter JobOptions LimitInfo Limits LoopReport Metric Page Progress QueueInfo Queues Reason
+        RetentionPlan RetentionView Sample ScheduleInfo ScheduleState Schedules StoredJobs SubscribeOptions Subscription
+        SweepReport TableSweep WorkerInfo Workers
+    """,
+    "rowlock.testing": """
+        EnqueuedJob Failure KitError KitTypeError KitValueError TestApp assert_idempotent context fault
+    """,
+    "App": """
+        aclose actor aenqueue_many amigrate audit batch batches before_enqueue bind close dashboard databases declare
+        declared_jobs declared_limits declared_queues enqueue enqueue_many findings health include job jobs lifecycle
+        lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
+        retention_guard schedules send_task settings stop subscribe subscriptions task validate worker worker_thread
+        workers
+    """,
+    "JobGroup": """
+        actor app database declare job jobs site subscribe subscriptions task
+    """,
+    "Job": """
+        aenqueue aenqueue_many aliases apply_async await_result backoff database dedupe_for dedupe_ms defer defer_async
+        delay enqueue enqueue_many executor file fingerprints handler has_handler is_async lease limit line lock
+        max_attempts module name names overrun prepare priority queue result retry_on schedule send timeout timeout_ms
+        transactional using wait_result wants_context where
+    """,
+}
+
+
+def test_the_public_names_and_members_are_these() -> None:
+    app = App("sqlite:///unused.db", max_attempts=1, timeout=1)
+    found = {module.__name__: set(module.__all__) for module in (rowlock, types, testing)}
+    for value in (app, JobGroup(), app.declare("job")):
+        found[type(value).__name__] = {name for name in dir(value) if name[0] != "_"}
+    assert found == {owner: set(names.split()) for owner, names in PUBLIC.items()}
+
+
+def test_help_shows_the_methods_that_declare() -> None:
+    text = pydoc.plain(pydoc.render_doc(App))
+    for name in ("job", "declare", "subscribe", "queue", "limit", "on", "middleware", "lifecycle"):
+        assert re.search(rf" {name}\([\s|]*self", text), name
+
+
+def test_the_version_is_that_of_the_project() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    assert rowlock.__version__ == project["version"]
+
+
+def test_the_reference_has_every_name_of_the_package() -> None:
+    page = (ROOT / "docs" / "api.md").read_text(encoding="utf-8")
+    assert sorted(re.findall(r"::: rowlock\.(\w+)", page)) == rowlock.__all__
+
+
+def documented() -> Iterator[tuple[Any, str]]:
+    """Yield each function of the reference with its docstring. An async form also gets that of its sync form."""
+    hidden = "|".join(re.findall(r'- "!(.*)"', (ROOT / "mkdocs.yml").read_text(encoding="utf-8")))
+    values = [getattr(module, name) for module in (rowlock, types, testing) for name in module.__all__]
+    for value in (*values, Rowlock, otel.instrument, sentry.instrument):
+        if inspect.isfunction(value):
+            yield value, value.__doc__ or ""
+            continue
+        for name, method in inspect.getmembers(value, inspect.isroutine):
+            if not (getattr(method, "__module__", None) or "").startswith("rowlock"):
+                continue
+            if name == "__init__":
+                made_by_rowlock = (
+                    value in (Context, rowlock.Job, testing.EnqueuedJob) or value.__name__ in types.__all__
+                )
+                if not made_by_rowlock and method.__code__.co_filename.endswith(".py"):
+                    yield method, value.__doc__
+            elif not re.search(hidden, name):
+                text = method.__doc__ or ""
+                yield method, text + getattr(value, name[1:]).__doc__ if f"`{name[1:]}`" in text else text
+
+
+def test_every_public_function_names_each_parameter() -> None:
+    functions = list(documented())
+    assert len(functions) > 150
+    assert [function.__qualname__ for function, text in functions if not text] == []
+    unnamed = [
+        f"{function.__qualname__}({name})"
+        for function, text in functions
+        for name in inspect.signature(function).parameters
+        # `**misplaced` only explains a mistake.
+        if name not in ("self", "misplaced") and name[0] != "_" and not re.search(rf"`\**{name}\b|\b{name}:", text)
+    ]
+    assert not unnamed, " ".join(unnamed)
 
 
 def test_every_public_name_is_there_and_is_what_a_type_checker_sees() -> None:

@@ -17,7 +17,7 @@ MOST = 50
 """The most lines about ended attempts in one second."""
 _ENDS = {
     "succeeded": "succeeded",
-    "drop": "succeeded, its job was dropped",
+    "drop": "succeeded with nothing to do",
     "retry": "asked for another attempt",
     "snooze": "snoozed",
     "dead": "gave up",

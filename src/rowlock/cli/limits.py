@@ -53,7 +53,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
         )
         for each in found
     ]
-    output.table(("name", "at once", "rate", "every", "set by", "running"), rows)
+    output.table(("name", "concurrency", "rate", "every", "set by", "running"), rows)
     if not rows:
         typer.echo("A limit is listed when a worker has started that declares it.")
 

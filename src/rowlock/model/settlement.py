@@ -111,7 +111,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     token: str
     state: State
     outcome: str
-    """For events and metrics: ack drop retry snooze dead failed timed_out blocked cancelled returned."""
+    """For events and metrics: succeeded drop retry snooze dead failed timed_out blocked cancelled interrupted."""
     delay_ms: int | None = None
     """The job is due after this time, counted from the database's now."""
     at: datetime | None = None

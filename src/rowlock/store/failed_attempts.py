@@ -33,7 +33,7 @@ class FailedAttempt:
     started_at: datetime | None
     ended_at: datetime
     outcome: str
-    """failed, timed_out, retry, dead, cancelled, returned (cut off by a shutdown) or lost (its worker was gone)."""
+    """failed, timed_out, retry, dead, cancelled, interrupted (by a shutdown) or lost (its worker was gone)."""
     error_category: str | None
     error_class: str | None
     error_location: str | None

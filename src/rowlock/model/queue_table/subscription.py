@@ -115,7 +115,7 @@ class Subscription(Generic[H]):
             )
 
     def arguments(self, input: object, context: object) -> tuple[object, ...]:
-        """Return the handler's arguments in its own order. For a batch, `input` is a list."""
+        """Return `input` and `context` in the handler's order. For a batch, `input` is a list."""
         return self._signature.arguments(input, context)
 
     def read(self, raw: object) -> Any:

@@ -142,10 +142,14 @@ class Settings(_Sections, frozen=True, kw_only=True):
 
     @classmethod
     def load(cls, source: Mapping[str, Any] | str | PathLike[str] | Settings | None = None) -> Settings:
-        """Read and check settings: a mapping with the file's keys, a JSON or TOML file, or None for the defaults.
+        """Read and check settings. References to secrets are followed later, when they are used.
 
-        Raises `SettingsError`, which names the path (`job.lease_ms`), the value and the bounds, and never a URL or a
-        secret. References to secrets are followed later, when they are used.
+        Args:
+            source: A mapping with the file's keys, the path of a JSON or TOML file, or None for the defaults.
+
+        Raises:
+            SettingsError: A setting is invalid. The message has its path, its value and its bounds, never a URL or a
+                secret.
         """
         if source is None:
             return cls()

@@ -50,7 +50,7 @@ class Reason(StrEnum):
     NO_WORKER = "no_worker"
     """Due, and this program knows the job, but no worker that does has been running lately."""
     NO_PROGRAM = "no_program"
-    """Due, but this program doesn't know the job with this input, and no worker that does is sure to be running."""
+    """Due, but this program doesn't know this signature, and no worker that does is sure to be running."""
     EXHAUSTED = "attempts_exhausted"
     """Pending, with no attempt left. A worker will soon set it aside."""
     CANCEL_ASKED = "cancel_asked"
