@@ -11,7 +11,7 @@ import sqlalchemy as sa
 
 from bench.places import Place
 from rowlock import App, JobGroup
-from rowlock.worker.maintenance.scheduler import Scheduler
+from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth

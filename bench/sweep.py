@@ -14,9 +14,9 @@ from bench import program
 from bench.claims import HISTORY
 from bench.places import Place, settle_down
 from rowlock import App
+from rowlock.features.retention.sweeper import Sweeper
 from rowlock.store.jobs.claim import claim
 from rowlock.store.types import Source, VersionSet
-from rowlock.worker.maintenance.sweeper import Sweeper
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth

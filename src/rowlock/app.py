@@ -13,23 +13,24 @@ from typing import TYPE_CHECKING, Any, Literal
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.audit import Audit
-from rowlock.admin.batches import Batches
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
 from rowlock.admin.records import StoredJobs
-from rowlock.admin.results import Results
-from rowlock.admin.retention import RetentionView
-from rowlock.admin.schedules import Schedules
 from rowlock.admin.workers import Workers
-from rowlock.batches import NewBatch
 from rowlock.connections import Async, Binding, Sync, async_connection, sync_connection
 from rowlock.databases import Databases, configured
 from rowlock.declare import checks
 from rowlock.declare.checks import Finding
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.hooks import HookDecorators
-from rowlock.declare.retention import Retaining
 from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError, WrongDatabase
+from rowlock.features.batches.block import NewBatch
+from rowlock.features.batches.operations import Batches
+from rowlock.features.results.operations import Results
+from rowlock.features.retention.declarations import Retaining
+from rowlock.features.retention.operations import RetentionView
+from rowlock.features.retention.registry import Lifecycles
+from rowlock.features.schedules.operations import Schedules
 from rowlock.model.calls import callback_of, shared_connection
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
@@ -45,7 +46,6 @@ from rowlock.store import operation as operate
 from rowlock.store.database import Database
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
-from rowlock.store.retention.lifecycles import Lifecycles
 from rowlock.store.targets import Target
 from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here

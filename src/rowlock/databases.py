@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 
 from rowlock.errors import DeclarationError, DeclarationTypeError, SettingsError
+from rowlock.features.retention.telemetry import attach_telemetry
 from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings
 from rowlock.model.validation import shown
 from rowlock.store.database import Database
 from rowlock.store.process_lock import ProcessLock
-from rowlock.store.retention.telemetry import attach_telemetry
 from rowlock.store.targets import Target, is_target
 
 

@@ -6,6 +6,10 @@ The form `import X as X` tells type checkers that a name is meant to be imported
 from rowlock.app import App as App
 from rowlock.errors import RowlockError as RowlockError
 from rowlock.errors import SafeError as SafeError
+from rowlock.features.retention.lifecycle import Archive as Archive
+from rowlock.features.retention.lifecycle import Lifecycle as Lifecycle
+from rowlock.features.retention.lifecycle import Retention as Retention
+from rowlock.features.retention.lifecycle import Ttl as Ttl
 from rowlock.model.backoff import Backoff as Backoff
 from rowlock.model.batches import Batch as Batch
 from rowlock.model.batches import BatchEnded as BatchEnded
@@ -28,10 +32,6 @@ from rowlock.model.outcomes import Snooze as Snooze
 from rowlock.model.payload.model_id import Id as Id
 from rowlock.model.payload.model_id import Secret as Secret
 from rowlock.model.queue_table.queue_table import QueueTable as QueueTable
-from rowlock.model.retention.lifecycle import Archive as Archive
-from rowlock.model.retention.lifecycle import Lifecycle as Lifecycle
-from rowlock.model.retention.lifecycle import Retention as Retention
-from rowlock.model.retention.lifecycle import Ttl as Ttl
 from rowlock.model.settings.settings import Settings as Settings
 from rowlock.model.settlement import State as State
 from rowlock.store.admin.records import JobRecord as JobRecord

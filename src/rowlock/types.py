@@ -1,22 +1,23 @@
 """The types of what Rowlock returns and of its options, for annotations."""
 
 from rowlock.admin.audit import Audit
-from rowlock.admin.batches import Batches
 from rowlock.admin.filters import ActionOptions, ChangeOptions, JobFilter
 from rowlock.admin.limits import LimitInfo, Limits
 from rowlock.admin.queues import QueueInfo, Queues
 from rowlock.admin.records import StoredJobs
-from rowlock.admin.retention import RetentionView
-from rowlock.admin.schedules import ScheduleInfo, Schedules, ScheduleState
 from rowlock.admin.workers import Workers
 from rowlock.declare.checks import Finding
+from rowlock.features.batches.operations import Batches
+from rowlock.features.batches.sql import BatchStatus
+from rowlock.features.retention.operations import RetentionView
+from rowlock.features.retention.reports import RetentionPlan, SweepReport, TableSweep
+from rowlock.features.schedules.operations import ScheduleInfo, Schedules, ScheduleState
 from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import ConfiguredJob
 from rowlock.model.job_options import DeclareOptions, JobOptions
 from rowlock.model.progress import Progress
 from rowlock.model.queue_table.options import SubscribeOptions
 from rowlock.model.queue_table.subscription import Subscription
-from rowlock.model.retention.reports import RetentionPlan, SweepReport, TableSweep
 from rowlock.model.settlement import ErrorCategory
 from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
 from rowlock.store.admin.bulk import BulkResult
@@ -24,7 +25,6 @@ from rowlock.store.admin.counts import Count
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.records import Page
-from rowlock.store.batches import BatchStatus
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.workers import WorkerInfo
 from rowlock.worker.monitoring.health import HealthReport, LoopReport

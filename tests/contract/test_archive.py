@@ -13,7 +13,7 @@ from sqlalchemy.dialects import mysql
 
 from rowlock import App, Archive, Lifecycle, Retention, Ttl
 from rowlock.errors import DeclarationError
-from rowlock.store.retention import archive as moving
+from rowlock.features.retention import archive as moving
 from rowlock.testing import TestApp
 from support.databases import Database, SQLite
 from support.rows import NOW, count, insert, stamp, values

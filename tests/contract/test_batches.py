@@ -15,9 +15,9 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Batch, BatchEnded, Context, Dead, JobGroup
 from rowlock.errors import ConnectionTypeError, EnqueueTypeError, InvalidState, NotFound, WrongDatabase
+from rowlock.features.batches.callbacks import end_batches
+from rowlock.features.batches.sql import Then, keep_open
 from rowlock.store import schema
-from rowlock.store.batches import Then, keep_open
-from rowlock.store.jobs.callbacks import end_batches
 from rowlock.testing import TestApp, context
 from support.databases import Database
 from support.jobtable import failing, statements

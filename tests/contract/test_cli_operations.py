@@ -10,15 +10,15 @@ from pathlib import Path
 import pytest
 
 from rowlock import App, Batch, BatchEnded
+from rowlock.features.batches.callbacks import begin, end_batches
+from rowlock.features.batches.sql import add
+from rowlock.features.progress.sql import Report, write
 from rowlock.model.limits import read_limit
 from rowlock.model.outcomes import Result as Returned
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.admin.limits import declare
-from rowlock.store.batches import add
-from rowlock.store.jobs.callbacks import begin, end_batches
 from rowlock.store.jobs.settle import settle
-from rowlock.store.progress import Report, write
 from rowlock.store.workers import write_alive
 from support.cli import Result, commands
 from support.databases import Database

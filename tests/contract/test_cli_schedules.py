@@ -10,7 +10,8 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
-from rowlock.store import schedules, schema
+from rowlock.features.schedules import sql as schedules
+from rowlock.store import schema
 from support.cli import Result, commands
 from support.databases import Database
 

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, JobRecord
 from rowlock.errors import ArgumentError
-from rowlock.store.progress import Report, of, write
+from rowlock.features.progress.sql import Report, of, write
 from rowlock.testing import TestApp, context
 from rowlock.types import Progress
 from support.databases import Database

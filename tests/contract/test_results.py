@@ -21,13 +21,13 @@ from rowlock.errors import (
     ResultError,
     ResultExpired,
 )
+from rowlock.features.results import poller as waits
+from rowlock.features.results.sql import stored
 from rowlock.model.outcomes import Result
 from rowlock.model.settlement import Settlement, State
-from rowlock.store import result_poller as waits
 from rowlock.store import schema
 from rowlock.store.admin import explain as explaining
 from rowlock.store.jobs.settle import settle
-from rowlock.store.results import stored
 from rowlock.store.types import SettleResult
 from rowlock.testing import TestApp
 from support.databases import Database

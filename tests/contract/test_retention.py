@@ -10,8 +10,8 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, State
+from rowlock.features.retention.registry import OWN, SWEPT_STATES
 from rowlock.store import schema
-from rowlock.store.retention.lifecycles import OWN, SWEPT_STATES
 from rowlock.testing import TestApp
 from support.rows import NOW
 

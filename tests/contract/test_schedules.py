@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Cron, Dead, JobGroup
 from rowlock.errors import ArgumentError, InvalidState, NotFound, StartRefused
-from rowlock.store import schedules as cursors
+from rowlock.features.schedules import sql as cursors
 from rowlock.store import schema
 from rowlock.store.database import Database
 from rowlock.testing import TestApp, fault
@@ -933,7 +933,7 @@ def test_another_scheduler_that_is_at_it_is_passed_over_in_silence(
 
 
 def _scheduler(office: Office) -> Any:
-    from rowlock.worker.maintenance.scheduler import Scheduler
+    from rowlock.features.schedules.scheduler import Scheduler
     from rowlock.worker.monitoring.events import Events
     from rowlock.worker.monitoring.health import Beat
     from rowlock.worker.monitoring.outage import Outage, ServiceHealth

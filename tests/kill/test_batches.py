@@ -19,8 +19,8 @@ from support.waiting import wait_until
 
 SOURCE = """
 import random
-from rowlock.worker.maintenance import sweeper
-from rowlock.store.retention import sweep_lease
+from rowlock.features.retention import sweeper
+from rowlock.features.retention import sweep_lease
 
 sweeper.FIRST_S, sweeper.LONGEST_PAUSE_S, sweeper.EVERY = 0.1, 0.3, timedelta(seconds=0.3)
 sweep_lease.LEASE = timedelta(seconds=1)

@@ -14,7 +14,8 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import Cron
-from rowlock.store import schedules, schema
+from rowlock.features.schedules import sql as schedules
+from rowlock.store import schema
 from rowlock.store.database import Database as Store
 from rowlock.store.migrations import migrate
 from rowlock.store.types import Clock

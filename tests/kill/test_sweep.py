@@ -14,8 +14,8 @@ from support.story import mostly_slow
 from support.waiting import wait_until
 
 SOURCE = """
-from rowlock.worker.maintenance import sweeper
-from rowlock.store.retention import sweep_lease
+from rowlock.features.retention import sweeper
+from rowlock.features.retention import sweep_lease
 
 sweeper.FIRST_S = 0.1
 sweep_lease.LEASE = timedelta(seconds=2)

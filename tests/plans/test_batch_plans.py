@@ -8,9 +8,9 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Batch, BatchEnded
+from rowlock.features.batches.callbacks import begin, end_batches
+from rowlock.features.batches.sql import add, keep_open
 from rowlock.store import schema
-from rowlock.store.batches import add, keep_open
-from rowlock.store.jobs.callbacks import begin, end_batches
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.plans import measure

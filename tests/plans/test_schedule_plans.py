@@ -9,7 +9,8 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
-from rowlock.store import schedules, schema
+from rowlock.features.schedules import sql as schedules
+from rowlock.store import schema
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.plans import measure

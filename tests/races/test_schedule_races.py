@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 from rowlock import App
-from rowlock.store import operation, schedules
+from rowlock.features.schedules import sql as schedules
+from rowlock.features.schedules.sql import Made
+from rowlock.store import operation
 from rowlock.store.database import Database as Store
-from rowlock.store.schedules import Made
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.races import in_background, wait_for_waiters

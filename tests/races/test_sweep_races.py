@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from rowlock.features.retention import sql as sweep
+from rowlock.features.retention import sweep_lease
+from rowlock.features.retention.registry import Lifecycles
+from rowlock.features.retention.tables import SweptTable
 from rowlock.store.database import Database as Store
-from rowlock.store.retention import sweep, sweep_lease
-from rowlock.store.retention.lifecycles import Lifecycles
-from rowlock.store.retention.tables import SweptTable
 from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker, in_background, wait_for_waiters

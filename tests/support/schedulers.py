@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from rowlock import App, JobGroup
+from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.store.database import Database
 from rowlock.store.types import Clock
-from rowlock.worker.maintenance.scheduler import Scheduler
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from rowlock.store.batches import Look
-from rowlock.worker.maintenance import closer as closing
+from rowlock.features.batches import closer as closing
+from rowlock.features.batches.sql import Look
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth

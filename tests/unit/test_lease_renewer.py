@@ -14,9 +14,9 @@ from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import Renewal
 from rowlock.types import Progress
 from rowlock.worker import fault_points
+from rowlock.worker.attachments import ProgressReports
 from rowlock.worker.clock import monotonic
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
-from rowlock.worker.progress import ProgressReports
 from support.scripted import Lane, ScriptedDatabase
 from support.waiting import wait_until_async
 

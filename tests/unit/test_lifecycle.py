@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.model.durations import show
-from rowlock.model.retention.lifecycle import (
+from rowlock.features.retention.lifecycle import (
     CLASSES,
     Archive,
     Lifecycle,
@@ -21,7 +20,8 @@ from rowlock.model.retention.lifecycle import (
     refuse_below,
     window,
 )
-from rowlock.model.retention.reports import MinimumRetention, SweepReport, TableSweep
+from rowlock.features.retention.reports import MinimumRetention, SweepReport, TableSweep
+from rowlock.model.durations import show
 
 DAY = timedelta(days=1)
 FLOOR = MinimumRetention(DAY, "the mailer", "it looks back a day", "make the window longer")

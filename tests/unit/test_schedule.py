@@ -9,7 +9,7 @@ import pytest
 
 from rowlock import App, Context, Cron, JobGroup
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.model.cron.catch_up import Plan, plan
+from rowlock.features.schedules.catch_up import Plan, plan
 from rowlock.model.cron.schedule import Schedule, read_schedule
 
 POLICY: dict[str, Any] = {"max_attempts": 3, "timeout": 30}

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from rowlock.store import payload_schemas, schedules
+from rowlock.features.schedules import sql as schedules
+from rowlock.store import payload_schemas
 from rowlock.store.admin.release import own_jobs
 from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import left_behind

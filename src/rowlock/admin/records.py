@@ -20,6 +20,7 @@ from rowlock.admin.filters import (
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
 from rowlock.errors import ArgumentError
+from rowlock.features.results.sql import stored
 from rowlock.model.settlement import State
 from rowlock.model.validation import shown
 from rowlock.store.admin import bulk, records
@@ -37,7 +38,6 @@ from rowlock.store.db import in_snapshot
 from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.operation import Operation
 from rowlock.store.payload_schemas import with_schemas
-from rowlock.store.results import stored
 from rowlock.store.types import JobVersion
 from rowlock.worker.application import Program
 from rowlock.worker.registry import KnownPairs

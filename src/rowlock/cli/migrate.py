@@ -104,7 +104,7 @@ def _refuse_together(**options: bool) -> None:
 
 def _accepted(program: App) -> list[str]:
     """Accept the schedules that have changed, and return their names."""
-    from rowlock.admin.schedules import ScheduleState
+    from rowlock.features.schedules.operations import ScheduleState
 
     changed = [each.name for each in program.schedules.list() if each.state is ScheduleState.CHANGED]
     return [name for name in changed if program.schedules.accept(name)]

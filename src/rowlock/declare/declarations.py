@@ -12,19 +12,19 @@ from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.retention.lifecycle import dedupe_floor
 from rowlock.model.durations import show
 from rowlock.model.group import JobGroup
 from rowlock.model.job import Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit
 from rowlock.model.queue_table.subscription import Subscription, refuse_twice
-from rowlock.model.retention.lifecycle import dedupe_floor
 from rowlock.model.settings.settings import JobSettings
 from rowlock.model.validation import DECLARING, QUEUE_BYTES, check_int, check_text, shown
 from rowlock.worker.lease_length import declared_lease
 
 if TYPE_CHECKING:
-    from rowlock.store.retention.lifecycles import Lifecycles
+    from rowlock.features.retention.registry import Lifecycles
 
 
 class Declarations:

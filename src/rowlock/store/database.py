@@ -19,14 +19,15 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.features.results import sql as results
+from rowlock.features.results.poller import ResultPoller
 from rowlock.model.settings.url import masked
-from rowlock.store import engines, results
+from rowlock.store import engines
 from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.engines import PoolerFound
 from rowlock.store.loop_engine import LoopEngine
 from rowlock.store.process_lock import ProcessLock
-from rowlock.store.result_poller import ResultPoller
 from rowlock.store.sqlite_writer import Kind, WriterStopped, WriterThread
 from rowlock.store.targets import Target, given_engines, url_of
 from rowlock.store.types import SYSTEM, Clock

@@ -13,16 +13,16 @@ from sqlalchemy.engine import URL
 
 from rowlock.admin.limits import Limits
 from rowlock.admin.records import StoredJobs
-from rowlock.admin.schedules import Schedules
 from rowlock.app import App
 from rowlock.errors import KitError, KitTypeError, KitValueError, MissingDriver
+from rowlock.features.retention.reports import SweepReport
+from rowlock.features.schedules import sql as schedules
+from rowlock.features.schedules.operations import Schedules
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.job import Job
-from rowlock.model.retention.reports import SweepReport
 from rowlock.model.settlement import State
 from rowlock.model.validation import check_int, check_span, shown
-from rowlock.store import schedules
 from rowlock.store.admin import records
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.database import Database

@@ -21,13 +21,13 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.errors import KitError, KitTypeError, KitValueError, NotMigrated
+from rowlock.features.retention.telemetry import attach_telemetry
 from rowlock.store import schema
 from rowlock.store.database import Arguments, Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.driver_errors import translated
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.qualify import qualifying
-from rowlock.store.retention.telemetry import attach_telemetry
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sqlite_writer import Kind
 from rowlock.store.targets import Target

@@ -10,12 +10,12 @@ from time import monotonic, sleep
 import msgspec
 
 from rowlock.errors import KitError
+from rowlock.features.retention.telemetry import attach_telemetry
 from rowlock.model.settings.settings import RuntimeSettings
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.admin.counts import counts
 from rowlock.store.database import Database
-from rowlock.store.retention.telemetry import attach_telemetry
 from rowlock.testing import routing, rows
 from rowlock.testing.databases import ConnectionDatabase
 from rowlock.testing.program import CaseProgram

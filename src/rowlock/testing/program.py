@@ -7,13 +7,13 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
+from rowlock.features.retention.registry import Lifecycles
 from rowlock.model.context import Context
 from rowlock.model.job import Job
 from rowlock.model.limits import Limit
 from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settings.settings import Settings
 from rowlock.store.database import Database
-from rowlock.store.retention.lifecycles import Lifecycles
 from rowlock.testing import routing
 from rowlock.testing.work import AtWork
 from rowlock.worker.monitoring.events import Hooks

@@ -7,8 +7,8 @@ from time import monotonic
 from typing import Any, Protocol
 
 from rowlock.admin.filters import checked_timeout
-from rowlock.admin.results import Results
 from rowlock.errors import NotFinished
+from rowlock.features.results.operations import Results
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
 from rowlock.worker.application import Program

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rowlock.model.retention.reports import SweepReport
+from rowlock.features.retention.reports import SweepReport
+from rowlock.features.retention.sweeper import Sweeper
 from rowlock.testing.program import CaseProgram
-from rowlock.worker.maintenance.sweeper import Sweeper
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth

@@ -17,9 +17,9 @@ from rowlock.admin.audit import Audit
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
 from rowlock.admin.records import StoredJobs
-from rowlock.admin.schedules import Schedules
 from rowlock.admin.workers import Workers
 from rowlock.databases import pick
+from rowlock.features.schedules.operations import Schedules
 from rowlock.model.settlement import State
 from rowlock.store.database import Database
 from rowlock.web.access import Access

@@ -14,11 +14,11 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import JobFilter, checked_filter
 from rowlock.admin.queues import QueueInfo
-from rowlock.admin.schedules import ScheduleInfo, ScheduleState
 from rowlock.errors import InvalidState, KeyTaken, NotFound
+from rowlock.features.batches import sql as batch_store
+from rowlock.features.schedules.operations import ScheduleInfo, ScheduleState
 from rowlock.model.cron.cron import Cron
 from rowlock.model.settlement import State
-from rowlock.store import batches as batch_store
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.records import JobRecord, below_newest, list_, matching

@@ -7,8 +7,11 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from rowlock.features.batches.closer import Closer
+from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.sessions.local_keys import Keys
+from rowlock.worker.attachments import ProgressReports
 from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots
@@ -17,15 +20,12 @@ from rowlock.worker.lease_renewer import RenewedLeases
 from rowlock.worker.lock_sessions.monitor import SessionMonitor
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
-from rowlock.worker.maintenance.closer import Closer
 from rowlock.worker.maintenance.historian import Historian
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.maintenance.presence import Presence
 from rowlock.worker.maintenance.rescuer import Rescuer
-from rowlock.worker.maintenance.scheduler import Scheduler
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
-from rowlock.worker.progress import ProgressReports
 from rowlock.worker.settler import Settler
 from rowlock.worker.subscription_worker import ExhaustedRows, SubscriptionWorker
 from rowlock.worker.timeouts import end_all

@@ -26,9 +26,9 @@ from rowlock.worker.timeouts import end_all
 if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.store.sessions.protocols import LeaseSource
+    from rowlock.worker.attachments import ProgressReports
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.lock_sessions.monitor import SessionMonitor
-    from rowlock.worker.progress import ProgressReports
     from rowlock.worker.resources import WorkerResources
 
 T = TypeVar("T")

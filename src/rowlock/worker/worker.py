@@ -9,6 +9,7 @@ from time import monotonic
 from typing import Any
 
 from rowlock.errors import StartRefused
+from rowlock.features.retention.sweeper import sweepers
 from rowlock.model.locks import AdvisoryLock
 from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
@@ -18,7 +19,6 @@ from rowlock.worker.connection_budget import needs_of
 from rowlock.worker.database_worker import DatabaseWorker
 from rowlock.worker.lease_renewer import LeaseRenewer
 from rowlock.worker.lifespan import Lifespan
-from rowlock.worker.maintenance.sweeper import sweepers
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import Row, and_, func, or_, select
 from sqlalchemy.engine import Connection
 
+from rowlock.features.batches.sql import open_of
 from rowlock.model.durations import about
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import JobRecord, get
 from rowlock.store.admin.release import Program, own_jobs, why_not
-from rowlock.store.batches import open_of
 from rowlock.store.db import database_now
 from rowlock.store.jobs.capacity import Capacity, in_work
 from rowlock.store.jobs.known_jobs import last_announced

@@ -11,11 +11,13 @@ from sqlalchemy import ColumnElement, Row, column, func, literal_column, select,
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
+from rowlock.features.progress import sql as progress
+from rowlock.features.results import sql as results
 from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import ErrorCategory, State
-from rowlock.store import progress, results, schema
+from rowlock.store import schema
 from rowlock.store.admin.by_state import newest, oldest
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import places_of

@@ -10,8 +10,9 @@ from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
+from rowlock.features.batches import sql as batches
 from rowlock.model.settlement import State
-from rowlock.store import batches, failed_attempts, schema
+from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.release import Program, own_jobs

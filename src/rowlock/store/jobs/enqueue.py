@@ -10,9 +10,9 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import RowlockError, WrongDatabase
+from rowlock.features.batches import sql as batches
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
-from rowlock.store import batches
 from rowlock.store.jobs.insert import Insertion
 from rowlock.store.operation import On, Operation, Step
 from rowlock.store.payload_schemas import save_for_enqueue

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
+from rowlock.features.results import sql as results
 from rowlock.model.settlement import ErrorCategory, Settlement, State, success
-from rowlock.store import results
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import HAND_BACKS_FREE, keep_settled
 from rowlock.store.jobs.cancel_requests import cancel_requested

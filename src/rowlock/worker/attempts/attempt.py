@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
     from rowlock.store.types import Claimed
+    from rowlock.worker.attachments import ProgressReports
     from rowlock.worker.attempts.deadlines import DeadlineTimer
     from rowlock.worker.attempts.handler import HandlerSpec
-    from rowlock.worker.progress import ProgressReports
     from rowlock.worker.resources import WorkerResources
 
 _gate = threading.Lock()

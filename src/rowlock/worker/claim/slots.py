@@ -36,10 +36,10 @@ from rowlock.worker.monitoring.events import Event
 
 if TYPE_CHECKING:
     from rowlock.store.types import Claimed
+    from rowlock.worker.attachments import ProgressReports
     from rowlock.worker.attempts.handler import HandlerRegistry
     from rowlock.worker.claim.transaction_slots import WriterSlot
     from rowlock.worker.handler_processes.pool import ProcessPool
-    from rowlock.worker.progress import ProgressReports
     from rowlock.worker.resources import WorkerResources
 
 NOT_HERE_MS = 1_000

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import DatabaseUnavailable, StartRefused
+from rowlock.features.schedules import sql as schedules
 from rowlock.model.validation import counted
-from rowlock.store import schedules
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
 from rowlock.store.green_threads import patched_by

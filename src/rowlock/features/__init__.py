@@ -1,0 +1,1 @@
+"""Features on top of the engine, one folder each. The engine never imports them."""

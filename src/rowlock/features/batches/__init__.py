@@ -1,0 +1,1 @@
+"""Batches: enqueue a callback when all jobs of a set have ended."""

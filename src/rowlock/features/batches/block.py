@@ -1,0 +1,138 @@
+"""The `with app.batch(…)` block: one transaction, in which a batch and its first jobs are written."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import SQLAlchemyError
+
+from rowlock.connections import Binding, async_connection, sync_connection
+from rowlock.errors import ConnectionTypeError
+from rowlock.features.batches import callbacks
+from rowlock.features.batches import sql as batches
+from rowlock.features.batches.sql import Then
+from rowlock.model.batches import Batch
+from rowlock.store import operation as operate
+from rowlock.store.operation import Operation, Step
+from rowlock.store.payload_schemas import save_for_enqueue
+
+if TYPE_CHECKING:
+    from rowlock.model.job import Call
+    from rowlock.store.database import Database
+
+WHO = "app.batch"
+
+
+class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]):
+    """A batch that begins with a `with` or an `async with` block.
+
+    `joined` returns the connection whose transaction the block joins with a savepoint. If that is None, the block has a
+    transaction of its own.
+    """
+
+    def __init__(
+        self, db: Database, binding: Binding, then: Call, joined: Callable[[], Any], on_empty: Callable[[Then], None]
+    ) -> None:
+        self._db = db
+        self._binding = binding
+        self._then = then
+        self._joined = joined
+        self._on_empty = on_empty
+
+    def __enter__(self) -> Batch:
+        self._block = self._sync()
+        return self._block.__enter__()
+
+    def __exit__(
+        self, type: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        return self._block.__exit__(type, value, traceback)
+
+    async def __aenter__(self) -> Batch:
+        self._ablock = self._async()
+        return await self._ablock.__aenter__()
+
+    async def __aexit__(
+        self, type: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        return await self._ablock.__aexit__(type, value, traceback)
+
+    @contextmanager
+    def _sync(self) -> Generator[Batch]:
+        joined = self._joined()
+        with self._db.begin() if joined is None else _savepoint(self._db, joined) as caller:
+            run = partial(operate.run, self._db, caller=sync_connection(caller, who=WHO), what=WHO)
+            batch = run(_begin(self._db, self._then))
+            with self._binding.bind(caller, WHO):
+                yield batch
+            run(_end_empty(self._db, batch, self._on_empty))
+
+    @asynccontextmanager
+    async def _async(self) -> AsyncGenerator[Batch]:
+        joined = self._joined()
+        async with self._db.abegin() if joined is None else _asavepoint(self._db, joined) as caller:
+            run = partial(operate.arun, self._db, caller=await async_connection(caller, who=WHO), what=WHO)
+            batch = await run(_begin(self._db, self._then))
+            with self._binding.bind(caller, WHO):
+                yield batch
+            await run(_end_empty(self._db, batch, self._on_empty))
+
+
+@contextmanager
+def _savepoint(db: Database, caller: Any) -> Generator[Any]:
+    operate.run(db, _require_transaction(db), sync_connection(caller, who=WHO), what=WHO)
+    savepoint = caller.begin_nested()
+    try:
+        yield caller
+        savepoint.commit()
+    except BaseException:
+        # After a deadlock or a lost connection, the savepoint is gone with its transaction. The first error says so.
+        with suppress(SQLAlchemyError):
+            savepoint.rollback()
+        raise
+
+
+@asynccontextmanager
+async def _asavepoint(db: Database, caller: Any) -> AsyncGenerator[Any]:
+    await operate.arun(db, _require_transaction(db), await async_connection(caller, who=WHO), what=WHO)
+    savepoint = await caller.begin_nested()
+    try:
+        yield caller
+        await savepoint.commit()
+    except BaseException:
+        with suppress(SQLAlchemyError):
+            await savepoint.rollback()
+        raise
+
+
+def _require_transaction(db: Database) -> Operation[None]:
+    if (yield Step(db.dialect.is_autocommit)):
+        raise ConnectionTypeError(
+            f"{WHO}: the connection commits each statement by itself (autocommit), and the block has to be one "
+            f"transaction; give a connection without autocommit, or none"
+        )
+    yield Step(lambda conn: batches.before_savepoint(conn, db))
+
+
+def _begin(db: Database, then: Call) -> Operation[Batch]:
+    parameters = then.job._parameters
+    caller: Connection = yield Step(lambda conn: conn)
+    yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
+    id: int = yield Step(lambda conn: callbacks.begin(conn, db, then))
+    return Batch(id, db.name)
+
+
+def _end_empty(db: Database, batch: Batch, on_empty: Callable[[Then], None]) -> Operation[None]:
+    if then := (yield Step(lambda conn: callbacks.end_empty(conn, db, batch.id))):
+        on_empty(then)

@@ -1,0 +1,80 @@
+"""The callback of a batch: a call that is stored when the batch begins, and enqueued by whichever worker ends it."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from sqlalchemy.engine import Connection
+
+from rowlock.features.batches import sql as batches
+from rowlock.features.batches.sql import Look, Then
+from rowlock.model.batches import BatchEnded
+from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.job import Call
+from rowlock.model.limits import fill
+from rowlock.store.jobs.insert import Insertion
+
+if TYPE_CHECKING:
+    from rowlock.store.db import Db
+
+
+class _Callback(msgspec.Struct):
+    """All that the enqueue needs, because the worker that ends the batch may not know the job."""
+
+    name: str
+    names: tuple[str, ...]
+    max_attempts: int
+    timeout_ms: int
+    request: EnqueueRequest
+    ended_parameter: str | None
+    """The parameter that gets the BatchEnded."""
+    templates: dict[str, str]
+    """The job's "lock" and "limit". They can name fields of the BatchEnded, so they are filled again at the end."""
+    values: dict[str, Any]
+    """The other values of the templates."""
+    dedupe_ms: int = 0
+
+
+def begin(conn: Connection, db: Db, then: Call) -> int:
+    """Write a new batch, and return its id. `then` is enqueued when it ends, with the options that it has now."""
+    job, parameters = then.job, then.job._parameters
+    templates: dict[str, str] = {}
+    values: dict[str, Any] = {}
+    if parameters.first == parameters.batch_ended:
+        texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
+        templates = {name: text for name, text in texts if text and not then.options.get(name)}
+    if templates:
+        known = parameters.template_values(then.request.payload)
+        values = {name: value for name, value in known.items() if not parameters.is_field(name)}
+    callback = _Callback(
+        job.name, job.names, job.max_attempts, job.timeout_ms, then.request, parameters.batch_ended, templates, values
+    )
+    # In ASCII: the character set of a caller's session may lack other characters.
+    return batches.begin(conn, db, job.name, json.dumps(msgspec.to_builtins(callback)))
+
+
+def end_batches(conn: Connection, db: Db, after: int = 0) -> Look:
+    """End the batches above the id `after` whose jobs have all ended, and enqueue their callbacks."""
+    return batches.end_ready(conn, db, after, _enqueue)
+
+
+def end_empty(conn: Connection, db: Db, id: int) -> Then | None:
+    """End a batch of this transaction if it has no job."""
+    return batches.end_empty(conn, db, id, _enqueue)
+
+
+def _enqueue(conn: Connection, db: Db, stored: str, ended: BatchEnded) -> Then:
+    callback = msgspec.json.decode(stored, type=_Callback)
+    request, counts = callback.request, asdict(ended)
+    if callback.ended_parameter is not None:
+        arguments = msgspec.json.decode(request.payload) | {callback.ended_parameter: counts}
+        request.payload = msgspec.json.encode(arguments).decode()
+    for name, template in callback.templates.items():
+        if filled := fill(template, counts | callback.values):
+            setattr(request, name, filled)
+    insertion = Insertion(db, callback, [request])
+    insertion.join(conn)
+    return Then(ended.id, callback.name, request, insertion.results()[0])

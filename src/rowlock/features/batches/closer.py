@@ -1,0 +1,64 @@
+"""Ends batches whose records have all ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from rowlock.features.batches.callbacks import end_batches
+from rowlock.worker import fault_points
+from rowlock.worker.background_service import Service
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+    from rowlock.worker.monitoring.events import Events
+    from rowlock.worker.monitoring.metrics import Meter
+    from rowlock.worker.monitoring.outage import ServiceHealth
+
+LONGEST_PAUSE_S = 5.0
+"""A batch can also end without this worker: by an operator, or because another worker died just before it looked."""
+SOON_S = 0.1
+REST = 20
+"""A look reads every open batch. So after each, the closer rests for this many times as long as it took."""
+
+
+class Closer(Service):
+    """One for each database of a worker. It looks soon after a record of a batch has ended here, and every 5 s.
+
+    `on_made` gets the queues of new records.
+    """
+
+    def __init__(
+        self, db: Database, guard: ServiceHealth, events: Events, meter: Meter, *,
+        on_made: Callable[[Collection[str]], None],
+    ) -> None:  # fmt: skip
+        super().__init__(db, guard)
+        self._events = events
+        self._meter = meter
+        self._on_made = on_made
+        self._after = 0
+        self._soon: asyncio.TimerHandle | None = None
+        self._soon_s = SOON_S
+
+    def look_soon(self) -> None:
+        """Look in a moment, since a record of a batch has ended. Records that end until then need no further look."""
+        if self._soon is None:
+            self._soon = asyncio.get_running_loop().call_later(self._soon_s, self.wake)
+
+    async def work(self) -> float:
+        """End a page of batches. Return 0 if there may be more."""
+        fault_points.hit("batches")
+        if self._soon is not None:
+            self._soon.cancel()
+            self._soon = None
+        begun = monotonic()
+        look = await self.ask(self.db.arun_if_due(end_batches, self._after))
+        self._soon_s = min(LONGEST_PAUSE_S, max(SOON_S, REST * (monotonic() - begun)))
+        self._after = look.next
+        for then in look.ended:
+            self._events.enqueued(self._meter, then.job, self.db.name, [then.request], [then.enqueued])
+        if look.ended:
+            self._on_made({then.request.queue for then in look.ended})
+        return 0.0 if look.next else LONGEST_PAUSE_S

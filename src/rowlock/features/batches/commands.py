@@ -1,0 +1,51 @@
+"""`rowlock batches …`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from rowlock.cli import output
+from rowlock.cli.failing import sentences
+from rowlock.cli.lookup import application
+from rowlock.cli.options import Application, DatabaseOption, Json
+from rowlock.cli.records import MOST, cell
+
+if TYPE_CHECKING:
+    from rowlock.features.batches.sql import BatchStatus
+
+Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MOST, help="The batch's id.", show_default=False)]
+
+
+@sentences
+def show(id: Id, app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
+    """Show one batch: whether it is open, what it waits for, and how many of its jobs ended in which way.
+
+    \b
+    Examples:
+      rowlock batches show 7 newsroom.main:app
+      rowlock batches show 7 --json
+    """
+    with closing(application(app)) as program:
+        batch = program.batches.get(id, database=database)
+    if json:
+        output.document(asdict(batch))
+        return
+    output.line(output.readable(_sentence(batch)) + "\n")
+    output.table(("field", "value"), [(name, cell(value)) for name, value in asdict(batch).items()])
+
+
+def _sentence(batch: BatchStatus) -> str:
+    if batch.ended_at is not None:
+        return f"batch {batch.id} has ended, and job {batch.callback_id} ({batch.job!r}) was enqueued"
+    left = batch.waiting + batch.blocked
+    if not left:
+        return f"all jobs of batch {batch.id} have ended; a worker will soon enqueue job {batch.job!r}"
+    count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"
+    return (
+        f"batch {batch.id} is open: {count} ended, for example {batch.waits_for}; "
+        f"`rowlock jobs explain {batch.waits_for}`"
+    )

@@ -1,0 +1,32 @@
+"""What operators ask about batches: `app.batches`."""
+
+from __future__ import annotations
+
+from rowlock.admin.filters import checked_id
+from rowlock.databases import pick
+from rowlock.features.batches.sql import BatchStatus, get
+from rowlock.store.db import in_snapshot
+from rowlock.worker.application import Program
+
+
+class Batches:
+    """The batches of an application. `app.batch(…)` begins one."""
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+
+    def get(self, id: int, *, database: str | None = None) -> BatchStatus:
+        """Return one batch, with the number of its jobs in each state.
+
+        Args:
+            id: The batch's id.
+            database: The name of a configured database. Optional if there is only one, or one named "default".
+
+        Raises:
+            NotFound: There is no such batch.
+        """
+        return pick(self._program.databases, database).run(in_snapshot(get), checked_id(id))
+
+    async def aget(self, id: int, *, database: str | None = None) -> BatchStatus:
+        """`get` from a coroutine."""
+        return await pick(self._program.databases, database).aread(in_snapshot(get), checked_id(id))

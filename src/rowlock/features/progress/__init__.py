@@ -1,0 +1,1 @@
+"""Progress: store what handlers report with `ctx.progress`."""

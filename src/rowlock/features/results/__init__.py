@@ -1,0 +1,1 @@
+"""Results: store what a handler returns, and let callers wait for it."""

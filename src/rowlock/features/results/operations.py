@@ -1,0 +1,122 @@
+"""What jobs have returned. Programs call `job.result` and `job.wait_result`, which are typed."""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, suppress
+from contextvars import copy_context
+from typing import Any
+
+from rowlock.admin.filters import checked_id, checked_timeout
+from rowlock.admin.records import StoredJobs
+from rowlock.databases import pick
+from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
+from rowlock.features.results.sql import Found, find
+from rowlock.model.durations import Duration
+from rowlock.model.job import Job
+from rowlock.model.settlement import State
+from rowlock.store.admin.explain import Explanation
+from rowlock.store.admin.records import MAX_ID
+from rowlock.store.database import Database
+from rowlock.worker.application import Program
+
+GRACE_S = 30.0
+"""How long after its timeout a wait ends even if the database doesn't answer."""
+UNFINISHED = (State.PENDING, State.RUNNING)
+
+
+class Results:
+    """The results of an application's jobs."""
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+        self._records = StoredJobs(program)
+
+    def get(self, job: Job[Any, Any], id: int) -> Any:
+        """Return what the handler returned for this job. See `Job.result`."""
+        db = self._database(job, id)
+        return self._answer(db, job, id, db.run(find, id), explain=True)
+
+    async def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
+        """Wait until the job has ended, and return its result. See `Job.wait_result`."""
+        timeout_s = checked_timeout(timeout).total_seconds()
+        with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
+            return await asyncio.wait_for(asyncio.wrap_future(answer), timeout_s + GRACE_S)
+        raise _no_answer(job, id)
+
+    def wait_sync(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
+        """`wait` for code without an event loop."""
+        timeout_s = checked_timeout(timeout).total_seconds()
+        with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
+            return answer.result(timeout_s + GRACE_S)
+        raise _no_answer(job, id)
+
+    def _waiting(self, job: Job[Any, Any], id: int, timeout_s: float) -> AbstractContextManager[Future[Any]]:
+        db = self._database(job, id)
+        context = copy_context()  # in tests, it says which case the job belongs to
+        return db.result_poller.waiting(
+            id, timeout_s, lambda found, explain: context.run(self._answer, db, job, id, found, explain)
+        )
+
+    def _answer(self, db: Database, job: Job[Any, Any], id: int, found: Found, explain: bool) -> Any:
+        """Return the result that was found, or raise why there is none. A failure is always explained."""
+        while _own(job, id, found).state not in (State.SUCCEEDED, None):
+            if found.state in UNFINISHED and not explain:
+                raise NotFinished(f"job {id} ({job.name!r}) is {found.state}, so it has no result yet")
+            # This is a later read. If the job has succeeded or was deleted by now, begin again.
+            with suppress(NotFound):
+                why = self._records.explain(id, database=job.database)
+                if why.state is not State.SUCCEEDED:
+                    raise _nothing(job, why)
+            found = db.run(find, id)
+        return _value(job, id, found)
+
+    def _database(self, job: Job[Any, Any], id: int) -> Database:
+        if not job.has_handler:
+            raise DeclarationError(
+                f"{job.where} is declared without a handler, so this program doesn't know "
+                f"what it returns; import the job from the module that has its handler"
+            )
+        if not 0 <= checked_id(id) <= MAX_ID:  # no driver could send it
+            raise _not_found(job, id)
+        return pick(self._program.databases, job.database)
+
+
+def _own(job: Job[Any, Any], id: int, found: Found) -> Found:
+    """Return what was found, if it belongs to this declaration. Raises NotFound."""
+    if found.job is not None and found.job not in job.names:
+        raise NotFound(f"job {id} is a call of {found.job!r}, not of {job.name!r}; ask that job")
+    if found.state is None and found.value is None:
+        raise _not_found(job, id)
+    return found
+
+
+def _value(job: Job[Any, Any], id: int, found: Found) -> Any:
+    if job._kept_result is None:
+        return None
+    if found.value is None:
+        raise ResultExpired(
+            f"job {id} ({job.name!r}) has succeeded, but there is no result: its time is over, or the handler "
+            f"returned an outcome, or it ran in a program without keep_result"
+        )
+    return job._kept_result.decode(found.value)
+
+
+def _nothing(job: Job[Any, Any], why: Explanation) -> JobFailed | NotFinished:
+    message = f"job {why.id} ({job.name!r}) is {why.state}, so it has no result: {why.sentence}"
+    if why.state in UNFINISHED:
+        return NotFinished(message)
+    return JobFailed(
+        why.id, why.state, message, category=why.facts.get("category"), error_class=why.facts.get("error_class")
+    )
+
+
+def _not_found(job: Job[Any, Any], id: int) -> NotFound:
+    return NotFound(
+        f"there is no job {id} ({job.name!r}): it was deleted, or the transaction that enqueued it isn't committed yet"
+    )
+
+
+def _no_answer(job: Job[Any, Any], id: int) -> DatabaseUnavailable:
+    return DatabaseUnavailable(f"database {job.database!r} didn't answer in time whether job {id} has a result")

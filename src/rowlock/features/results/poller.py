@@ -1,0 +1,135 @@
+"""One poll for all callers of a process that wait for jobs of one database.
+
+It runs on a thread that exists only while somebody waits. So it serves threads and event loops alike, with one
+connection.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection, Generator, Mapping
+from concurrent.futures import Future, InvalidStateError
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from time import monotonic, sleep
+from typing import Any
+
+from rowlock.errors import DatabaseUnavailable, NotFinished
+from rowlock.features.results.sql import Found
+
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 1 / 256, 1.0
+"""Between two polls for one waiter. Each pause is twice as long as the one before."""
+MIN_GAP_S = 0.002
+"""Between any two polls, so that waiters that arrive together share one."""
+MAX_EXPLAINED = 10
+"""How many timeouts one poll explains. An explanation takes several statements, and the other waiters wait for it."""
+
+
+@dataclass(eq=False, slots=True)
+class _Waiter:
+    id: int
+    answer: Callable[[Found, bool], Any]
+    deadline: float
+    future: Future[Any]
+    pause_s: float
+    poll_at: float = float("-inf")
+
+
+class ResultPoller:
+    """The waiters of one database. `find` reads the state and the result of many jobs."""
+
+    def __init__(self, find: Callable[[Collection[int]], Mapping[int, Found]]) -> None:
+        self._find = find
+        self.awaited: dict[Any, set[_Waiter]] = {}
+        """The waiters by the id of their job."""
+        self._lock = threading.Lock()
+        self._wake: threading.Event | None = None
+        """Wakes the thread. None if there is no thread."""
+
+    @contextmanager
+    def waiting(self, id: int, timeout_s: float, answer: Callable[[Found, bool], Any]) -> Generator[Future[Any]]:
+        """Poll a job while the block lasts. Yield a future with what `answer` returns or raises.
+
+        `answer` gets each read, and whether to explain an unfinished job. Polling goes on until the timeout as long as
+        it raises NotFinished, and while the database is unavailable.
+        """
+        waiter = _Waiter(id, answer, monotonic() + timeout_s, Future(), FIRST_PAUSE_S)
+        with self._lock:
+            self.awaited.setdefault(id, set()).add(waiter)
+            is_first = self._wake is None
+            # Created this late because gevent may patch `threading` after the application was imported.
+            wake = self._wake = self._wake or threading.Event()
+        try:
+            if is_first:
+                self._start(wake)
+            wake.set()
+            yield waiter.future
+        finally:
+            with self._lock:
+                self.awaited[id].remove(waiter)
+                if not self.awaited[id]:
+                    del self.awaited[id]
+            wake.set()
+
+    def settled(self, id: Any) -> None:
+        """Poll this job now, because a worker of this process has settled it."""
+        with self._lock:
+            for waiter in self.awaited.get(id, ()):
+                waiter.poll_at = float("-inf")
+            wake = self._wake
+        if wake is not None:
+            wake.set()
+
+    def _start(self, wake: threading.Event) -> None:
+        try:
+            threading.Thread(target=self._run, args=(wake,), name="rowlock-results", daemon=True).start()
+        except RuntimeError as error:  # out of threads; the next waiter tries again
+            with self._lock:
+                self._wake, waiters = None, self._unanswered()
+            for waiter in waiters:
+                _fail(waiter, error)
+
+    def _unanswered(self) -> list[_Waiter]:
+        return [waiter for waiters in self.awaited.values() for waiter in waiters if not waiter.future.done()]
+
+    def _run(self, wake: threading.Event) -> None:
+        while True:
+            wake.clear()
+            with self._lock:
+                now, waiters = monotonic(), self._unanswered()
+                if not waiters:
+                    self._wake = None
+                    return
+                due = [waiter for waiter in waiters if waiter.poll_at <= now]
+                for waiter in due:
+                    # At multiples of the pause, so that waiters share their polls whenever they began.
+                    waiter.poll_at = min((now // waiter.pause_s + 1) * waiter.pause_s, waiter.deadline)
+                    waiter.pause_s = min(2 * waiter.pause_s, LONGEST_PAUSE_S)
+                next_at = min(waiter.poll_at for waiter in waiters)
+            if due:
+                self._poll(due, now)
+            sleep(MIN_GAP_S)
+            wake.wait(max(0.0, next_at - monotonic()))
+
+    def _poll(self, waiters: Collection[_Waiter], now: float) -> None:
+        def failed(waiter: _Waiter, error: Exception) -> None:
+            if now >= waiter.deadline or not isinstance(error, NotFinished | DatabaseUnavailable):
+                _fail(waiter, error)
+
+        try:
+            found = self._find({waiter.id for waiter in waiters})
+        except Exception as error:  # noqa: BLE001 - the waiters raise it
+            for waiter in waiters:
+                failed(waiter, error)
+            return
+        explained = [waiter for waiter in waiters if now >= waiter.deadline][:MAX_EXPLAINED]
+        for waiter in waiters:
+            try:
+                waiter.future.set_result(waiter.answer(found[waiter.id], waiter in explained))
+            except Exception as error:  # noqa: BLE001 - the waiter raises it
+                failed(waiter, error)
+
+
+def _fail(waiter: _Waiter, error: Exception) -> None:
+    with suppress(InvalidStateError):  # it was cancelled meanwhile
+        waiter.future.set_exception(error)

@@ -1,0 +1,99 @@
+"""Move rows into an archive: lock, copy, delete, commit. Rows that can't be copied aren't deleted.
+
+If the archive is in another database, the source's rows stay locked until the copy is committed, and are then deleted.
+After a crash in between, a row is in both. The next sweep finds the copy, writes it again and deletes the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.features.retention.sql import delete_held, hold, key_of, rows_of
+from rowlock.features.retention.sweep_lease import SweepLease, renew
+from rowlock.features.retention.tables import ArchiveTarget, SweptTable
+from rowlock.store.dialects.time_columns import Key
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+
+
+class TargetFailed(Exception):  # noqa: N818 - it tells what happened
+    """The archive's database refused the copy. Nothing was deleted. The cause says why."""
+
+
+class Moved(NamedTuple):
+    """How many rows were moved, and how many stay because the archive has another row with their key."""
+
+    moved: int
+    taken: int
+
+
+def move(
+    conn: Connection, db: Database, subject: SweptTable, branch: int, keys: Sequence[Key], turn: SweepLease,
+    elsewhere: Database | None,
+) -> Moved:  # fmt: skip
+    """Move those rows that are still due. `elsewhere` is the archive's database, or None if it is the same one."""
+    with db.transaction(conn):
+        renew(conn, db, turn)
+        held = hold(conn, db, subject, branch, keys)
+        rows = rows_of(conn, db, subject, branch, held) if held else []
+        if not rows:
+            return Moved(0, 0)
+        try:
+            taken = copy(conn, db, subject, rows) if elsewhere is None else elsewhere.run(copy, subject, rows)
+        except DBAPIError as error:
+            if elsewhere is None:
+                raise
+            raise TargetFailed from error
+        gone = [key for key in (key_of(subject, row) for row in rows) if key not in taken]
+        return Moved(delete_held(conn, db, subject, gone) if gone else 0, len(taken))
+
+
+def copy(conn: Connection, db: Database, subject: SweptTable, rows: Sequence[Any]) -> set[Key]:
+    """Copy the rows into the archive. Leave out those whose key another row has there, and return their keys."""
+    archive = subject.archive
+    assert archive is not None
+    by_key = {key_of(subject, row): row for row in rows}
+    with db.transaction(conn):
+        taken = _replaced(conn, db, subject, archive, by_key)
+        values = [
+            {target.key: row._mapping[column] for column, target in archive.columns}  # noqa: SLF001 - public
+            for key, row in by_key.items()
+            if key not in taken
+        ]
+        if values:
+            conn.execute(sa.insert(archive.table), values)
+    return taken
+
+
+def _replaced(
+    conn: Connection, db: Database, subject: SweptTable, archive: ArchiveTarget, rows: dict[Key, Any]
+) -> set[Key]:
+    """Delete copies that an interrupted move left. Keep other rows: same key, another age."""
+    targets = dict(archive.columns)
+    assert subject.time is not None
+    keys = tuple(targets[column] for column in subject.keys)
+    named = SweptTable(archive.database, archive.table, subject.lifecycle, keys, None, None)
+    there = conn.execute(sa.select(targets[subject.time], *keys).where(named.in_keys(db, list(rows)))).all()
+    left, taken = list[Key](), set[Key]()
+    for at, *parts in there:
+        key = tuple(parts)
+        same = key in rows and _same_instant(rows[key]._mapping[subject.time], at)  # noqa: SLF001 - public
+        left.append(key) if same else taken.add(key)
+    if left:
+        conn.execute(sa.delete(archive.table).where(named.in_keys(db, left)))
+    return taken
+
+
+def _same_instant(one: Any, other: Any) -> bool:
+    """Compare to the second, because the two columns may keep other fractions and time zones."""
+    if not (isinstance(one, datetime) and isinstance(other, datetime)):
+        return one == other
+    one, other = (each.replace(tzinfo=UTC) if each.tzinfo is None else each for each in (one, other))
+    return abs(one - other) <= timedelta(seconds=1)

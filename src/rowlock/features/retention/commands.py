@@ -1,0 +1,75 @@
+"""`rowlock retention`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from rowlock.cli import output
+from rowlock.cli.failing import sentences
+from rowlock.cli.lookup import application
+from rowlock.cli.options import Application, DatabaseOption, Json
+
+if TYPE_CHECKING:
+    from rowlock.features.retention.reports import RetentionPlan
+
+DryRun = Annotated[
+    bool, typer.Option("--dry-run", help="Count the rows that a sweep would delete now. Changes nothing.")
+]
+
+
+@sentences
+def retention(
+    app: Application = None, database: DatabaseOption = None, dry_run: DryRun = False, json: Json = False
+) -> None:
+    """Show how long each table's rows are kept, and when the next sweep is. Workers sweep, this command doesn't.
+
+    With --dry-run, it also counts the rows that are due now, and says when the oldest of the others is due. Overrides
+    in the settings that are rejected are printed on stderr.
+
+    \b
+    Examples:
+      rowlock retention newsroom.main:app
+      rowlock retention --dry-run --json
+    """
+    with closing(application(app)) as program:
+        plans = program.retention.plan(dry_run=dry_run, database=database)
+        violations = program.retention.violations()
+    if json:
+        output.document({"tables": [_as_json(each) for each in plans], "violations": violations})
+        return
+    columns = ["database", "table", "class", "by", "kept", "at least", "next sweep"]
+    rows = [_row(each) for each in plans]
+    if dry_run:
+        columns += ["due", "next row goes"]
+        for row, each in zip(rows, plans, strict=True):
+            row += ["" if each.due is None else str(each.due), output.instant(each.oldest_goes_at)]
+    output.table(columns, rows)
+    for sentence in (*violations, *(f"table {each.table!r}: {each.error}" for each in plans if each.error)):
+        output.note(sentence)
+
+
+def _row(planned: RetentionPlan) -> list[str]:
+    from rowlock.model.durations import show
+
+    kept = "for ever" if planned.window is None else show(planned.window)
+    if planned.window != planned.declared and planned.declared is not None:
+        kept += f" (declared {show(planned.declared)})"
+    if planned.archive is not None:
+        kept += f", then {planned.archive}"
+    least = "" if planned.at_least is None else f"{show(planned.at_least)} ({planned.who})"
+    when = "" if planned.window is None else output.instant(planned.next_at) or "with a worker"
+    return [planned.database, planned.table, planned.kind, planned.column or "", kept, least, when]
+
+
+def _as_json(planned: RetentionPlan) -> dict[str, Any]:
+    """Return the plan with its durations in seconds, under names that end in _s."""
+    from dataclasses import asdict
+
+    values = asdict(planned)
+    for name in ("declared", "window", "at_least"):
+        span = values.pop(name)
+        values[f"{name}_s"] = None if span is None else span.total_seconds()
+    return values

@@ -1,0 +1,285 @@
+"""How long rows stay: the lifecycle of a table, the minimum that its readers need, and overrides in the settings."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterable, Mapping
+from datetime import timedelta
+from typing import Any, Final, Literal, Never, TypeAlias, cast
+
+from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.retention.reports import CREATED_AT, MinimumRetention
+from rowlock.model.durations import Duration, show
+from rowlock.model.validation import check_span, shown
+
+LifecycleClass: TypeAlias = Literal["record", "transient", "telemetry", "event", "audit"]
+CLASSES: Final[tuple[LifecycleClass, ...]] = ("record", "transient", "telemetry", "event", "audit")
+
+LONGEST = timedelta(days=36_500)
+"""The longest window: a hundred years."""
+_AMBIGUOUS = re.compile(r"\s*[\d.]+\s*m?\s*")
+
+
+def window(value: object, *, what: str) -> timedelta:
+    """Return a retention window, given as a timedelta, seconds, or a string such as "7d".
+
+    A window deletes data, so what may be meant as days or months (30, "30", "6m") is refused if it is under an hour.
+    `what` begins each message. Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
+    """
+    span = check_span(value, what=what, low=timedelta.resolution, high=LONGEST)
+    if span < timedelta(hours=1) and _AMBIGUOUS.fullmatch(str(value)):
+        raise DeclarationError(
+            f"{what} is {shown(value)}, which is only {show(span)}; write days as '7d', or "
+            f"'{span.total_seconds():g}s' if you mean it"
+        )
+    return span
+
+
+class Retention:
+    """Rows are deleted when they are older than `max_age`, counted from their `created_at`.
+
+    `max_age` is a timedelta, seconds, or a string such as "7d", up to 100 years. With `only_when`, only
+    rows with these values are deleted: a dict of columns to values, with a list for several values and None for NULL.
+    Raises `DeclarationError`.
+    """
+
+    __slots__ = ("max_age", "only_when")
+
+    def __init__(self, max_age: Duration, *, only_when: Mapping[Any, object] | None = None, **misplaced: Never) -> None:
+        _refuse_misplaced("Retention", misplaced)
+        self.max_age = window(max_age, what="Retention: max_age")
+        self.only_when = _only_when(only_when, "Retention")
+
+    def __repr__(self) -> str:
+        return f"Retention({show(self.max_age)!r})"
+
+
+class Ttl:
+    """Rows are deleted when `expire_after` has passed since the instant in `column`, and never if that is NULL.
+
+    `expire_after` is seconds, a timedelta or a string such as "7d". `only_when` is as for `Retention`.
+    """
+
+    __slots__ = ("column", "expire_after", "only_when")
+
+    def __init__(
+        self,
+        column: Any,
+        expire_after: Duration,
+        *,
+        only_when: Mapping[Any, object] | None = None,
+        **misplaced: Never,
+    ) -> None:
+        _refuse_misplaced("Ttl", misplaced)
+        self.column: object = column
+        self.expire_after = window(expire_after, what="Ttl: expire_after")
+        self.only_when = _only_when(only_when, "Ttl")
+
+    def __repr__(self) -> str:
+        return f"Ttl({shown(self.column)}, {show(self.expire_after)!r})"
+
+
+class Archive:
+    """Rows are copied to the table `to` before they are deleted.
+
+    `to` is a table or model with the same columns. Rows move at the age `after`, or else at the retention's `max_age`.
+    The copies are deleted at the age `keep`, or else never. `database` names the database of `to`, if it is another
+    one. Raises `DeclarationError`.
+    """
+
+    __slots__ = ("after", "database", "keep", "to")
+
+    def __init__(
+        self,
+        to: Any,
+        after: Duration | None = None,
+        keep: Duration | None = None,
+        *,
+        database: str | None = None,
+        **misplaced: Never,
+    ) -> None:
+        _refuse_misplaced("Archive", misplaced)
+        self.to: object = to
+        self.after = None if after is None else window(after, what="Archive: after")
+        self.keep = None if keep is None else window(keep, what="Archive: keep")
+        self.database = database
+
+    def __repr__(self) -> str:
+        return f"Archive({shown(self.to)})"
+
+
+class Lifecycle:
+    """How long the rows of a table stay.
+
+    Args:
+        kind: The class of the rows. A "record" is kept forever, and takes nothing else. "audit" needs an archive or a
+            retention. "transient", "telemetry" and "event" need a retention or a ttl, and may have an archive.
+        retention: Deletes rows by their age.
+        ttl: Deletes rows by a time in one of their columns.
+        archive: Copies rows to another table before they are deleted.
+
+    Raises:
+        DeclarationError: The arguments don't fit the class.
+    """
+
+    __slots__ = ("archive", "kind", "retention", "ttl")
+
+    def __init__(
+        self,
+        kind: LifecycleClass,
+        *,
+        retention: Retention | None = None,
+        ttl: Ttl | None = None,
+        archive: Archive | None = None,
+        **misplaced: Never,
+    ) -> None:
+        if kind not in CLASSES:
+            raise DeclarationError(f"Lifecycle: there is no class {shown(kind)}; the classes are {', '.join(CLASSES)}")
+        _refuse_misplaced("Lifecycle", misplaced)
+        for name, value, of in (("retention", retention, Retention), ("ttl", ttl, Ttl), ("archive", archive, Archive)):
+            if value is not None and not isinstance(value, of):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
+                raise DeclarationTypeError(f"Lifecycle: {name} is {shown(value)}; give {of.__name__}(…)")
+        self.kind: LifecycleClass = kind
+        self.retention = retention
+        self.ttl = ttl
+        self.archive = archive
+        if wrong := self._contradiction() or self._archive_contradiction():
+            raise DeclarationError(f"Lifecycle: {wrong}")
+
+    def __repr__(self) -> str:
+        parts = [f", {part!r}" for part in (self.retention, self.ttl, self.archive) if part is not None]
+        return f"Lifecycle({self.kind!r}{''.join(parts)})"
+
+    @property
+    def window(self) -> timedelta | None:
+        """The age at which rows leave the table; None if they stay forever."""
+        if self.archive is not None and self.archive.after is not None:
+            return self.archive.after
+        if self.retention is not None:
+            return self.retention.max_age
+        return None if self.ttl is None else self.ttl.expire_after
+
+    @property
+    def column(self) -> object:
+        """The column from which a row's age is counted: `created_at`, or that of the ttl."""
+        return CREATED_AT if self.ttl is None else self.ttl.column
+
+    @property
+    def only_when(self) -> Mapping[Any, object]:
+        """The values that a row must have to leave the table."""
+        policy = self.retention or self.ttl
+        return {} if policy is None else policy.only_when
+
+    def _contradiction(self) -> str | None:
+        given = [name for name in ("retention", "ttl", "archive") if getattr(self, name) is not None]
+        if self.kind == "record" and given:
+            return f"a record is kept forever, but {given[0]} is given; leave it out, or give another class"
+        if self.kind == "record":
+            return None
+        if self.kind == "audit" and self.ttl is not None:
+            return "the class audit takes no ttl; give archive or retention"
+        if self.retention is not None and self.ttl is not None:
+            return "retention and ttl are given, but rows age by one of them; leave one out"
+        needed = ("archive", "retention") if self.kind == "audit" else ("retention", "ttl")
+        if not set(given) & set(needed):
+            return f"the class {self.kind} needs {' or '.join(needed)}; give one, or take the class record"
+        return None
+
+    def _archive_contradiction(self) -> str | None:
+        archive = self.archive
+        if archive is None:
+            return None
+        if self.ttl is not None:
+            return "the ttl says when rows move; leave the archive's after out" if archive.after is not None else None
+        if self.window is None:
+            return "nothing says when rows move to the archive; give the archive's after, or a retention"
+        if self.retention is not None and self.window > self.retention.max_age:
+            return (
+                f"rows would move to the archive at {show(self.window)}, but the retention deletes them at "
+                f"{show(self.retention.max_age)}; make after the shorter one"
+            )
+        if archive.keep is not None and archive.keep <= self.window:
+            return (
+                f"rows move to the archive at {show(self.window)}, and its copies are deleted at {show(archive.keep)}; "
+                f"both count from created_at, so make keep the longer one"
+            )
+        return None
+
+
+def _only_when(given: object, what: str) -> Mapping[Any, object]:
+    if given is None:
+        return {}
+    if not isinstance(given, Mapping):
+        raise DeclarationTypeError(
+            f"{what}: only_when is {shown(given)}; give columns and values, for example {{'status': 'sent'}}"
+        )
+    wanted = cast("Mapping[Any, object]", given)
+    if not wanted:
+        raise DeclarationError(f"{what}: only_when names no column; leave it out to delete every row")
+    for name, value in wanted.items():
+        if isinstance(value, list | tuple | set | frozenset) and not value:
+            raise DeclarationError(f"{what}: only_when has no value for {shown(name)}, so no row would ever be deleted")
+    return dict(wanted)
+
+
+_ELSEWHERE = {
+    "app.retention_floor": ("at_least", "who", "why", "remedy"),
+    "app.retention_guard": ("guard", "guards"),
+}
+
+
+def _refuse_misplaced(what: str, misplaced: Mapping[str, object]) -> None:
+    """Refuse options that the class doesn't have, and say where they belong."""
+    for name in misplaced:
+        own = {each.__name__: inspect.signature(each).parameters for each in (Retention, Ttl, Archive, Lifecycle)}
+        places = [place for place, names in {**own, **_ELSEWHERE}.items() if name in names]
+        if not places:
+            raise DeclarationTypeError(f"{what} has no option {name}; its options are {', '.join([*own[what]][:-1])}")
+        raise DeclarationTypeError(f"{what} has no option {name}; it belongs in {' or '.join(places)}")
+
+
+# --- minimum retention, and overrides ------------------------------------------------------------------------
+
+
+def refuse_below(table: str, span: timedelta | None, floors: Iterable[MinimumRetention]) -> None:
+    """Raise `DeclarationError` if the window is shorter than a reader of the table needs. An equal one is legal."""
+    floor = highest(floors)
+    if span is not None and floor is not None and span < floor.at_least:
+        raise DeclarationError(
+            f"table {table!r} keeps its rows for {show(span)}, but {floor.who} needs them for {show(floor.at_least)}: "
+            f"{floor.why}; {floor.remedy}"
+        )
+
+
+def highest(floors: Iterable[MinimumRetention]) -> MinimumRetention | None:
+    """Return the floor that asks for the longest window."""
+    return max(floors, key=lambda floor: floor.at_least, default=None)
+
+
+def overridden(
+    table: str, declared: timedelta | None, text: str | None, floors: Iterable[MinimumRetention]
+) -> tuple[timedelta | None, str | None]:
+    """Return the window that applies. If the override is rejected, also say why: then the declared window applies."""
+    if text is None:
+        return declared, None
+    where = f"retention.overrides.{table}"
+    if declared is None:
+        return None, f"{where} is {shown(text)}, but these rows are kept forever; remove the override"
+    try:
+        span = window(text, what=where)
+        refuse_below(table, span, floors)
+    except DeclarationError as refusal:
+        reason = str(refusal) if str(refusal).startswith(where) else f"{where} is {shown(text)}: {refusal}"
+        return declared, f"{reason}; until then, the declared {show(declared)} apply"
+    return span, None
+
+
+def dedupe_floor(job: str, dedupe_for: timedelta) -> MinimumRetention:
+    """Return how long finished records must be kept for a job's `dedupe_for`."""
+    return MinimumRetention(
+        at_least=dedupe_for,
+        who=f"dedupe_for of job {job!r}",
+        why="a finished job prevents duplicates only while it exists",
+        remedy="shorten dedupe_for, or keep finished jobs longer with retention.overrides.rowlock_job",
+    )

@@ -1,0 +1,53 @@
+"""Retention: how an application declares it, and what operators see of it."""
+
+from __future__ import annotations
+
+from rowlock.databases import pick
+from rowlock.features.retention.plan import plan
+from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
+from rowlock.features.retention.sweeper import EVERY
+from rowlock.features.retention.tables import SweptTable
+from rowlock.store.database import Database
+from rowlock.worker.application import Program
+
+
+class RetentionView:
+    """What retention will do. `database` is the name of a configured database, or None for all of them."""
+
+    def __init__(self, program: Program) -> None:
+        self._program = program
+
+    def plan(self, *, dry_run: bool = False, database: str | None = None) -> list[RetentionPlan]:
+        """Return each declared table with its class, how long its rows are kept, and when the next sweep is due.
+
+        Args:
+            dry_run: Also count the rows that a sweep would delete now, and find when the oldest of the others is due.
+            database: The name of a configured database, or None for all.
+        """
+        found: list[RetentionPlan] = []
+        for db in self._wanted(database):
+            found += db.run(plan, self._subjects(db), EVERY, dry_run=dry_run)
+        return found
+
+    async def aplan(self, *, dry_run: bool = False, database: str | None = None) -> list[RetentionPlan]:
+        """`plan` from a coroutine."""
+        found: list[RetentionPlan] = []
+        for db in self._wanted(database):
+            found += await db.aread(plan, self._subjects(db), EVERY, dry_run=dry_run)
+        return found
+
+    def violations(self) -> list[str]:
+        """Return a sentence for each override in the settings that is rejected."""
+        found = self._program._lifecycles.unknown_overrides(self._program.settings.retention.overrides)
+        for db in self._program.databases.values():
+            found += [each.violation for each, _ in self._subjects(db) if each.violation is not None]
+        return list(dict.fromkeys(found))
+
+    def _wanted(self, database: str | None) -> list[Database]:
+        databases = self._program.databases
+        return list(databases.values()) if database is None else [pick(databases, database)]
+
+    def _subjects(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
+        program, lifecycles = self._program, self._program._lifecycles
+        subjects = lifecycles.subjects(db, program.settings.retention.overrides, program.subscriptions)
+        return [(subject, lifecycles.highest(subject.name)) for subject in subjects]

@@ -1,0 +1,230 @@
+"""All life cycles that an application knows: those of Rowlock's own tables, and those that it declares."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy import Table, false, literal_column
+
+from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.retention.lifecycle import Lifecycle, Retention, Ttl, highest, overridden, refuse_below, window
+from rowlock.features.retention.reports import FINISHED_FOR, FINISHED_SINCE, MinimumRetention
+from rowlock.features.retention.tables import (
+    Guard,
+    SweptTable,
+    archive_of,
+    conditions_of,
+    keys_of,
+    table_of,
+    time_of,
+)
+from rowlock.model.settlement import State
+from rowlock.model.validation import DECLARING, check_text, shown
+from rowlock.store import schema
+
+if TYPE_CHECKING:
+    from rowlock.model.queue_table.subscription import Subscription
+    from rowlock.store.db import Db
+
+TELEMETRY = "telemetry"
+"""The name of the database that holds Rowlock's own telemetry, event and audit tables, if there is one."""
+TELEMETRY_CLASSES = frozenset({"telemetry", "event", "audit"})
+
+SWEPT_STATES = (State.SUCCEEDED, State.CANCELLED)
+"""The states in which records are deleted by age. Pending, running, dead and blocked ones are never deleted."""
+
+_RECORD = Lifecycle("record")
+OWN: Mapping[str, Lifecycle] = {
+    "rowlock_job": Lifecycle("transient", retention=Retention(FINISHED_FOR)),
+    "rowlock_known_job": Lifecycle("transient", ttl=Ttl("announced_at", "30d")),
+    "rowlock_version_set": Lifecycle("transient", ttl=Ttl("stored_at", "30d")),
+    "rowlock_audit": Lifecycle("audit", retention=Retention("90d")),
+    "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # of records that are gone
+    "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # of records that nobody tried again
+    "rowlock_result": Lifecycle("transient", ttl=Ttl("expires_at", "1h")),
+    "rowlock_progress": Lifecycle("transient", ttl=Ttl("updated_at", "7d")),
+    "rowlock_batch": Lifecycle("transient", ttl=Ttl("ended_at", "7d")),
+    "rowlock_worker": Lifecycle("transient", ttl=Ttl("seen_at", "1d")),
+    "rowlock_history": Lifecycle("transient", ttl=Ttl("at", "7d")),
+    "rowlock_attempt": _RECORD,  # deleted with its record
+    "rowlock_batch_job": _RECORD,  # deleted with its record or its batch
+    "rowlock_limit": _RECORD,
+    "rowlock_rate": _RECORD,  # deleted by the next claim that writes one
+    "rowlock_wait_list": _RECORD,  # deleted by the claim that finds it empty
+    "rowlock_schedule": _RECORD,
+    "rowlock_payload_schema": _RECORD,  # one row for each signature; a dead job may need it years later
+    "rowlock_meta": _RECORD,
+    "rowlock_pause": _RECORD,
+    "rowlock_sweep": _RECORD,
+}
+"""Rowlock's own tables. A test fails if one is missing here, because it would grow for ever."""
+_AGED_BY = {"rowlock_audit": "at"}
+
+
+class Lifecycles:
+    """The life cycles of one application. `databases` returns the names of its databases."""
+
+    def __init__(self, overrides: Mapping[str, str], databases: Callable[[], Iterable[str]]) -> None:
+        self._overrides = overrides
+        self._databases = databases
+        self._declared: dict[tuple[str, str], SweptTable] = {}
+        self._floors: dict[str, list[MinimumRetention]] = {}
+
+    # --- declaring ----------------------------------------------------------------------------------------
+
+    def declare(self, given: object, lifecycle: Lifecycle, database: str) -> None:
+        """Declare one table's life cycle. Raises DeclarationError or DeclarationTypeError."""
+        if not isinstance(lifecycle, Lifecycle):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
+            raise DeclarationTypeError(f"app.lifecycle: {shown(lifecycle)} isn't a Lifecycle; give Lifecycle(…)")
+        table = table_of(given, what="app.lifecycle")
+        what = f"app.lifecycle of table {table.fullname!r}"
+        if table.name in OWN:
+            raise DeclarationError(
+                f"{what}: this table is Rowlock's own, and declared already; retention.overrides in the settings "
+                f"changes its window"
+            )
+        self._known(database, what)
+        if (database, table.fullname) in self._declared:
+            raise DeclarationError(f"{what}: it is declared already for database {database!r}; declare it once")
+        refuse_below(table.fullname, lifecycle.window, self._floors.get(table.fullname, ()))
+        subject = _subject(given, table, lifecycle, database, what=what)
+        if lifecycle.archive is not None:
+            target = database if lifecycle.archive.database is None else lifecycle.archive.database
+            self._known(target, f"{what}: archive")
+            subject = replace(subject, archive=archive_of(subject, lifecycle.archive.to, target, what=what))
+        self._declared[database, table.fullname] = subject
+
+    def floor(self, given: object, at_least: Any, *, who: str, why: str, remedy: str) -> None:
+        """Set the shortest window that a reader of the table can work with. Raises DeclarationError."""
+        own = isinstance(given, str) and given in OWN
+        name = str(given) if own else table_of(given, what="app.retention_floor").fullname
+        what = f"app.retention_floor of table {name!r}"
+        texts = {
+            key: check_text(text, what=f"{what}: {key}", high=1_000, refuse=DECLARING)
+            for key, text in (("who", who), ("why", why), ("remedy", remedy))
+        }
+        self.add_floor(name, MinimumRetention(window(at_least, what=f"{what}: at_least"), **texts))
+
+    def add_floor(self, name: str, floor: MinimumRetention) -> None:
+        """Set a floor for a table by its name. Raises DeclarationError if the table's window is below it."""
+        for (_, table), subject in self._declared.items():
+            if table == name:
+                refuse_below(name, subject.window, [floor])
+        if name in OWN:  # only an override in the settings can make its window longer
+            text, before = self._overrides.get(name), self._floors.get(name, [])
+            windows = (overridden(name, OWN[name].window, text, floors)[0] for floors in (before, [*before, floor]))
+            # The longer of the two windows, so that an override that is also below this floor is refused.
+            refuse_below(name, max((span for span in windows if span is not None), default=None), [floor])
+        self._floors.setdefault(name, []).append(floor)
+
+    def guard(self, given: object, guard: Guard) -> None:
+        """Add a guard that is asked before rows are deleted. Raises DeclarationError if the table isn't declared."""
+        table = table_of(given, what="app.retention_guard")
+        found = {key: subject for key, subject in self._declared.items() if key[1] == table.fullname}
+        if not found:
+            raise DeclarationError(
+                f"app.retention_guard: table {table.fullname!r} has no life cycle; declare it first with app.lifecycle"
+            )
+        self._declared |= {key: replace(subject, guards=(*subject.guards, guard)) for key, subject in found.items()}
+
+    def _known(self, database: str, what: str) -> None:
+        there = list(self._databases())
+        if database not in there:
+            raise DeclarationError(
+                f"{what}: no database {shown(database)} is configured; there is {', '.join(map(repr, there)) or 'none'}"
+            )
+
+    # --- what runs ----------------------------------------------------------------------------------------
+
+    def subjects(
+        self, db: Db, overrides: Mapping[str, str], subscriptions: Iterable[Subscription[Any]]
+    ) -> list[SweptTable]:
+        """Return all declared tables of this database, also those kept for ever, with the windows that apply.
+
+        If a table has one of these `subscriptions`, only its rows that are done are deleted.
+        """
+        described = {(each.database, each.table) for each in subscriptions}
+        found = [replace(self._own(name), database=db.name) for name in OWN if name in schema.metadata.tables]
+        for (database, name), subject in self._declared.items():
+            tables = (table for at, table in described if (at, table.name) == (database, name))
+            done = [false() if table.done is None else table.done for table in tables]
+            if database == db.name:
+                found.append(replace(subject, when=(*subject.when, *done)))
+            archive = subject.archive
+            if archive is not None and archive.database == db.name and archive.keep is not None:
+                found.append(_kept(subject))
+        return [self._running(subject, overrides) for subject in found]
+
+    def endangers(self, subscription: Subscription[Any]) -> str | None:
+        """Say why a subscription can't have a table whose rows are deleted by age. None if it can."""
+        declared = self._declared.get((subscription.database, subscription.table.name))
+        if declared is None or declared.window is None or subscription.table.done is not None:
+            return None
+        return (
+            f"app.lifecycle deletes old rows of table {subscription.table.name!r}, and nothing tells whether they are "
+            f"done; name the column that does in the QueueTable, as processed_at or status, or remove the life cycle, "
+            f"because Rowlock deletes rows that are done"
+        )
+
+    def __bool__(self) -> bool:
+        """Return whether the application declares any."""
+        return bool(self._declared)
+
+    def highest(self, name: str) -> MinimumRetention | None:
+        """Return the highest floor of a table, or None."""
+        return highest(self._floors.get(name, ()))
+
+    def unknown_overrides(self, overrides: Mapping[str, str]) -> list[str]:
+        """Return a sentence for each override of a table that isn't declared."""
+        known = {name for _, name in self._declared} | set(OWN)
+        known |= {each.archive.table.fullname for each in self._declared.values() if each.archive}
+        return [
+            f"retention.overrides.{name} names a table without a life cycle; there are {', '.join(sorted(known))}"
+            for name in overrides
+            if name not in known
+        ]
+
+    def _own(self, name: str) -> SweptTable:
+        table = schema.metadata.tables[name]
+        subject = _subject(table, table, OWN[name], "", what=name, column=_AGED_BY.get(name))
+        if name == schema.job.name:
+            # Repeat the index's own condition, because SQLite doesn't see that the state implies it.
+            ended = schema.job.c.state.not_in([literal_column("'pending'"), literal_column("'running'")])
+            states = tuple((schema.job.c.state == literal_column(f"'{state}'"), ended) for state in SWEPT_STATES)
+            return replace(subject, branches=states, ended=(schema.job.c.finished_at, FINISHED_SINCE))
+        return subject
+
+    def _running(self, subject: SweptTable, overrides: Mapping[str, str]) -> SweptTable:
+        text = overrides.get(subject.name)
+        window, violation = overridden(subject.name, subject.window, text, self._floors.get(subject.name, ()))
+        return replace(subject, declared=subject.window, window=window, violation=violation)
+
+
+def _subject(
+    given: object, table: Table, lifecycle: Lifecycle, database: str, *, what: str, column: str | None = None
+) -> SweptTable:
+    if lifecycle.window is None:
+        return SweptTable(database, table, lifecycle, tuple(table.primary_key.columns), None, None)
+    return SweptTable(
+        database, table, lifecycle,
+        keys=keys_of(table, what=what),
+        time=time_of(given, table, column or lifecycle.column, what=what),
+        window=lifecycle.window,
+        when=conditions_of(given, table, lifecycle.only_when, what=what),
+    )  # fmt: skip
+
+
+def _kept(source: SweptTable) -> SweptTable:
+    """Return the archive itself as a table that is swept."""
+    archive = source.archive
+    assert archive is not None
+    assert archive.keep is not None
+    assert source.time is not None
+    lifecycle = Lifecycle("audit", retention=Retention(archive.keep))
+    time = next(target for column, target in archive.columns if column is source.time)
+    return SweptTable(
+        archive.database, archive.table, lifecycle, keys_of(archive.table, what="app.lifecycle: archive"), time,
+        archive.keep,
+    )  # fmt: skip

@@ -1,0 +1,163 @@
+"""Find rows that are due, and delete them with a statement that checks again.
+
+A row can be replayed, changed or locked after it was found. So the deleting statement repeats every condition, and its
+clock is read when the rows are locked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy import ColumnElement
+from sqlalchemy.engine import Connection
+
+from rowlock.features.batches import sql as batches
+from rowlock.features.retention.sweep_lease import SweepLease, renew
+from rowlock.features.retention.tables import SweptTable
+from rowlock.store import failed_attempts, schema
+from rowlock.store.db import Db, database_now
+from rowlock.store.dialects.time_columns import Key
+
+BATCH = 500
+"""Rows of one deletion."""
+LOOK = 5_000
+"""Keys that one query finds. There are many, because without an index each query reads the whole table."""
+
+
+class Place(NamedTuple):
+    """The end of a page: the last row's time as the database has it, and its key if it is known."""
+
+    at: Any
+    key: Key | None
+
+
+class Page(NamedTuple):
+    """Due rows in order of their age."""
+
+    keys: list[Key]
+    places: list[Any]
+    full: bool
+    """There may be more."""
+
+    def place(self, number: int) -> Place:
+        """Return the place after the first `number` rows, where the next query begins."""
+        return Place(self.places[number - 1], self.keys[number - 1])
+
+
+def look(conn: Connection, db: Db, subject: SweptTable, branch: int, after: Place | None, limit: int = LOOK) -> Page:
+    """Return the oldest due rows of one branch, after the place `after`. This locks nothing, and waits for no lock."""
+    time = subject.time
+    assert time is not None
+    due = _due(db, subject, branch, database_now(conn, db))
+    if after is not None:
+        due += _behind(db, subject, after)
+    rows = conn.execute(
+        sa.select(db.dialect.aging.place(time).label("rl_place"), *subject.keys)
+        .where(*due)
+        .order_by(time, *subject.keys)
+        .limit(limit)
+    ).all()
+    return Page([tuple(row[1:]) for row in rows], [row[0] for row in rows], len(rows) == limit)
+
+
+def rows_of(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:
+    """Return those rows that are still due, with all columns, oldest first."""
+    assert subject.time is not None
+    due = _due(db, subject, branch, database_now(conn, db))
+    statement = sa.select(subject.table).where(*subject.these(db, keys, due)).order_by(subject.time, *subject.keys)
+    return list(conn.execute(statement))
+
+
+def key_of(subject: SweptTable, row: Any) -> Key:
+    """Return the key of a row of `rows_of`."""
+    return tuple(row._mapping[column] for column in subject.keys)  # noqa: SLF001 - public, in spite of its name
+
+
+def remove(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Sequence[Key], turn: SweepLease) -> int:
+    """Delete those rows that are still due and that nobody else has locked. Return how many.
+
+    Raises `TurnLost`, and the database's errors. Then nothing was deleted.
+    """
+    with db.transaction(conn):
+        renew(conn, db, turn)
+        held = hold(conn, db, subject, branch, keys)
+        if not held:
+            return 0
+        due = _due(db, subject, branch, database_now(conn, db))
+        if subject.table is schema.job:
+            batches.let_go(conn, db, [key[0] for key in held])
+        gone = conn.execute(sa.delete(subject.table).where(*subject.these(db, held, due))).rowcount
+        if gone and subject.table is schema.job:
+            failed_attempts.delete_of(conn, db, [key[0] for key in held])
+        if subject.table is schema.batch:
+            batches.forget(conn, db, [key[0] for key in held])
+        return gone
+
+
+def hold(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
+    """Lock those rows that still match, except those that others have locked. Return their keys."""
+    if db.dialect.one_writer:  # the transaction is the lock
+        return list(keys)
+    still = [*subject.branches[branch], *subject.when]
+    statement = sa.select(*subject.keys).where(*subject.these(db, keys, still)).with_for_update(skip_locked=True)
+    return [tuple(row) for row in conn.execute(statement)]
+
+
+def delete_held(conn: Connection, db: Db, subject: SweptTable, keys: Sequence[Key]) -> int:
+    """Delete rows that this transaction has locked and checked."""
+    return conn.execute(sa.delete(subject.table).where(subject.in_keys(db, keys))).rowcount
+
+
+def count_due(conn: Connection, db: Db, subject: SweptTable) -> int:
+    """Return how many rows a sweep would delete now."""
+    now = database_now(conn, db)
+    total = 0
+    for branch in range(len(subject.branches)):
+        statement = sa.select(sa.func.count()).select_from(subject.table).where(*_due(db, subject, branch, now))
+        total += conn.execute(statement).scalar_one()
+    return total
+
+
+def next_due(conn: Connection, db: Db, subject: SweptTable) -> Any:
+    """Return the time in the oldest row that isn't due yet, as its column's type reads it, or None."""
+    time = subject.time
+    assert time is not None
+    assert subject.window is not None
+    now = database_now(conn, db)
+    old = subject.old(db, now)[0]
+    found: list[Any] = []
+    for fixed in subject.branches:
+        statement = sa.select(time).where(*fixed, *subject.when, sa.not_(old)).order_by(time).limit(1)
+        found += list(conn.execute(statement).scalars())
+    return min(found, default=None)
+
+
+def _due(db: Db, subject: SweptTable, branch: int, now: datetime) -> list[ColumnElement[bool]]:
+    return [*subject.branches[branch], *subject.when, *subject.old(db, now)]
+
+
+def _behind(db: Db, subject: SweptTable, after: Place) -> list[ColumnElement[bool]]:
+    """Return the condition for rows after a place. It begins with a range of the index."""
+    time = subject.time
+    assert time is not None
+    at = db.dialect.aging.at_place(time, after.at)
+    if after.key is None:
+        return [time >= at]
+    values = [sa.bindparam(None, value, type_=c.type) for c, value in zip(subject.keys, after.key, strict=True)]
+    further = sa.tuple_(*subject.keys) > sa.tuple_(*values) if len(values) > 1 else subject.keys[0] > values[0]
+    return [time >= at, sa.or_(time > at, further)]
+
+
+PAGES = 200
+"""Pages that one step gives back. It holds the write lock for a few milliseconds."""
+
+
+def reclaim(conn: Connection, db: Db) -> tuple[int, bool]:
+    """Give unused pages back to the file system. Return how many bytes, and whether there are more."""
+    if not db.dialect.one_writer:
+        return 0, False
+    with db.transaction(conn):
+        return db.dialect.aging.reclaim(conn, PAGES)

@@ -1,0 +1,262 @@
+"""One sweep of one database: a page of each table in turn, until nothing is due or the time is up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy.exc import DBAPIError, IntegrityError
+
+from rowlock.errors import DatabaseUnavailable, LoginRefused
+from rowlock.features.retention.archive import Moved, TargetFailed, move
+from rowlock.features.retention.reports import SweepReport, TableSweep
+from rowlock.features.retention.sql import BATCH, Page, Place, key_of, look, remove, rows_of
+from rowlock.features.retention.sweep_lease import SweepLease, TurnLost
+from rowlock.features.retention.tables import Guard, SweptTable
+from rowlock.model.error_text import error_class
+from rowlock.store.driver_errors import is_outage
+from rowlock.worker import fault_points
+from rowlock.worker.timeouts import bounded
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+    from rowlock.store.dialects.time_columns import Key
+
+Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
+"""Runs code that may take long (a user's guard, a copy to another database) outside of the event loop."""
+
+PIECE = 100
+"""Rows of one deleting statement. It lasts a few milliseconds, so that claims go on beside it."""
+FASTEST, SLOWEST = 3_000, 2_200
+"""Rows a second. After each piece the sweep rests three times as long as it worked, within these bounds."""
+TRIES = 3
+"""How often a piece is tried as a whole when it meets a deadlock."""
+MOST_REFUSED = 20
+PATIENCE_S = 60.0
+"""For one statement. Looking for due rows takes long in a table without an index."""
+
+
+class TableFailed(Exception):  # noqa: N818 - it tells what happened
+    """The whole table can't be swept, because it is gone or read-only."""
+
+
+class GuardFailed(Exception):  # noqa: N818 - it tells what happened
+    """A user's guard raised an exception, or returned something that isn't allowed."""
+
+
+class Walk:
+    """The way of a sweep through one table, or through one branch of its rows."""
+
+    def __init__(self, subject: SweptTable, branch: int, position: Mapping[str, Any]) -> None:
+        self.subject = subject
+        self.branch = branch
+        self.name = f"{subject.name}#{branch}"
+        at = position.get(self.name)
+        self.after = None if at is None else Place(at, None)
+        self.ended = False
+        self.refused = 0
+        """How many rows in a row were refused, but not because of a constraint."""
+        self.swept = 0
+        self.skipped = 0
+
+
+class Sweep:
+    """A single sweep. `databases` are those of the program, for archives. `until` is a time of `monotonic()`."""
+
+    def __init__(
+        self, db: Database, subjects: Sequence[SweptTable], turn: SweepLease, *, databases: Mapping[str, Database],
+        blocking: Blocking, until: float, paced: bool = True,
+    ) -> None:  # fmt: skip
+        self._db = db
+        self._turn = turn
+        self._databases = databases
+        self._blocking = blocking
+        self._until = until
+        self._paced = paced
+        self._errors: Counter[str] = Counter()
+        self._walks = [
+            Walk(subject, branch, turn.position)
+            for subject in subjects
+            if subject.window is not None
+            for branch in range(len(subject.branches))
+        ]
+
+    async def run(self) -> None:
+        """Sweep until nothing is due or the time is up. Raise `TurnLost`, or the error of a database that is down."""
+        left = self._walks
+        while left and self._has_time():
+            for walk in left:  # a page of each, so that a large table doesn't keep the others waiting
+                if not self._has_time():
+                    return
+                await self._guarded_page(walk)
+            left = [walk for walk in left if not walk.ended]
+
+    def report(self) -> SweepReport:
+        """Return what was done so far."""
+        tables: dict[str, TableSweep] = {}
+        for walk in self._walks:
+            was = tables.get(walk.subject.name) or TableSweep(self._db.name, walk.subject.name)
+            tables[walk.subject.name] = TableSweep(
+                was.database, was.table, was.swept + walk.swept, was.skipped + walk.skipped, was.finished and walk.ended
+            )
+        return SweepReport(
+            swept=sum(each.swept for each in tables.values()),
+            skipped=sum(each.skipped for each in tables.values()),
+            errors=tuple(f"{text} ({count} times)" if count > 1 else text for text, count in self._errors.items()),
+            finished=all(each.finished for each in tables.values()),
+            tables=tuple(tables.values()),
+        )
+
+    def position(self) -> dict[str, Any]:
+        """Return where the next sweep goes on. Empty if this one is finished."""
+        places = {walk.name: walk.after.at for walk in self._walks if walk.after is not None and not walk.ended}
+        return {name: at for name, at in places.items() if isinstance(at, str | int | float)}
+
+    # --- a page --------------------------------------------------------------------------------------------
+
+    async def _guarded_page(self, walk: Walk) -> None:
+        """Sweep a page. If only this table fails, the others go on. If the database is down, the sweep ends."""
+        try:
+            await self._page(walk)
+        except (TurnLost, DatabaseUnavailable, LoginRefused, OSError):
+            raise
+        except Exception as error:
+            if isinstance(error, DBAPIError) and self._ends_the_sweep(error):
+                raise
+            walk.ended = True
+            cause = error.__cause__ if isinstance(error, TableFailed) else None
+            self._note(walk, f"failed with {_named(cause or error)}, and is left until the next sweep")
+
+    async def _page(self, walk: Walk) -> None:
+        page: Page = await self._read(look, walk.subject, walk.branch, walk.after)
+        for start in range(0, len(page.keys), BATCH):
+            if not self._has_time():
+                return
+            keys = page.keys[start : start + BATCH]
+            gone = await self._batch(walk, keys)
+            walk.swept += gone
+            walk.skipped += len(keys) - gone
+            walk.after = page.place(start + len(keys))
+        walk.ended = not page.full
+
+    async def _batch(self, walk: Walk, keys: Sequence[Key]) -> int:
+        if walk.subject.guards:
+            keys = await self._allowed(walk, keys)
+        gone = 0
+        for start in range(0, len(keys), PIECE):
+            piece = keys[start : start + PIECE]
+            begun = monotonic()
+            gone += await self._take(walk, piece)
+            if self._paced:
+                took, rows = monotonic() - begun, len(piece)
+                await asyncio.sleep(max(0.0, min(max(4 * took, rows / FASTEST), rows / SLOWEST) - took))
+        return gone
+
+    async def _allowed(self, walk: Walk, keys: Sequence[Key]) -> Sequence[Key]:
+        """Return the keys of the rows that every guard allows to be deleted."""
+        rows: list[Any] = await self._read(rows_of, walk.subject, walk.branch, keys)
+        for guard in walk.subject.guards:
+            if not rows:
+                break
+            fault_points.hit("sweeper")
+            try:
+                rows = await self._blocking(partial(_ask_guard, guard, rows))
+            except GuardFailed as failure:
+                name, why = getattr(guard, "__qualname__", type(guard).__name__), _named(failure.__cause__ or failure)
+                self._note(walk, f"guard {name} failed with {why}; the rows of its batch stay")
+                return []
+        return [key_of(walk.subject, row) for row in rows]
+
+    async def _take(self, walk: Walk, keys: Sequence[Key]) -> int:
+        """Delete or archive a piece. If a row is refused, try the halves of the piece, until only that row stays."""
+        for left in reversed(range(TRIES)):
+            try:
+                gone = await self._take_all(walk, keys)
+            except (DBAPIError, TargetFailed) as error:
+                if isinstance(error, DBAPIError):
+                    if self._ends_the_sweep(error):
+                        raise
+                    if self._db.dialect.is_conflict(error) and left:
+                        continue
+                if len(keys) == 1:
+                    self._keep(walk, error.__cause__ if isinstance(error, TargetFailed) else error)
+                    return 0
+                break
+            else:
+                walk.refused = 0 if gone else walk.refused
+                return gone
+        if not self._has_time():
+            return 0
+        half = len(keys) // 2
+        return await self._take(walk, keys[:half]) + await self._take(walk, keys[half:])
+
+    def _keep(self, walk: Walk, error: BaseException | None) -> None:
+        """Report a row that can't be deleted. Raise `TableFailed` if there are too many, one after the other."""
+        assert error is not None
+        walk.refused += not isinstance(error, IntegrityError)
+        if walk.refused > MOST_REFUSED:
+            raise TableFailed from error
+        self._note(walk, f"keeps a due row, because its deletion or copy failed with {_named(error)}")
+
+    async def _take_all(self, walk: Walk, keys: Sequence[Key]) -> int:
+        subject, args = walk.subject, (walk.subject, walk.branch, keys, self._turn)
+        fault_points.hit("sweeper")
+        if subject.archive is None:
+            return await bounded(self._db, self._db.arun(remove, *args), PATIENCE_S)
+        target = self._databases[subject.archive.database]
+        if target is self._db:
+            moved: Moved = await bounded(self._db, self._db.arun(move, *args, None), PATIENCE_S)
+        else:
+            moved = await self._blocking(lambda: self._db.run(move, *args, target))
+        for _ in range(moved.taken):
+            self._note(
+                walk,
+                f"keeps a due row, because the archive {subject.archive.table.fullname!r} has another row with its key",
+            )
+        return moved.moved
+
+    # --- inside ---------------------------------------------------------------------------------------------
+
+    async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
+        fault_points.hit("sweeper")
+        return await bounded(self._db, self._db.aread(function, *args), PATIENCE_S)
+
+    def _has_time(self) -> bool:
+        return monotonic() < self._until
+
+    def _ends_the_sweep(self, error: DBAPIError) -> bool:
+        """Whether no other statement would work either: the database is down, or its only file stays locked."""
+        dialect = self._db.dialect
+        return is_outage(self._db, error) or (dialect.one_writer and dialect.is_lock_timeout(error))
+
+    def _note(self, walk: Walk, what: str) -> None:
+        self._errors[f"table {walk.subject.name!r} of database {self._db.name!r} {what}"] += 1
+
+
+def _ask_guard(guard: Guard, rows: list[Any]) -> list[Any]:
+    """Return the rows that the guard allows to be deleted, in their order. Raise `GuardFailed`."""
+    try:
+        return _chosen(guard(tuple(rows)), rows)
+    except BaseException as error:  # a user's code: even its SystemExit must not end the sweeper
+        raise GuardFailed from error
+
+
+def _chosen(answer: Any, rows: list[Any]) -> list[Any]:
+    if answer is None:
+        raise TypeError("a guard returns the rows that may be deleted, and this one returned None")
+    chosen = {id(row) for row in answer}
+    allowed = [row for row in rows if id(row) in chosen]
+    if len(allowed) != len(chosen):
+        raise ValueError("a guard returns rows that it was given, and this one returned something else")
+    return allowed
+
+
+def _named(error: BaseException) -> str:
+    """Name the class of an error and of the driver's error in it. Its text could quote rows, so it is left out."""
+    original: object = getattr(error, "orig", None)
+    name = error_class(error)
+    return f"{name} ({error_class(original)})" if isinstance(original, BaseException) else name

@@ -1,0 +1,138 @@
+"""Deletes the rows whose retention is over. It runs hourly, in one process at a time, and is the only clean-up."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import timedelta
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from rowlock.features.retention.reports import SweepReport
+from rowlock.features.retention.sql import reclaim
+from rowlock.features.retention.sweep import PATIENCE_S, Blocking, Sweep
+from rowlock.features.retention.sweep_lease import TurnLost, give_back, peek, take
+from rowlock.features.retention.telemetry import left_behind
+from rowlock.store.own_thread import on_a_thread
+from rowlock.worker import fault_points
+from rowlock.worker.background_service import Service
+from rowlock.worker.monitoring.error_log import log
+from rowlock.worker.monitoring.events import Event, Events
+from rowlock.worker.monitoring.outage import Outage, ServiceHealth
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+    from rowlock.worker.application import Program
+    from rowlock.worker.resources import WorkerResources
+
+EVERY = timedelta(hours=1)
+FIRST_S = 60.0
+"""The first sweep comes this long after the start."""
+LONGEST_PAUSE_S = 300.0
+"""A sweeper looks this often, because the process whose turn it is may have been killed."""
+RECLAIM_S = 5.0
+
+
+class Sweeper(Service):
+    """One for each database of a program. `blocking` runs what may take long outside of the event loop."""
+
+    def __init__(
+        self, program: Program, db: Database, guard: ServiceHealth, events: Events, *, blocking: Blocking = on_a_thread,
+        token: str | None = None, paced: bool = True,
+    ) -> None:  # fmt: skip
+        super().__init__(db, guard)
+        self._program = program
+        self._events = events
+        self._blocking = blocking
+        self._token = token or secrets.token_hex(16)
+        self._paced = paced
+        self._complained: set[str] = set()
+
+    async def run(self) -> None:
+        """Work until cancelled, for the first time after a minute."""
+        self.guard.rests(FIRST_S)
+        await asyncio.sleep(FIRST_S)
+        await super().run()
+
+    async def work(self) -> float:
+        """Sweep if it is time. Return the seconds until the next look."""
+        wait, _ = await self.ask(self.db.aread(peek, EVERY))
+        if not wait and await self.sweep(early=False) is not None:
+            wait, _ = await self.ask(self.db.aread(peek, EVERY))
+        return min(max(wait, 0.05), LONGEST_PAUSE_S)
+
+    async def sweep(self, *, early: bool = True) -> SweepReport | None:
+        """Sweep once. Return None if another process is at it, or if it isn't time yet and `early` is False."""
+        db, program = self.db, self._program
+        fault_points.hit("sweeper")
+        turn = await self.ask(db.arun(take, self._token, EVERY, early=early))
+        if turn is None:
+            return None
+        longest_s = program.settings.job.sweep_ms / 1000
+        self.guard.worked(longest_s + RECLAIM_S + PATIENCE_S)  # so a user's guard that hangs shows in the health report
+        begun = monotonic()
+        lifecycles, overrides = program._lifecycles, program.settings.retention.overrides
+        subjects = lifecycles.subjects(db, overrides, program.subscriptions)
+        sweep = Sweep(
+            db, subjects, turn, databases=program.databases, blocking=self._blocking, until=begun + longest_s,
+            paced=self._paced,
+        )  # fmt: skip
+        try:
+            await sweep.run()
+        except TurnLost:
+            return sweep.report()
+        took = monotonic() - begun
+        violations = [each.violation for each in subjects if each.violation is not None]
+        violations += lifecycles.unknown_overrides(overrides)
+        violations += await self.ask(db.aread(left_behind, list(program.databases)))
+        report = replace(sweep.report(), violations=tuple(violations), seconds=took)
+        if report.swept:
+            report = replace(report, reclaimed=await self._reclaim())
+        fault_points.hit("sweeper")
+        pause = EVERY if report.finished else timedelta(seconds=took)
+        await self.ask(db.arun(give_back, turn, pause, sweep.position()))
+        self._tell(report)
+        return report
+
+    async def _reclaim(self) -> int:
+        """Give space back to the file system, in small steps, because each of them keeps other writers waiting."""
+        until = monotonic() + RECLAIM_S
+        total, more = 0, True
+        while more and monotonic() < until:
+            given, more = await self.db.arun(reclaim)
+            total += given
+        return total
+
+    def _tell(self, report: SweepReport) -> None:
+        for sentence in report.violations:
+            if sentence not in self._complained:
+                self._complained.add(sentence)
+                log.warning("%s", sentence)
+        if report.swept or report.errors:
+            where = ", ".join(f"{each.swept} of {each.table}" for each in report.tables if each.swept) or "nothing"
+            log.info(
+                "database %r: swept %s in %.1f s%s%s%s%s",
+                self.db.name, where, report.seconds,
+                f"; {report.skipped} due rows stay" if report.skipped else "",
+                f"; {report.reclaimed} bytes reclaimed" if report.reclaimed else "",
+                "" if report.finished else "; not finished, it goes on soon",
+                "".join(f"; {error}" for error in report.errors),
+            )  # fmt: skip
+        if self._events.wanted("swept"):
+            for table in report.tables:
+                if table.swept:
+                    self._events.tell(Event(
+                        "swept", outcome=table.table, seconds=report.seconds, database=self.db.name, count=table.swept
+                    ))  # fmt: skip
+
+
+def sweepers(program: Program, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:
+    """Make a sweeper for each database of a program, served or not. `outages` are those of the served ones."""
+    made: list[Sweeper] = []
+    for name, db in program.databases.items():
+        beat = resources.health.beat("sweeper" if len(program.databases) == 1 else f"sweeper@{name}")
+        outage = outages.get(name) or Outage(db, resources.events, program._meter)
+        made.append(Sweeper(program, db, ServiceHealth(outage, beat), resources.events))
+    return made

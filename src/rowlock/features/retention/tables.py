@@ -1,0 +1,176 @@
+"""A table whose rows are deleted by age: its columns, and the conditions of its statements."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+
+import sqlalchemy as sa
+from sqlalchemy import Column, ColumnElement, Table
+
+from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.retention.lifecycle import Lifecycle
+from rowlock.model.queue_table import columns as declared
+from rowlock.model.validation import shown
+from rowlock.store.dialects.time_columns import Key
+
+if TYPE_CHECKING:
+    from rowlock.store.db import Db
+
+Guard = Callable[[Sequence[Any]], object]
+"""A function that gets due rows, and returns those that may be deleted."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class SweptTable:
+    """One declared table. `branches` are fixed conditions, each with its own index. Most tables have one branch."""
+
+    database: str
+    table: Table
+    lifecycle: Lifecycle
+    keys: tuple[Column[Any], ...]
+    time: Column[Any] | None
+    """The column that ages rows. None if they are kept for ever."""
+    window: timedelta | None
+    when: tuple[ColumnElement[bool], ...] = ()
+    branches: tuple[tuple[ColumnElement[bool], ...], ...] = ((),)
+    ended: tuple[Column[Any], timedelta] | None = None
+    """A second column, and how long ago its time must be at least."""
+    guards: tuple[Guard, ...] = ()
+    archive: ArchiveTarget | None = None
+    declared: timedelta | None = None
+    """The window before overrides."""
+    violation: str | None = None
+    """The reason if an override is rejected."""
+
+    @property
+    def name(self) -> str:
+        """Return the table's name, with its schema if it is declared with one."""
+        return f"{self.table.fullname}"  # a plain str, of whatever kind the name is
+
+    def in_keys(self, db: Db, keys: Sequence[Key]) -> ColumnElement[bool]:
+        """Return the condition "is one of these rows"."""
+        ids = None
+        if len(self.keys) == 1 and isinstance(self.keys[0].type, sa.Integer) and all(type(k[0]) is int for k in keys):
+            ids = f"{db.dialect.quoted(self.keys[0].name)} {db.dialect.in_ids([key[0] for key in keys])}"
+        return db.dialect.aging.in_keys(ids, self.keys, keys)
+
+    def these(
+        self, db: Db, keys: Sequence[Key], conditions: Sequence[ColumnElement[bool]]
+    ) -> list[ColumnElement[bool]]:
+        """Return the conditions for rows with these keys that also match `conditions`."""
+        beside = db.dialect.aging.beside(self.keys, conditions) if conditions else []
+        return [self.in_keys(db, keys), *beside]
+
+    def old(self, db: Db, now: datetime) -> list[ColumnElement[bool]]:
+        """Return the conditions for rows that are old enough."""
+        assert self.window is not None
+        assert self.time is not None
+        aging = db.dialect.aging
+        conditions = aging.old(self.time, _back(now, self.window))
+        if self.ended is not None:
+            column, span = self.ended
+            conditions.append(column <= aging.moment(column, _back(now, span)))
+        return conditions
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ArchiveTarget:
+    """The table that rows are copied to before they are deleted."""
+
+    database: str
+    table: Table
+    columns: tuple[tuple[Column[Any], Column[Any]], ...]
+    """(of the source, of the target)"""
+    keep: timedelta | None
+
+
+def _back(now: datetime, span: timedelta) -> datetime:
+    try:
+        return now - span
+    except OverflowError:  # a test's clock in the first century
+        return datetime.min.replace(tzinfo=now.tzinfo)
+
+
+# --- from what users declare -----------------------------------------------------------------------------------
+
+
+table_of = partial(declared.table_of, apart=", and say which rows with only_when={…}")
+column_of = declared.column_of
+
+
+def time_of(given: object, table: Table[Any], name: object, *, what: str) -> Column[Any]:
+    """Return the column that ages rows. Raises DeclarationError if it doesn't hold times."""
+    column = column_of(given, table, name, what=what)
+    if not declared.holds_instants(column):
+        raise DeclarationError(
+            f"{what}: column {column.name!r} of table {table.fullname!r} is {type(column.type).__name__}; rows age "
+            f"by a column of type DateTime"
+        )
+    return column
+
+
+def keys_of(table: Table, *, what: str) -> tuple[Column[Any], ...]:
+    """Return the primary key. Raises DeclarationError if there is none."""
+    keys = tuple(table.primary_key.columns)
+    if not keys:
+        raise DeclarationError(f"{what}: table {table.fullname!r} has no primary key, and retention needs one; add it")
+    return keys
+
+
+def conditions_of(
+    given: object, table: Table, only_when: Mapping[Any, object], *, what: str
+) -> tuple[ColumnElement[bool], ...]:
+    """Return `only_when` as conditions, with values bound by their columns' types."""
+    made: list[ColumnElement[bool]] = []
+    for name, wanted in only_when.items():
+        column = column_of(given, table, name, what=f"{what}: only_when")
+        values = list(cast("Sequence[Any]", wanted)) if isinstance(wanted, list | tuple | set | frozenset) else [wanted]
+        for value in values:
+            _check_value(column, value, what=what)
+        some = [value for value in values if value is not None]
+        parts: list[ColumnElement[bool]] = [column.in_(some)] if some else []
+        if len(some) < len(values):
+            parts.append(column.is_(None))
+        made.append(sa.or_(*parts))
+    return tuple(made)
+
+
+def _check_value(column: Column[Any], value: object, *, what: str) -> None:
+    kind = column.type
+    if value is None:
+        return
+    if isinstance(kind, sa.Enum):
+        known = kind.enum_class is not None and isinstance(value, kind.enum_class)
+        texts = kind.enums
+        if not known and not (isinstance(value, str) and value in texts):
+            raise DeclarationError(
+                f"{what}: only_when has {shown(value)} for {column.name!r}, which has {', '.join(texts)}"
+            )
+    elif isinstance(kind, sa.Boolean) and value not in (True, False):
+        raise DeclarationError(f"{what}: only_when has {shown(value)} for {column.name!r}, which is true or false")
+    elif not isinstance(value, Hashable):  # a dict or a list in a list
+        raise DeclarationTypeError(f"{what}: only_when has {shown(value)} for {column.name!r}; give a single value")
+
+
+def archive_of(subject: SweptTable, given: object, database: str, *, what: str) -> ArchiveTarget:
+    """Return the archive that `subject` declares. Raises DeclarationError if the archive lacks a column."""
+    archive = subject.lifecycle.archive
+    assert archive is not None
+    table = table_of(given, what=f"{what}: archive")
+    if table is subject.table or (table.fullname == subject.name and database == subject.database):
+        raise DeclarationError(f"{what}: the archive of table {subject.name!r} is the table itself; give another one")
+    by_name = {column.name: column for column in table.c}
+    pairs: list[tuple[Column[Any], Column[Any]]] = []
+    for column in subject.table.c:
+        target = by_name.get(column.name)
+        if target is None:
+            raise DeclarationError(
+                f"{what}: the archive {table.fullname!r} has no column {column.name!r}, which would be lost; add it"
+            )
+        if target.computed is None:
+            pairs.append((column, target))
+    return ArchiveTarget(database, table, tuple(pairs), archive.keep)

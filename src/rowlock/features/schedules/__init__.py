@@ -1,0 +1,1 @@
+"""Schedules: enqueue a job at the minutes of its cron expression."""

@@ -1,0 +1,147 @@
+"""Makes the records of schedules when their minute has come."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from datetime import datetime, timedelta
+from functools import lru_cache
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.features.schedules import sql as schedules
+from rowlock.features.schedules.sql import Look, Made
+from rowlock.model.cron.schedule import due_at, floor_minute
+from rowlock.model.job import Job
+from rowlock.worker import fault_points
+from rowlock.worker.background_service import Service
+from rowlock.worker.monitoring.error_log import log
+from rowlock.worker.monitoring.events import Events
+from rowlock.worker.monitoring.metrics import Meter
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+    from rowlock.worker.monitoring.outage import ServiceHealth
+
+LONGEST_PAUSE_S = 60.0
+"""Somebody can set the clock or delete a cursor, so the scheduler looks at least this often."""
+BUSY_PAUSE_S = 0.5
+"""The pause after a pass in which another process had locked a cursor."""
+_JUST_AFTER_S = 0.001  # a timer may be early by its resolution
+
+
+class Scheduler(Service):
+    """One for each database with schedules. It wakes up for the next minute that is due, by the database's clock.
+
+    An idle pass is one statement, however many schedules there are. Each of `jobs` has a schedule. `on_made` gets the
+    queues of new records. Once `is_draining` returns True, the scheduler makes no more records.
+    """
+
+    def __init__(
+        self, db: Database, guard: ServiceHealth, events: Events, meter: Meter, jobs: Sequence[Job[Any, Any]], *,
+        on_made: Callable[[Collection[str]], None], is_draining: Callable[[], bool],
+    ) -> None:  # fmt: skip
+        super().__init__(db, guard)
+        self._events = events
+        self._meter = meter
+        self._jobs = sorted(jobs, key=lambda job: job.name)
+        self._on_made = on_made
+        self._is_draining = is_draining
+        self._warned: set[str] = set()
+        # Cursors seldom move, and to search the calendar for a thousand schedules would take 50 ms of each pass.
+        self._due_at = lru_cache(len(jobs))(due_at)
+
+    async def work(self) -> float:
+        """Make records for at most 256 minutes of each schedule. Return 0 if there may be more to make."""
+        fault_points.hit("scheduler")
+        sent = monotonic()
+        look = await self._look()
+        due: list[Job[Any, Any]] = []
+        later: list[datetime] = []
+        for job in self._jobs:
+            at = self._next_minute(job, look)
+            if at is not None and at <= floor_minute(look.now):
+                due.append(job)
+            elif at is not None:
+                later.append(at)
+        made, busy = await self._make_all(due, look)
+        if made:
+            return 0.0
+        if busy:
+            return BUSY_PAUSE_S
+        if not later:
+            return LONGEST_PAUSE_S
+        pause_s = (min(later) - look.now) / timedelta(seconds=1) - (monotonic() - sent) + _JUST_AFTER_S
+        return min(max(pause_s, _JUST_AFTER_S), LONGEST_PAUSE_S)
+
+    async def catch_up(self) -> None:
+        """Make all records that are due. For the test kit, where the clock stands still."""
+        while await self.work() == 0.0:
+            pass
+
+    async def _look(self) -> Look:
+        look = await self.ask(self.db.aread(schedules.read))
+        missing = [job for job in self._jobs if job.name not in look.cursors]
+        if any(not schedules.is_changed(job, look.of(job)) for job in missing):
+            await self.ask(self.db.arun(schedules.begin, missing, look))
+            look = await self.ask(self.db.aread(schedules.read))
+        return look
+
+    def _next_minute(self, job: Job[Any, Any], look: Look) -> datetime | None:
+        """Return the first minute without a record. None if there is none, or the schedule was changed or paused."""
+        found = look.of(job)
+        assert job.schedule is not None
+        if schedules.is_changed(job, found):
+            if job.name not in self._warned:
+                self._warned.add(job.name)
+                log.warning(
+                    "job %r: somebody accepted another schedule than %r, so this program makes no more jobs for it; "
+                    "restart it with the accepted schedule", job.name, str(job.schedule.cron),
+                )  # fmt: skip
+            return None
+        if not found or schedules.is_paused(found):
+            return None
+        return self._due_at(job.schedule, schedules.last_of(found).last_minute)
+
+    async def _make_all(self, due: Sequence[Job[Any, Any]], look: Look) -> tuple[bool, bool]:
+        """Return whether a cursor advanced, and whether another process had locked one.
+
+        If a statement fails for one schedule, the others still get their records. The error is raised afterwards.
+        """
+        advanced = busy = False
+        fault: DBAPIError | None = None
+        for job in due:
+            if self._is_draining():
+                break
+            try:
+                made = await self.ask(
+                    self.db.arun(schedules.materialise, job, look, _hit_fault, self._events.enqueuing)
+                )
+            except DBAPIError as error:
+                if not self.db.dialect.is_statement_fault(error):
+                    raise
+                fault = fault or error
+                continue
+            advanced, busy = advanced or made is not None, busy or made is None
+            if made is not None:
+                self._tell(job, made)
+        if fault is not None:
+            raise fault
+        return advanced, busy
+
+    def _tell(self, job: Job[Any, Any], made: Made) -> None:
+        since = f"{made.since:%Y-%m-%d %H:%M}Z"
+        if made.left_out:
+            log.warning("job %r: %d runs since %s were missed and are left out, as catch_up says",
+                        job.name, made.left_out, since)  # fmt: skip
+        if made.skipped:
+            log.info("job %r: %d runs since %s are skipped, because the previous one hasn't ended",
+                     job.name, made.skipped, since)  # fmt: skip
+        if made.ids:
+            self._events.enqueued(self._meter, job.name, self.db.name, made.requests, made.enqueued)
+            self._on_made({job.queue})
+
+
+def _hit_fault() -> None:
+    fault_points.hit("cursor-advanced")

@@ -1,1 +1,0 @@
-"""How long rows stay, and what a sweep reports."""

@@ -1,1 +1,0 @@
-"""SQL that deletes or archives old rows."""
