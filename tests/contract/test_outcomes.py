@@ -17,8 +17,8 @@ from rowlock.testing import TestApp
 from rowlock.worker.monitoring.events import Event
 from support.jobtable import NOON
 
-OUTCOME_ERROR = "rowlock.model.outcomes.OutcomeError"
-OUTCOME_TYPE_ERROR = "rowlock.model.outcomes.OutcomeTypeError"
+OUTCOME_ERROR = "rowlock.errors.OutcomeError"
+OUTCOME_TYPE_ERROR = "rowlock.errors.OutcomeTypeError"
 
 
 @dataclass(frozen=True)

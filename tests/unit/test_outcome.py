@@ -129,7 +129,7 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
     assert isinstance(caught.value, RowlockError)
     assert not isinstance(caught.value, TypeError)
     assert settle(Raised(caught.value)) == pending(
-        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.model.outcomes.OutcomeError"
+        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.OutcomeError"
     )
 
 
@@ -191,13 +191,13 @@ class UnfinishedDead(Dead):
 def test_anything_else_that_is_returned_is_a_failure(value: object) -> None:
     # contract: R6
     assert settle(Returned(value)) == pending(
-        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.model.outcomes.OutcomeTypeError"
+        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.OutcomeTypeError"
     )
 
 
 def test_a_proxy_that_is_not_bound_is_a_failure() -> None:
     # contract: R6, R4
-    assert settle(Returned(Proxy())).error_class == "rowlock.model.outcomes.OutcomeTypeError"
+    assert settle(Returned(Proxy())).error_class == "rowlock.errors.OutcomeTypeError"
 
 
 @pytest.mark.parametrize("value", [Own(), UnfinishedSnooze(), UnfinishedDead()])
