@@ -25,13 +25,15 @@ from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.hooks import HookDecorators
 from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError, WrongDatabase
 from rowlock.features.batches.block import NewBatch
+from rowlock.features.batches.callbacks import callback_of
 from rowlock.features.batches.operations import Batches
+from rowlock.features.installed import FEATURES
 from rowlock.features.results.operations import Results
 from rowlock.features.retention.declarations import Retaining
 from rowlock.features.retention.operations import RetentionView
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.schedules.operations import Schedules
-from rowlock.model.calls import callback_of, shared_connection
+from rowlock.model.calls import shared_connection
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.group import JobDecorators, JobGroup, groups
@@ -115,6 +117,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         lifespan: Callable[[], AbstractAsyncContextManager[Any]] | None = None,
     ) -> None:
         self._site = site_of(caller())
+        self._features = FEATURES
         self._loaded_from: str | None = None
         """The APP that the command line loaded, for example "shop:create_app()"."""
         loaded = Settings.load(settings).with_errors(errors)
@@ -122,9 +125,9 @@ class App(JobDecorators, HookDecorators, Retaining):
         self._binding = Binding()
         self._open_state = opener(lifespan)
 
-        self._lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names)
+        self._lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names, self._features)
         defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "App")
-        self._declared = Declarations(self._lifecycles, defaults, loaded.job)
+        self._declared = Declarations(defaults, loaded.job, on_job=self._retain_for_dedupe)
         self._own_group = JobGroup()
         self._hooks = Hooks()
         self._events = Events(self._hooks)
@@ -133,7 +136,7 @@ class App(JobDecorators, HookDecorators, Retaining):
 
     def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
         """Return the databases. An integration overrides this if its framework has them."""
-        return configured(default, others, settings)
+        return configured(default, others, settings, self._features)
 
     def __repr__(self) -> str:
         return f"<App ({self._site}), {len({id(job) for job in self.declared_jobs.values()})} jobs>"

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
 from rowlock.errors import DeclarationError, DeclarationTypeError, SettingsError
-from rowlock.features.retention.telemetry import attach_telemetry
 from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings
 from rowlock.model.validation import shown
 from rowlock.store.database import Database
+from rowlock.store.feature import StoreFeature
 from rowlock.store.process_lock import ProcessLock
 from rowlock.store.targets import Target, is_target
+from rowlock.store.telemetry import attach_telemetry
 
 
 class Databases:
@@ -44,7 +45,12 @@ class Databases:
 
 
 def configured(
-    default: Target | None, others: Mapping[str, Target] | None, settings: Settings, *, lazy: bool = False
+    default: Target | None,
+    others: Mapping[str, Target] | None,
+    settings: Settings,
+    features: Sequence[StoreFeature],
+    *,
+    lazy: bool = False,
 ) -> Databases:
     """Return the databases that are given in code or in the settings.
 
@@ -57,7 +63,7 @@ def configured(
     databases = Databases(
         names,
         lambda: MappingProxyType(
-            attach_telemetry({name: _database(name, targets.get(name), settings) for name in names})
+            attach_telemetry({name: _database(name, targets.get(name), settings, features) for name in names})
         ),
     )
     if not (settings.database or lazy):
@@ -75,14 +81,20 @@ def pick(databases: Mapping[str, Database], name: str | None) -> Database:
     return databases[name]
 
 
-def _database(name: str, target: Target | None, settings: Settings) -> Database:
+def _database(name: str, target: Target | None, settings: Settings, features: Sequence[StoreFeature]) -> Database:
     entry = settings.database.get(name) or DatabaseSettings()
     if target is None:
         assert entry.url is not None
         target = entry.url.resolve()
     pooler = entry.pooler is not None
     db = Database(
-        name, target, pool=entry.pool, wait_ms=settings.job.enqueue_wait_ms, pooler=pooler, notify=entry.notify
+        name,
+        target,
+        pool=entry.pool,
+        wait_ms=settings.job.enqueue_wait_ms,
+        pooler=pooler,
+        notify=entry.notify,
+        features=features,
     )
     db.schema = entry.schema
     if entry.schema is not None and not db.dialect.has_schemas:

@@ -103,7 +103,7 @@ class Rowlock(App):
             with app.app_context():
                 target = app.extensions["sqlalchemy"].engine
         # Lazy, so that tests on an in-memory SQLite database work as long as they enqueue nothing.
-        return configured(target, others, settings, lazy=True)
+        return configured(target, others, settings, self._features, lazy=True)
 
     @contextmanager
     def _app_context(self, _ctx: Context) -> Generator[None]:

@@ -12,12 +12,14 @@ import pytest
 from rowlock import App, Batch, BatchEnded
 from rowlock.features.batches.callbacks import begin, end_batches
 from rowlock.features.batches.sql import add
-from rowlock.features.progress.sql import Report, write
+from rowlock.model.attachments import Attachment
 from rowlock.model.limits import read_limit
-from rowlock.model.outcomes import Result as Returned
 from rowlock.model.progress import Progress
+from rowlock.model.results import result_attachment
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.admin.limits import declare
+from rowlock.store.attachments import save_if_current
+from rowlock.store.feature import Attached
 from rowlock.store.jobs.settle import settle
 from rowlock.store.workers import write_alive
 from support.cli import Result, commands
@@ -243,9 +245,9 @@ def test_show_answers_why_it_failed(cli: Cli, table: JobTable) -> None:
 def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
     # contract: P1 P2; case: U20
     [hold] = table.running()
-    table.db.run(write, [Report(hold.id, hold.token, Progress(3, 10, "page 3"))])
-    result = Returned('{"total": 5}', 60_000_000_000)
-    table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", result=result)])
+    table.db.run(save_if_current, [Attached(hold.id, hold.token, Attachment("progress", Progress(3, 10, "page 3")))])
+    result = result_attachment('{"total": 5}', 60_000_000_000)
+    table.db.run(settle, [Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=result)])
     shown = cli("jobs", "show", str(hold.id)).out
     assert re.search(r"^progress +3 of 10: page 3$", shown, re.MULTILINE)
     assert "total" not in shown  # it can be a secret, like the payload

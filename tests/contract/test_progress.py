@@ -12,7 +12,10 @@ import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, JobRecord
 from rowlock.errors import ArgumentError
-from rowlock.features.progress.sql import Report, of, write
+from rowlock.features.progress.sql import of
+from rowlock.model.attachments import Attachment
+from rowlock.store.attachments import save_if_current
+from rowlock.store.feature import Attached
 from rowlock.testing import TestApp, context
 from rowlock.types import Progress
 from support.databases import Database
@@ -34,15 +37,21 @@ def of_record(table: JobTable, id_: int) -> Progress | None:
 def test_only_the_last_attempt_counts(table: JobTable) -> None:
     # contract: P2 L1
     [hold] = table.running()
-    table.db.run(write, [Report(hold.id, hold.token, Progress(1, 10, "a"))])
-    table.db.run(write, [Report(hold.id, hold.token, Progress(2, 10, "b"))])
+    table.db.run(save_if_current, [Attached(hold.id, hold.token, Attachment("progress", Progress(1, 10, "a")))])
+    table.db.run(save_if_current, [Attached(hold.id, hold.token, Attachment("progress", Progress(2, 10, "b")))])
     said = Progress(2, 10, "b", table.now())
     assert of_record(table, hold.id) == said
     table.change(hold.id, token="next")
     assert of_record(table, hold.id) is None  # another attempt has begun, and has said nothing
-    table.db.run(write, [Report(hold.id, "next", Progress(5)), Report(hold.id, hold.token, Progress(9))])
+    table.db.run(
+        save_if_current,
+        [
+            Attached(hold.id, "next", Attachment("progress", Progress(5))),
+            Attached(hold.id, hold.token, Attachment("progress", Progress(9))),
+        ],
+    )
     assert of_record(table, hold.id) == Progress(5, None, None, table.now())
-    table.db.run(write, [Report(hold.id + 1, "no job", Progress(1))])
+    table.db.run(save_if_current, [Attached(hold.id + 1, "no job", Attachment("progress", Progress(1)))])
     assert of_record(table, hold.id + 1) is None
 
 

@@ -22,8 +22,9 @@ from rowlock.errors import (
     ResultExpired,
 )
 from rowlock.features.results import poller as waits
+from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import stored
-from rowlock.model.outcomes import Result
+from rowlock.model.results import result_attachment
 from rowlock.model.settlement import Settlement, State
 from rowlock.store import schema
 from rowlock.store.admin import explain as explaining
@@ -235,7 +236,7 @@ def test_result_and_success_are_written_together_by_the_one_who_holds_the_record
     table.change(lost.id, token="somebody else's")
 
     def returned(hold: Any, text: str) -> Settlement:
-        return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", result=Result(text, 60_000))
+        return Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=result_attachment(text, 60_000))
 
     settlements = [
         returned(first, "1"),
@@ -264,7 +265,8 @@ def test_many_large_results_settle_together(table: JobTable) -> None:
     holds = table.running(40)
     text = '"' + "x" * 1_000_000 + '"'
     settlements = [
-        Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", result=Result(text, 60_000)) for hold in holds
+        Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded", attachment=result_attachment(text, 60_000))
+        for hold in holds
     ]
     assert set(table.db.run(settle, settlements)) == {SettleResult.SETTLED}
     assert len(results(table.db)) == 40
@@ -308,7 +310,7 @@ async def test_a_wait_ends_with_the_job_if_a_worker_of_this_process_runs_it(
 
     async with live.worker():
         assert await asyncio.wait_for(count.await_result(count.enqueue().id, timeout=3_600), BOUND) == 5
-    assert not live.app.databases["default"].result_poller.awaited
+    assert not live.app.databases["default"].per_process(ResultPoller).awaited
 
 
 async def test_a_wait_ends_at_its_time_and_says_why(app_factory: Callable[..., App], database: Database) -> None:

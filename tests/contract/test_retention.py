@@ -10,7 +10,8 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, JobGroup, State
-from rowlock.features.retention.registry import OWN, SWEPT_STATES
+from rowlock.features.installed import FEATURES
+from rowlock.features.retention.registry import SWEPT_STATES, own_tables
 from rowlock.store import schema
 from rowlock.testing import TestApp
 from support.rows import NOW
@@ -51,7 +52,7 @@ def test_every_state_and_every_table_of_ones_own_has_its_place() -> None:
     never = {State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED}
     assert set(SWEPT_STATES) | never == set(State)
     assert not set(SWEPT_STATES) & never
-    assert set(schema.metadata.tables) <= set(OWN)
+    assert set(schema.metadata.tables) <= set(own_tables(FEATURES))
 
 
 @pytest.mark.parametrize("state", list(State))

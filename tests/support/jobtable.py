@@ -16,6 +16,7 @@ from typing import Any, Self
 
 import sqlalchemy as sa
 
+from rowlock.features.installed import FEATURES
 from rowlock.store import schema
 from rowlock.store.database import Database as Store
 from rowlock.store.jobs.claim import claim, peek
@@ -58,7 +59,7 @@ class JobTable:
 
     def another(self) -> Store:
         """One more process, as far as the database can tell: connections of its own."""
-        made = Store("default", self.database.url, clock=self._clock, wait_ms=self.wait_ms)
+        made = Store("default", self.database.url, clock=self._clock, wait_ms=self.wait_ms, features=FEATURES)
         self._others.append(made)
         return made
 

@@ -48,7 +48,6 @@ class ScriptedDatabase:
             is_lock_timeout=lambda _error: False,
         )
         self.clock = SimpleNamespace(host_now=lambda: NOW, bound=None)
-        self.result_poller = SimpleNamespace(awaited={})
 
     async def arun(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         await asyncio.sleep(0)

@@ -9,12 +9,13 @@ from typing import Any, cast
 import pytest
 
 from rowlock import Context, JobGroup
+from rowlock.model.attachments import Attachment
 from rowlock.model.context import StopReason
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import Renewal
 from rowlock.types import Progress
 from rowlock.worker import fault_points
-from rowlock.worker.attachments import ProgressReports
+from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.clock import monotonic
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
 from support.scripted import Lane, ScriptedDatabase
@@ -155,21 +156,21 @@ async def test_a_locked_row_is_renewed_singly_and_delays_no_other() -> None:
 
 async def test_progress_that_cannot_be_written_holds_up_no_renewal() -> None:
     """contract: P2, L4"""
-    stuck, reports = asyncio.Event(), ProgressReports()
+    stuck, reports = asyncio.Event(), AttachmentBuffer()
 
     async def waits(_reports: Any) -> None:
         await stuck.wait()
 
-    holds = Holds(write=waits)
+    holds = Holds(save_if_current=waits)
     [attempt] = await holds.begin(25.0)
-    holds.kept._progress, holds.kept.pace_s = reports, 0.01
-    reports.tell(attempt.id, attempt.token, Progress(3))
+    holds.kept._attachments, holds.kept.pace_s = reports, 0.01
+    reports.add(attempt.id, attempt.token, Attachment("progress", Progress(3)))
     began = monotonic()
     with pytest.raises(TimeoutError):  # the next round follows at once
         await holds.kept.work()
     assert monotonic() - began < 5
     assert len(holds.db.called("renew")) == 1
-    assert list(reports._waiting) == [attempt.token]  # it is tried again
+    assert list(reports._waiting) == [(attempt.token, "progress")]  # it is tried again
     await holds.end()
 
 

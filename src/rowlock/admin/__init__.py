@@ -1,1 +1,1 @@
-"""What operators ask for: jobs, queues, schedules, retention and the audit."""
+"""Operations on jobs, queues, limits and workers, and their audit log."""

@@ -1,20 +1,19 @@
-"""Find what a deploy has left stuck: pending jobs that no program knows, and schedules that have changed."""
+"""Find what a deploy has left stuck: pending jobs that no program knows, and workers that can't start."""
 
 from __future__ import annotations
 
-from rowlock.features.schedules import sql as schedules
 from rowlock.store import payload_schemas
 from rowlock.store.admin.release import own_jobs
 from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
 from rowlock.worker.application import Program
-from rowlock.worker.process.startup import changed_schedules
+from rowlock.worker.feature import start_refusals
 from rowlock.worker.registry import KnownPairs
 
 
 def standing_still(program: Program, db: Database) -> list[str]:
-    """Return a sentence for each stuck job or schedule: what is wrong, and what to do. The tables must exist."""
+    """Return a sentence for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
     db.run(payload_schemas.load)
     known = KnownPairs(program, db)
     left = db.run(left_behind, known, own_jobs(known))
-    return [*left.values(), *changed_schedules(program, db, db.run(schedules.read))]
+    return [*left.values(), *db.run(start_refusals, program)]

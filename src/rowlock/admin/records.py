@@ -20,9 +20,9 @@ from rowlock.admin.filters import (
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
 from rowlock.errors import ArgumentError
-from rowlock.features.results.sql import stored
 from rowlock.model.settlement import State
 from rowlock.model.validation import shown
+from rowlock.store import attachments
 from rowlock.store.admin import bulk, records
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import BulkResult
@@ -97,11 +97,11 @@ class StoredJobs:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        return self._database(database).run(stored, checked_id(id))
+        return self._database(database).run(attachments.load, "results", checked_id(id))
 
     async def aresult(self, id: int, *, database: str | None = None) -> bytes | None:
         """`result` from a coroutine."""
-        return await self._database(database).aread(stored, checked_id(id))
+        return await self._database(database).aread(attachments.load, "results", checked_id(id))
 
     def list(
         self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[JobFilter]

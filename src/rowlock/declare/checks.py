@@ -17,6 +17,7 @@ from rowlock.model.validation import counted
 from rowlock.store.database import Database
 from rowlock.worker.application import Program
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
+from rowlock.worker.feature import features_of
 from rowlock.worker.lease_length import lease_of
 from rowlock.worker.registry import refused_form
 
@@ -129,8 +130,9 @@ def _of_served(
 def _of_subscription(app: Program, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:
     if why := refused_form(subscription.table.claim, db):
         yield "claim", f"{subscription.where}: {why}"
-    if why := app._lifecycles.endangers(subscription):
-        yield "retention", f"{subscription.where}: {why}"
+    for feature in features_of(app):
+        if why := feature.check_subscription(app, subscription):
+            yield feature.name, f"{subscription.where}: {why}"
     if subscription.workers is not None and subscription.name in app.settings.job.queues:
         yield (
             "queue",

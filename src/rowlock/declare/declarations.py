@@ -5,14 +5,13 @@ from __future__ import annotations
 import importlib
 import pkgutil
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType, ModuleType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.features.retention.lifecycle import dedupe_floor
 from rowlock.model.durations import show
 from rowlock.model.group import JobGroup
 from rowlock.model.job import Job
@@ -23,18 +22,16 @@ from rowlock.model.settings.settings import JobSettings
 from rowlock.model.validation import DECLARING, QUEUE_BYTES, check_int, check_text, shown
 from rowlock.worker.lease_length import declared_lease
 
-if TYPE_CHECKING:
-    from rowlock.features.retention.registry import Lifecycles
-
 
 class Declarations:
     """What an application has collected from its groups, and what it says about queues."""
 
-    def __init__(self, lifecycles: Lifecycles, defaults: AttemptLimits, settings: JobSettings) -> None:
+    def __init__(self, defaults: AttemptLimits, settings: JobSettings, on_job: Callable[[Job[Any, Any]], None]) -> None:
         self._defaults = defaults
         self._settings = settings
         self._check_caps("App", defaults.timeout)
-        self._lifecycles = lifecycles
+        self._on_job = on_job
+        """Called before a job is added. It can refuse the job with a DeclarationError."""
         self._lock = threading.Lock()
         self.jobs: Mapping[str, Job[Any, Any]] = MappingProxyType({})
         """By name and by alias. Replaced as a whole, never changed."""
@@ -63,8 +60,7 @@ class Declarations:
                             f"{other.name!r} ({other.file}:{other.line}) already; rename one of them"
                         )
             for job in jobs:
-                if job.dedupe_for:
-                    self._lifecycles.add_floor("rowlock_job", dedupe_floor(job.name, job.dedupe_for))
+                self._on_job(job)
             self.jobs = MappingProxyType(taken)
 
     def add_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:

@@ -1,1 +1,1 @@
-"""The lowest layer: values and rules, such as jobs, payloads, schedules and settings. No I/O."""
+"""The lowest layer: values and rules, such as jobs, payloads and settings. No I/O."""

@@ -1,4 +1,4 @@
-"""Checks of prepared calls: that several can be written together, and that one can be a batch's callback."""
+"""Check that prepared calls can be written in one transaction."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rowlock.errors import EnqueueTypeError, EnqueueValueError, WrongDatabase
-from rowlock.model.job import Call, ConfiguredJob, Job
+from rowlock.model.job import Call, Job
 
 
 def shared_connection(
@@ -46,16 +46,3 @@ def shared_connection(
             )
         connection = own
     return connection, detached or "detached" in calls[0].options
-
-
-def callback_of(then: object) -> Call:
-    """Return the `then` of a batch as a call. Raises EnqueueTypeError, EnqueueValueError."""
-    call = then.prepare() if isinstance(then, ConfiguredJob) else then
-    if not isinstance(call, Call):
-        raise EnqueueTypeError(f"app.batch: then is a {type(call).__name__}; give a job, or job.prepare(…)")
-    if call.request.key is not None or call.request.batch is not None:
-        raise EnqueueValueError(
-            f"app.batch: the callback {call.job.name!r} is enqueued exactly once, after the batch, so it can't have a "
-            f"key or a batch"
-        )
-    return Call(call.job, call.request, call.options)

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias, cast
 import msgspec
 
 from rowlock.errors import LeaseLost, NotShared, TransactionMisuse
+from rowlock.model.attachments import Attachment
 from rowlock.model.batches import Batch, batch_id
-from rowlock.model.progress import Progress, checked_progress
+from rowlock.model.progress import checked_progress
 
 if TYPE_CHECKING:
     from sqlalchemy.engine import Connection
@@ -60,7 +61,7 @@ class Context:
     """
 
     __slots__ = (
-        "_headers", "_is_held", "_on_progress", "_stop_reason", "_stopping", "_transaction", "attempt",
+        "_headers", "_is_held", "_on_attach", "_stop_reason", "_stopping", "_transaction", "attempt",
         "database", "deadline", "id", "job", "key", "max_attempts", "queue", "run_at", "state",
     )  # fmt: skip
 
@@ -110,7 +111,7 @@ class Context:
         self._headers = headers
         self.database = database
         self._is_held: Callable[[], bool] | None = None
-        self._on_progress: Callable[[Progress], None] | None = None
+        self._on_attach: Callable[[Attachment], None] | None = None
         self._stopping = False
         self._stop_reason: StopReason | None = None
         self._transaction: Transaction | None = None
@@ -171,9 +172,12 @@ class Context:
         Raises:
             ArgumentError: A number is below 0, or a value has a wrong type.
         """
-        said = checked_progress(done, total, note)
-        if self._on_progress is not None:
-            self._on_progress(said)
+        self._attach(Attachment("progress", checked_progress(done, total, note)))
+
+    def _attach(self, attachment: Attachment) -> None:
+        """Buffer an attachment. The worker writes the latest one of each feature once a second."""
+        if self._on_attach is not None:
+            self._on_attach(attachment)
 
     @property
     def connection(self) -> Connection:

@@ -170,6 +170,11 @@ def _batch(value: object) -> Batch | None:
     return value
 
 
+def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
+    """Return a copy of the request with other headers. Raises EnqueueValueError, EnqueueTypeError."""
+    return msgspec.structs.replace(request, headers=headers_text(headers, request.batch))
+
+
 def headers_text(value: object, batch: Batch | None) -> str | None:
     """Return checked headers as they are stored. Raises EnqueueValueError, EnqueueTypeError."""
     headers = check_headers(value, what="headers", refuse=ENQUEUEING)

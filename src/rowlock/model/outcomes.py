@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 
 from rowlock.errors import OutcomeError, OutcomeTypeError
+from rowlock.model.attachments import Attachment
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.error_text import clean_summary
 from rowlock.model.validation import Refusals, check_span
@@ -56,14 +57,12 @@ class Ack(Outcome):
         super().__init__()
 
 
-class Result(Ack):
-    """Done, with a result to keep. Rowlock makes one of what a handler returns, if its job has `keep_result`."""
+class AckWith(Ack):
+    """A success with an attachment, which is saved in the transaction of the settlement. It is internal."""
 
-    def __init__(self, text: str, keep_ms: int) -> None:
+    def __init__(self, attachment: Attachment) -> None:
         super().__init__()
-        self.text = text
-        """The result as JSON."""
-        self.keep_ms = keep_ms
+        self.attachment = attachment
 
 
 class Drop(Outcome):

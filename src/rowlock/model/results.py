@@ -8,8 +8,9 @@ from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, cast
 
 from rowlock.errors import CorruptPayload, EncodeError, ResultError
+from rowlock.model.attachments import Attachment
 from rowlock.model.durations import whole_ms
-from rowlock.model.outcomes import Outcome, Result
+from rowlock.model.outcomes import AckWith, Outcome
 from rowlock.model.payload.codec import WireType, wire_type
 from rowlock.model.settlement import is_outcome
 
@@ -22,6 +23,11 @@ def ignore_result(value: object, _max_bytes: int) -> object:
     if value is None or issubclass(type(value), (Outcome, CoroutineType, GeneratorType, AsyncGeneratorType)):
         return value
     return value if issubclass(type(value), type) and issubclass(cast("type", value), Outcome) else None
+
+
+def result_attachment(json: str, keep_ms: int) -> Attachment:
+    """Return an encoded result as an attachment. It expires `keep_ms` after the settlement."""
+    return Attachment("results", (json, keep_ms))
 
 
 class KeptResult:
@@ -39,7 +45,7 @@ class KeptResult:
         if is_outcome(value):
             return value
         try:
-            return Result(self._wire.encode(value, max_bytes), self._keep_ms)
+            return AckWith(result_attachment(self._wire.encode(value, max_bytes), self._keep_ms))
         except EncodeError as error:
             raise ResultError(f"the handler's result can't be kept: {error}") from None
 

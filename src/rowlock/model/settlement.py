@@ -10,10 +10,11 @@ from typing import Any, Literal
 import msgspec
 
 from rowlock.errors import HandlerKilled, OutcomeTypeError
+from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import class_path, class_paths, error_class, full_summary, full_text, place, safe_summary
-from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, Result, Retry, Snooze
+from rowlock.model.outcomes import Ack, AckWith, Dead, Drop, Outcome, Retry, Snooze
 
 
 class State(StrEnum):
@@ -126,7 +127,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     place: str | None = None
     text: str | None = None
     """The traceback, if it is kept."""
-    result: Result | None = None
+    attachment: Attachment | None = None
     """What the handler returned, if its job keeps that."""
 
 
@@ -243,8 +244,8 @@ def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlem
     if not is_outcome(value):
         return None
     match value:
-        case Result():
-            return Settlement(id, token, State.SUCCEEDED, "succeeded", result=value)
+        case AckWith():
+            return Settlement(id, token, State.SUCCEEDED, "succeeded", attachment=value.attachment)
         case Ack():
             return success(id, token)
         case Drop():

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -19,13 +19,12 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.features.results import sql as results
-from rowlock.features.results.poller import ResultPoller
 from rowlock.model.settings.url import masked
 from rowlock.store import engines
 from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.engines import PoolerFound
+from rowlock.store.feature import StoreFeature
 from rowlock.store.loop_engine import LoopEngine
 from rowlock.store.process_lock import ProcessLock
 from rowlock.store.sqlite_writer import Kind, WriterStopped, WriterThread
@@ -56,10 +55,11 @@ class Database(Db):
 
     def __init__(
         self, name: str, target: Target, *, clock: Clock = SYSTEM, pool: int | None = None, wait_ms: int = 2_000,
-        pooler: bool = False, notify: bool = False,
+        pooler: bool = False, notify: bool = False, features: Sequence[StoreFeature] = (),
     ) -> None:  # fmt: skip
         super().__init__(name, url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
         self.target = target
+        self.features: Sequence[StoreFeature] = features
         self.pool = pool
         self.telemetry: Database | None = None
         """The database with the telemetry, events and audit notes of this one, if it is another."""
@@ -79,13 +79,13 @@ class Database(Db):
         """Whether a session can hold single records here, by row locks or keys."""
         return self.dialect.row_locks
 
-    @property
-    def result_poller(self) -> ResultPoller:
-        """Serves the callers of this process that wait for a job."""
-        if self._pid != os.getpid():
-            with self._lock:
-                self._after_fork()
-        return self._result_poller
+    def per_process(self, create: Callable[[Database], T]) -> T:
+        """Return this process's one `create(self)`. A feature keeps state here that a fork must not inherit."""
+        with self._lock:
+            self._after_fork()
+            if create not in self._per_process:
+                self._per_process[create] = create(self)
+            return self._per_process[create]
 
     @property
     def has_connect_listeners(self) -> bool:
@@ -112,7 +112,13 @@ class Database(Db):
     def twin(self) -> Database:
         """Return the same database with a pool of its own, for a thread whose work must not wait for another's."""
         twin = Database(
-            self.name, self.target, clock=self.clock, pool=self.pool, wait_ms=self.wait_ms, pooler=self.pooler
+            self.name,
+            self.target,
+            clock=self.clock,
+            pool=self.pool,
+            wait_ms=self.wait_ms,
+            pooler=self.pooler,
+            features=self.features,
         )
         twin.schema, twin.build_checked = self.schema, self.build_checked
         return twin
@@ -306,6 +312,6 @@ class Database(Db):
         self._async_engines: dict[tuple[asyncio.AbstractEventLoop, bool], LoopEngine] = {}
         self._writer: WriterThread | None = None
         self.wakeups = Wakeups()
-        self._result_poller = ResultPoller(lambda ids: self.run(results.find_many, ids))
+        self._per_process: dict[object, Any] = {}
         self.trusted_from = 0.0
         self._pid = os.getpid()

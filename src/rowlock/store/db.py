@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -33,6 +33,8 @@ class Db:
     ) -> None:
         self.name = name
         self.url = url
+        self.features: Sequence[Any] = ()
+        """The `StoreFeature`s whose hooks statements call. Importing that class here would be circular."""
         self.schema: str | None = None
         """The schema of Rowlock's tables, set before the first connection. None: where the session finds them."""
         self.build_checked = False

@@ -92,7 +92,7 @@ attempt = Table(
 result = Table(
     "rowlock_result",
     metadata,
-    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
+    Column("job_id", BigInteger, primary_key=True, autoincrement=False, info={"outlives_job": True}),
     Column("value", Text, nullable=False),
     Column("expires_at", Instant, nullable=False),
 )
@@ -131,7 +131,7 @@ batch_job = Table(
     "rowlock_batch_job",
     metadata,
     Column("batch", BigInteger, primary_key=True, autoincrement=False),
-    Column("job_id", BigInteger, primary_key=True, autoincrement=False),
+    Column("job_id", BigInteger, primary_key=True, autoincrement=False, info={"outlives_job": True}),
     Column("outcome", String(16)),
     Column("added_by", BigInteger),  # the job whose handler added this one
 )
@@ -212,7 +212,7 @@ schedule = Table(
     Column("last_minute", Instant, nullable=False),
     Column("updated_at", Instant, nullable=False),
     Column("last_run_at", Instant),
-    Column("last_id", BigInteger),
+    Column("last_id", BigInteger, info={"outlives_job": True}),
     Column("paused_at", Instant),
     info={
         "mysql_columns": ["name_hash binary(32) GENERATED ALWAYS AS (unhex(sha2(cast(name AS binary), 256))) STORED"],

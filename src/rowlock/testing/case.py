@@ -367,7 +367,7 @@ class TestApp:
             for name, db in self.databases.items():
                 await self._begin_schedules(db)
                 registry = worker.jobs[name]
-                registry.scheduled = [job for job in registry.scheduled if with_schedules and only in (None, job)]
+                registry.enqueueable = [job for job in registry.jobs if with_schedules and only in (None, job)]
                 if only is not None:
                     registry.claimed_names &= set(only.names)
                     worker.consumed[name] = []

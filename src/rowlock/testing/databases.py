@@ -21,7 +21,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.errors import KitError, KitTypeError, KitValueError, NotMigrated
-from rowlock.features.retention.telemetry import attach_telemetry
+from rowlock.features.installed import FEATURES
 from rowlock.store import schema
 from rowlock.store.database import Arguments, Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
@@ -31,6 +31,7 @@ from rowlock.store.qualify import qualifying
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sqlite_writer import Kind
 from rowlock.store.targets import Target
+from rowlock.store.telemetry import attach_telemetry
 from rowlock.store.types import Clock
 from rowlock.testing.transactions import CaseHandlers
 
@@ -48,7 +49,7 @@ class CaseDatabase(Database):
     wrong_database_advice = "in a test, use t.engine(), or give the test kit your engine: TestApp(app, engine=engine)"
 
     def __init__(self, name: str, target: Target, *, clock: Clock, temporary: bool = False) -> None:
-        super().__init__(name, target, clock=clock)
+        super().__init__(name, target, clock=clock, features=FEATURES)
         self._temporary = temporary
         self._ready: Engine | None = None
         self._making = threading.Lock()
@@ -104,7 +105,7 @@ class ConnectionDatabase(Database):
                 f"connection must be a sqlalchemy.Connection, not {type(connection).__name__}; of a Session, give "
                 f"session.connection(), and for async code give the case an engine="
             )
-        super().__init__(name, connection.engine, clock=clock)
+        super().__init__(name, connection.engine, clock=clock, features=FEATURES)
         self.schema = self.dialect.test_schema(self.url, schema)
         self.connection = connection
         self._turn = threading.RLock()

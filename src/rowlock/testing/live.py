@@ -10,12 +10,12 @@ from time import monotonic, sleep
 import msgspec
 
 from rowlock.errors import KitError
-from rowlock.features.retention.telemetry import attach_telemetry
 from rowlock.model.settings.settings import RuntimeSettings
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
 from rowlock.store.admin.counts import counts
 from rowlock.store.database import Database
+from rowlock.store.telemetry import attach_telemetry
 from rowlock.testing import routing, rows
 from rowlock.testing.databases import ConnectionDatabase
 from rowlock.testing.program import CaseProgram
@@ -33,7 +33,7 @@ def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
         if isinstance(db, ConnectionDatabase):
             raise KitError("a worker needs connections of its own, and this case lives in one; give the case an engine")
         db.engine()  # makes the file and its tables
-        databases[name] = Database(name, db.target)
+        databases[name] = Database(name, db.target, features=db.features)
         databases[name].schema = db.schema
         ending.callback(databases[name].close)
     return replace(case, databases=attach_telemetry(databases))

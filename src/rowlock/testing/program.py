@@ -14,6 +14,7 @@ from rowlock.model.limits import Limit
 from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settings.settings import Settings
 from rowlock.store.database import Database
+from rowlock.store.feature import StoreFeature
 from rowlock.testing import routing
 from rowlock.testing.work import AtWork
 from rowlock.worker.monitoring.events import Hooks
@@ -32,6 +33,7 @@ class CaseProgram:
     settings: Settings
     _meter: Meter
     _hooks: Hooks
+    _features: Sequence[StoreFeature]
     _lifecycles: Lifecycles
     _open_state: Callable[[], AbstractAsyncContextManager[Any]]
 
@@ -62,5 +64,5 @@ def program_of(case: routing.OpenCase, at_work: AtWork) -> CaseProgram:
         declared_jobs=app.declared_jobs, subscriptions=app.subscriptions, declared_queues=app.declared_queues,
         declared_limits=app.declared_limits, databases=case.databases,
         settings=routing.settings_of(app), _meter=app._meter, _hooks=hooks, _lifecycles=app._lifecycles,
-        _open_state=app._open_state,
+        _open_state=app._open_state, _features=app._features,
     )  # fmt: skip

@@ -8,12 +8,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from rowlock.features.retention.registry import Lifecycles
     from rowlock.model.job import Job
     from rowlock.model.limits import Limit
     from rowlock.model.queue_table.subscription import Subscription
     from rowlock.model.settings.settings import Settings
     from rowlock.store.database import Database
+    from rowlock.store.feature import StoreFeature
     from rowlock.worker.monitoring.events import Hooks
     from rowlock.worker.monitoring.metrics import Meter
 
@@ -62,8 +62,8 @@ class Program(Protocol):
         ...
 
     @property
-    def _lifecycles(self) -> Lifecycles:
-        """Return the life cycles of all tables."""
+    def _features(self) -> Sequence[StoreFeature]:
+        """The features whose hooks the engine calls."""
         ...
 
     @property

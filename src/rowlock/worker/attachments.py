@@ -1,34 +1,35 @@
-"""Collects how far handlers are, so that they needn't wait until it is written."""
+"""Buffers the attachments of running attempts, so that handlers never wait for the write."""
 
 from __future__ import annotations
 
 import threading
 from typing import TYPE_CHECKING
 
-from rowlock.features.progress.sql import Report, write
+from rowlock.model.attachments import Attachment
+from rowlock.store.attachments import save_if_current
+from rowlock.store.feature import Attached
 from rowlock.worker.clock import monotonic
 
 if TYPE_CHECKING:
-    from rowlock.model.progress import Progress
     from rowlock.store.database import Database
 
 PACE_S = 0.95
-"""The time between two writes. The thread that renews leases looks once a second, or more often."""
+"""The time between two writes. The thread that renews leases checks once a second, or more often."""
 
 
-class ProgressReports:
-    """The last word of each attempt that isn't written yet. Any thread can use it."""
+class AttachmentBuffer:
+    """The latest unwritten attachment of each attempt and feature. It is thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._waiting: dict[str, Report] = {}
-        """By token."""
+        self._waiting: dict[tuple[str, str], Attached] = {}
+        """By token and feature."""
         self._written_at = float("-inf")
 
-    def tell(self, id: int, token: str, progress: Progress) -> None:
-        """Have an attempt's word written, in place of its last one."""
+    def add(self, id: int, token: str, attachment: Attachment) -> None:
+        """Buffer an attachment. It replaces the attempt's previous one for the same feature."""
         with self._lock:
-            self._waiting[token] = Report(id, token, progress)
+            self._waiting[token, attachment.feature] = Attached(id, token, attachment)
 
     @property
     def due(self) -> bool:
@@ -36,14 +37,14 @@ class ProgressReports:
         return bool(self._waiting) and monotonic() - self._written_at >= PACE_S
 
     async def write(self, db: Database) -> None:
-        """Write what waits. If that fails, it goes on waiting, unless there is a newer word by then."""
+        """Write the buffer. If that fails, keep the attachments that have not been replaced meanwhile."""
         with self._lock:
             taken, self._waiting = self._waiting, {}
         if not taken:
             return
         self._written_at = monotonic()
         try:
-            await db.arun(write, list(taken.values()))
+            await db.arun(save_if_current, list(taken.values()))
         except BaseException:
             with self._lock:
                 self._waiting = taken | self._waiting

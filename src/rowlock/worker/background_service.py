@@ -58,6 +58,10 @@ class Service(ABC):
         A round that returns 0 must have waited for something, or others would never get their turn.
         """
 
+    async def catch_up(self) -> None:
+        """Do all work that is due, without pausing. A drain in the test kit calls this instead of `run`."""
+        await self.work()
+
     async def run(self) -> None:
         """Work until cancelled or stopped. A database failure only makes the pauses longer."""
         try:

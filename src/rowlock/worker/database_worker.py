@@ -7,15 +7,15 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from rowlock.features.batches.closer import Closer
-from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.sessions.local_keys import Keys
-from rowlock.worker.attachments import ProgressReports
+from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots
+from rowlock.worker.feature import ServiceContext, features_of
 from rowlock.worker.handler_processes.pool import ProcessPool
+from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.lease_renewer import RenewedLeases
 from rowlock.worker.lock_sessions.monitor import SessionMonitor
 from rowlock.worker.maintenance.announcer import Announcer
@@ -55,7 +55,7 @@ class DatabaseWorker:
         self.registry = registry
         self.held: dict[str, Attempt] = {}
         """The jobs in work, by token."""
-        self._progress = ProgressReports()
+        self._attachments = AttachmentBuffer()
         self._resources = resources
         self._suffix = suffix
         self.outage = Outage(db, resources.events, app._meter)
@@ -74,7 +74,7 @@ class DatabaseWorker:
         self._listener = Listener(db, self._guard("listener"), resources, self._wake)
         self._looking: list[Service] = [self._listener]
         """What looks for more to do. It ends when the shutdown begins."""
-        self._scheduler: Scheduler | None = None
+        self._feature_services: list[Service] = []
         self._historian: Historian | None = None
         modules = sorted({job.module for job in registry.jobs if job.executor == "process"})
         self._processes = ProcessPool(resources, [*app._imports, *modules]) if modules and app._imports else None
@@ -113,12 +113,12 @@ class DatabaseWorker:
         table = next(iter(sources.values()))  # each of them can settle and renew the whole table's
         settler = Settler(db, guard("settler"), table)
         settler.on_room = self._room
-        closer = Closer(db, guard("batches"), resources.events, app._meter, on_made=self._wake)
+        hooks = JobHooks(self._attachments)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
-            slots = Slots(resources, registry, self.held, settler, transactions, queue=queue, size=queues[queue])
-            slots.progress = self._progress
-            slots.on_member = closer.look_soon
+            slots = Slots(
+                resources, registry, self.held, settler, transactions, queue=queue, size=queues[queue], hooks=hooks
+            )
             slots.processes = self._processes
             if registry.transactional:
                 apart[queue] = tuple(map(JobLeases, registry.sources_apart(queue)))
@@ -127,7 +127,7 @@ class DatabaseWorker:
             claimer = JobClaimer(slots, claiming, source, settler)
             slots.on_freed = self._freed
             self.producers.append(Producer(slots, claimer, claiming, poll_s=poll_s))
-        self.kept.append(RenewedLeases(db, guard("renewer"), self.held, lease_s, table, self._progress))
+        self.kept.append(RenewedLeases(db, guard("renewer"), self.held, lease_s, table, self._attachments))
         self._serving.append(Canceller(db, guard("canceller"), self.held, poll_s=poll_s))
         self._historian = Historian(db, guard("stats"), resources.tally, registry.names)
         self._serving.append(self._historian)
@@ -141,14 +141,10 @@ class DatabaseWorker:
                 poll_s=poll_s,
                 on_learned=learned,
             ),
-            closer,
         ]
-        if scheduled := registry.scheduled:
-            self._scheduler = Scheduler(
-                db, guard("scheduler"), resources.events, app._meter, scheduled,
-                on_made=self._wake, is_draining=lambda: resources.draining,
-            )  # fmt: skip
-            self._looking.append(self._scheduler)
+        context = ServiceContext(app, db, resources, registry.enqueueable, hooks, guard, self._wake)
+        self._feature_services = [each for feature in features_of(app) for each in feature.job_services(context)]
+        self._looking += self._feature_services
 
     def start(self) -> None:
         """Start all services."""
@@ -185,11 +181,11 @@ class DatabaseWorker:
         return sum(len(slots.running) for slots in self.slots)
 
     async def flush(self) -> None:
-        """Wait until every settlement has its answer, and the last progress is written."""
+        """Wait until every settlement has its answer, and the buffered attachments are written."""
         for settler in self._settlers:
             await settler.flush()
-        with suppress(*DATABASE_FAILURES):  # it is only for those who watch
-            await self._progress.write(self.db)
+        with suppress(*DATABASE_FAILURES):  # buffered attachments are best effort
+            await self._attachments.write(self.db)
 
     async def leave(self) -> None:
         """Write that this worker ends, and how many attempts have ended since the historian's last round."""
@@ -201,11 +197,9 @@ class DatabaseWorker:
 
     async def look_after(self) -> None:
         """Do one round of what a worker does beside claiming, for a drain by hand."""
-        if self._scheduler is not None:
-            await self._scheduler.catch_up()
         for service in self._looking:
-            if isinstance(service, Closer | Rescuer | Announcer | ExhaustedRows):
-                await service.work()
+            if isinstance(service, Rescuer | Announcer | ExhaustedRows) or service in self._feature_services:
+                await service.catch_up()
 
     async def finish(self) -> None:
         """Stop claiming, and wait until every claimed record has its outcome."""

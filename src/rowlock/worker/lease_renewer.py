@@ -26,7 +26,7 @@ from rowlock.worker.timeouts import end_all
 if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.store.sessions.protocols import LeaseSource
-    from rowlock.worker.attachments import ProgressReports
+    from rowlock.worker.attachments import AttachmentBuffer
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.lock_sessions.monitor import SessionMonitor
     from rowlock.worker.resources import WorkerResources
@@ -41,15 +41,15 @@ SHARE = 3
 class RenewedLeases(Service):
     """Renews the leases of one database, on the renewal thread and with connections of its own.
 
-    It also writes how far handlers are.
+    It also writes the attachments of running attempts.
     """
 
     def __init__(
         self, db: Database, guard: ServiceHealth, held: dict[str, Attempt], shortest_lease_s: float,
-        source: LeaseSource, progress: ProgressReports | None = None,
+        source: LeaseSource, attachments: AttachmentBuffer | None = None,
     ) -> None:  # fmt: skip
         super().__init__(db.twin(), guard)
-        self._progress = progress
+        self._attachments = attachments
         self._source = source
         self.held = held
         self.pace_s = min(1.0, shortest_lease_s / 6)
@@ -83,9 +83,9 @@ class RenewedLeases(Service):
             pairs = [(hold.id, hold.token) for hold in batch]
             gone = await self._ask_soon(batch, self.db.aread(self._source.verify_holds, pairs))
             self._lost_of(batch, gone)
-        if self._progress is not None and self._progress.due and not self.guard.outage.writes_wait():
+        if self._attachments is not None and self._attachments.due and not self.guard.outage.writes_wait():
             # As long as a renewal may take, so that the next one is in time.
-            await self.ask(self._progress.write(self.db), max(0.2, 6 * self.pace_s / SHARE))
+            await self.ask(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / SHARE))
         return self.pace_s
 
     async def close(self) -> None:

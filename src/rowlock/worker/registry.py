@@ -70,7 +70,8 @@ class JobRegistry:
     def __init__(self, app: Program, db: Database, *, largest_lease: bool = False) -> None:
         self.db = db
         self.jobs = jobs_of(app, db)
-        self.scheduled = [job for job in self.jobs if job.schedule is not None]
+        self.enqueueable = list(self.jobs)
+        """The jobs that services may enqueue on their own initiative. A drain can narrow them."""
         self.claimed_names = {name for job in self.jobs for name in job.names}
         """The job names that the worker claims. A drain can narrow them."""
         settings = app.settings.job

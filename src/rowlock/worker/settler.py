@@ -219,7 +219,7 @@ class Settler(Service):
             not self._waiting  # a statement of the settler's follows anyway
             and attempt.owner in self._claiming
             and settlement.state is State.SUCCEEDED
-            and settlement.result is None
+            and settlement.attachment is None
             and not (attempt.unsure or attempt.record.limited or settlement.id in self._deferred)
         )
 

@@ -9,7 +9,6 @@ from time import monotonic
 from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.features.retention.sweeper import sweepers
 from rowlock.model.locks import AdvisoryLock
 from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
@@ -17,6 +16,7 @@ from rowlock.worker.application import Program
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.connection_budget import needs_of
 from rowlock.worker.database_worker import DatabaseWorker
+from rowlock.worker.feature import features_of
 from rowlock.worker.lease_renewer import LeaseRenewer
 from rowlock.worker.lifespan import Lifespan
 from rowlock.worker.monitoring.error_log import log
@@ -78,7 +78,7 @@ class Worker:
         self.pipelines: list[DatabaseWorker] = []
         """One for each database that is served. Health and metrics read them, too."""
         self._renewer: LeaseRenewer | None = None
-        self._sweeping: list[asyncio.Task[None]] = []
+        self._feature_tasks: list[asyncio.Task[None]] = []
         self._stopping: asyncio.Task[bool] | None = None
 
     @property
@@ -122,7 +122,11 @@ class Worker:
         for pipeline in self.pipelines:
             pipeline.start()
         outages = {pipeline.db.name: pipeline.outage for pipeline in self.pipelines}
-        self._sweeping = [each.start(self._stuck) for each in sweepers(self._app, self._resources, outages)]
+        self._feature_tasks = [
+            each.start(self._stuck)
+            for feature in features_of(self._app)
+            for each in feature.worker_services(self._app, self._resources, outages)
+        ]
         self.health.status = "ok"
 
     def close_gate(self) -> None:
@@ -228,7 +232,7 @@ class Worker:
         try:
             # Records that are claimed at this very moment go back at once.
             claiming = [task for pipeline in self.pipelines for task in pipeline.drain()]
-            for task in self._sweeping:
+            for task in self._feature_tasks:
                 task.cancel()
             if claiming:
                 await asyncio.wait(claiming, timeout=grace)
@@ -257,7 +261,7 @@ class Worker:
         assert resources is not None
         if self._renewer is not None:
             self._renewer.stop()
-        await end_all(self._sweeping)
+        await end_all(self._feature_tasks)
         for pipeline in self.pipelines:
             await pipeline.stop()
         if self._renewer is not None:

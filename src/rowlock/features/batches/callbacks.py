@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from sqlalchemy.engine import Connection
 
+from rowlock.errors import EnqueueTypeError, EnqueueValueError
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.sql import Look, Then
 from rowlock.model.batches import BatchEnded
 from rowlock.model.enqueue_options import EnqueueRequest
-from rowlock.model.job import Call
+from rowlock.model.job import Call, ConfiguredJob
 from rowlock.model.limits import fill
 from rowlock.store.jobs.insert import Insertion
 
@@ -36,6 +37,19 @@ class _Callback(msgspec.Struct):
     values: dict[str, Any]
     """The other values of the templates."""
     dedupe_ms: int = 0
+
+
+def callback_of(then: object) -> Call:
+    """Return the `then` of a batch as a call. Raises EnqueueTypeError, EnqueueValueError."""
+    call = then.prepare() if isinstance(then, ConfiguredJob) else then
+    if not isinstance(call, Call):
+        raise EnqueueTypeError(f"app.batch: then is a {type(call).__name__}; give a job, or job.prepare(…)")
+    if call.request.key is not None or call.request.batch is not None:
+        raise EnqueueValueError(
+            f"app.batch: the callback {call.job.name!r} is enqueued exactly once, after the batch, so it can't have a "
+            f"key or a batch"
+        )
+    return Call(call.job, call.request, call.options)
 
 
 def begin(conn: Connection, db: Db, then: Call) -> int:

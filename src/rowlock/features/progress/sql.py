@@ -3,44 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from sqlalchemy import and_, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.progress import Progress
 from rowlock.store import schema
-from rowlock.store.dialects.base import fetch
+from rowlock.store.feature import Attached
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
 
 
-class Report(NamedTuple):
-    """What the attempt with this token says of its record."""
-
-    id: int
-    token: str
-    progress: Progress
-
-
-def write(conn: Connection, db: Db, reports: Sequence[Report]) -> None:
-    """Write how far these attempts are, except those whose records another attempt has by now."""
-    with db.transaction(conn):
-        ids = db.dialect.in_ids([report.id for report in reports])
-        tokens = {row[0]: row[1] for row in fetch(conn, text(f"SELECT id, token FROM rowlock_job WHERE id {ids}"))}
-        rows = [
-            {"job_id": id, "token": token, "done": said.done, "total": said.total, "note": said.note} | db.now_params()
-            for id, token, said in sorted(reports)
-            if tokens.get(id) == token
-        ]
-        if rows:
-            columns = db.dialect.or_update("job_id", "token", "done", "total", "note", "updated_at")
-            statement = (
-                "INSERT INTO rowlock_progress (job_id, token, done, total, note, updated_at)"
-                f" VALUES (:job_id, :token, :done, :total, :note, {db.dialect.now(db)}) {columns}"
-            )
-            conn.execute(text(statement), rows)
+def save(conn: Connection, db: Db, reports: Sequence[Attached]) -> None:
+    """Insert or replace the progress of these jobs."""
+    rows = [
+        {"job_id": id, "token": token, "done": value.done, "total": value.total, "note": value.note} | db.now_params()
+        for id, token, (_, value) in reports
+    ]
+    columns = db.dialect.or_update("job_id", "token", "done", "total", "note", "updated_at")
+    statement = (
+        "INSERT INTO rowlock_progress (job_id, token, done, total, note, updated_at)"
+        f" VALUES (:job_id, :token, :done, :total, :note, {db.dialect.now(db)}) {columns}"
+    )
+    conn.execute(text(statement), rows)
 
 
 def of(conn: Connection, id: int) -> Progress | None:

@@ -12,6 +12,7 @@ from rowlock.admin.filters import checked_id, checked_timeout
 from rowlock.admin.records import StoredJobs
 from rowlock.databases import pick
 from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
+from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import Found, find
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
@@ -55,7 +56,7 @@ class Results:
     def _waiting(self, job: Job[Any, Any], id: int, timeout_s: float) -> AbstractContextManager[Future[Any]]:
         db = self._database(job, id)
         context = copy_context()  # in tests, it says which case the job belongs to
-        return db.result_poller.waiting(
+        return db.per_process(ResultPoller).waiting(
             id, timeout_s, lambda found, explain: context.run(self._answer, db, job, id, found, explain)
         )
 

@@ -7,7 +7,7 @@ connection.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Generator, Mapping
+from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -15,7 +15,9 @@ from time import monotonic, sleep
 from typing import Any
 
 from rowlock.errors import DatabaseUnavailable, NotFinished
-from rowlock.features.results.sql import Found
+from rowlock.features.results.sql import Found, find_many
+from rowlock.store.database import Database
+from rowlock.store.types import Claimed
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1 / 256, 1.0
 """Between two polls for one waiter. Each pause is twice as long as the one before."""
@@ -36,10 +38,10 @@ class _Waiter:
 
 
 class ResultPoller:
-    """The waiters of one database. `find` reads the state and the result of many jobs."""
+    """The waiters of one database. Get it with `db.per_process(ResultPoller)`."""
 
-    def __init__(self, find: Callable[[Collection[int]], Mapping[int, Found]]) -> None:
-        self._find = find
+    def __init__(self, db: Database) -> None:
+        self._db = db
         self.awaited: dict[Any, set[_Waiter]] = {}
         """The waiters by the id of their job."""
         self._lock = threading.Lock()
@@ -71,10 +73,12 @@ class ResultPoller:
                     del self.awaited[id]
             wake.set()
 
-    def settled(self, id: Any) -> None:
+    def settled(self, record: Claimed) -> None:
         """Poll this job now, because a worker of this process has settled it."""
+        if record.id not in self.awaited:
+            return
         with self._lock:
-            for waiter in self.awaited.get(id, ()):
+            for waiter in self.awaited.get(record.id, ()):
                 waiter.poll_at = float("-inf")
             wake = self._wake
         if wake is not None:
@@ -117,7 +121,7 @@ class ResultPoller:
                 _fail(waiter, error)
 
         try:
-            found = self._find({waiter.id for waiter in waiters})
+            found = self._db.run(find_many, {waiter.id for waiter in waiters})
         except Exception as error:  # noqa: BLE001 - the waiters raise it
             for waiter in waiters:
                 failed(waiter, error)

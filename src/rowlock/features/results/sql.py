@@ -13,9 +13,9 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.feature import Attached
 
 if TYPE_CHECKING:
-    from rowlock.model.settlement import Settlement
     from rowlock.store.db import Db
 
 
@@ -29,18 +29,14 @@ class Found(NamedTuple):
     """The result as JSON. None if there is none, or it has expired."""
 
 
-def keep(conn: Connection, db: Db, settlements: Sequence[Settlement]) -> None:
-    """Write the results of these settlements, in the transaction that has settled them."""
+def save(conn: Connection, db: Db, results: Sequence[Attached]) -> None:
+    """Write results, in the transaction that has settled their jobs."""
     now = database_now(conn, db)
-    rows = [
-        {
-            "job_id": each.id,
-            "value": each.result.text,
-            "expires_at": db.dialect.to_db(now + timedelta(milliseconds=each.result.keep_ms)),
-        }
-        for each in settlements
-        if each.result is not None
-    ]
+    rows: list[dict[str, object]] = []
+    for each in results:
+        json, keep_ms = each.attachment.value
+        expires_at = db.dialect.to_db(now + timedelta(milliseconds=keep_ms))
+        rows.append({"job_id": each.job_id, "value": json, "expires_at": expires_at})
     statement = "INSERT INTO rowlock_result (job_id, value, expires_at) VALUES (:job_id, :value, :expires_at)"
     # A row that is there already is of another record: somebody has emptied the job table, and its ids began anew.
     conn.execute(text(f"{statement} {db.dialect.or_update('job_id', 'value', 'expires_at')}"), rows)

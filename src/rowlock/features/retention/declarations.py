@@ -7,9 +7,10 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
 from rowlock.errors import DeclarationTypeError
-from rowlock.features.retention.lifecycle import Lifecycle
+from rowlock.features.retention.lifecycle import Lifecycle, dedupe_floor
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.model.durations import Duration
+from rowlock.model.job import Job
 from rowlock.model.validation import shown
 
 
@@ -17,6 +18,11 @@ class Retaining:
     """The methods of an application that declare retention."""
 
     _lifecycles: Lifecycles
+
+    def _retain_for_dedupe(self, job: Job[Any, Any]) -> None:
+        """Keep finished jobs at least for this job's `dedupe_for`. Raises DeclarationError if they expire sooner."""
+        if job.dedupe_for:
+            self._lifecycles.add_floor("rowlock_job", dedupe_floor(job.name, job.dedupe_for))
 
     def lifecycle(self, table: Any, lifecycle: Lifecycle, *, database: str = "default") -> None:
         """Declare how long the rows of a table are kept.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rowlock.databases import pick
 from rowlock.features.retention.plan import plan
+from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
 from rowlock.features.retention.sweeper import EVERY
 from rowlock.features.retention.tables import SweptTable
@@ -38,7 +39,7 @@ class RetentionView:
 
     def violations(self) -> list[str]:
         """Return a sentence for each override in the settings that is rejected."""
-        found = self._program._lifecycles.unknown_overrides(self._program.settings.retention.overrides)
+        found = lifecycles_of(self._program).unknown_overrides(self._program.settings.retention.overrides)
         for db in self._program.databases.values():
             found += [each.violation for each, _ in self._subjects(db) if each.violation is not None]
         return list(dict.fromkeys(found))
@@ -48,6 +49,6 @@ class RetentionView:
         return list(databases.values()) if database is None else [pick(databases, database)]
 
     def _subjects(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
-        program, lifecycles = self._program, self._program._lifecycles
+        program, lifecycles = self._program, lifecycles_of(self._program)
         subjects = lifecycles.subjects(db, program.settings.retention.overrides, program.subscriptions)
         return [(subject, lifecycles.highest(subject.name)) for subject in subjects]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from sqlalchemy import Table, false, literal_column
 
@@ -23,50 +23,64 @@ from rowlock.features.retention.tables import (
 from rowlock.model.settlement import State
 from rowlock.model.validation import DECLARING, check_text, shown
 from rowlock.store import schema
+from rowlock.store.feature import StoreFeature
+from rowlock.worker.application import Program
 
 if TYPE_CHECKING:
     from rowlock.model.queue_table.subscription import Subscription
     from rowlock.store.db import Db
 
-TELEMETRY = "telemetry"
-"""The name of the database that holds Rowlock's own telemetry, event and audit tables, if there is one."""
 TELEMETRY_CLASSES = frozenset({"telemetry", "event", "audit"})
 
 SWEPT_STATES = (State.SUCCEEDED, State.CANCELLED)
 """The states in which records are deleted by age. Pending, running, dead and blocked ones are never deleted."""
 
 _RECORD = Lifecycle("record")
-OWN: Mapping[str, Lifecycle] = {
+_ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_job": Lifecycle("transient", retention=Retention(FINISHED_FOR)),
     "rowlock_known_job": Lifecycle("transient", ttl=Ttl("announced_at", "30d")),
     "rowlock_version_set": Lifecycle("transient", ttl=Ttl("stored_at", "30d")),
     "rowlock_audit": Lifecycle("audit", retention=Retention("90d")),
     "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # of records that are gone
     "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # of records that nobody tried again
-    "rowlock_result": Lifecycle("transient", ttl=Ttl("expires_at", "1h")),
-    "rowlock_progress": Lifecycle("transient", ttl=Ttl("updated_at", "7d")),
-    "rowlock_batch": Lifecycle("transient", ttl=Ttl("ended_at", "7d")),
     "rowlock_worker": Lifecycle("transient", ttl=Ttl("seen_at", "1d")),
     "rowlock_history": Lifecycle("transient", ttl=Ttl("at", "7d")),
     "rowlock_attempt": _RECORD,  # deleted with its record
-    "rowlock_batch_job": _RECORD,  # deleted with its record or its batch
     "rowlock_limit": _RECORD,
     "rowlock_rate": _RECORD,  # deleted by the next claim that writes one
     "rowlock_wait_list": _RECORD,  # deleted by the claim that finds it empty
-    "rowlock_schedule": _RECORD,
     "rowlock_payload_schema": _RECORD,  # one row for each signature; a dead job may need it years later
     "rowlock_meta": _RECORD,
     "rowlock_pause": _RECORD,
-    "rowlock_sweep": _RECORD,
 }
-"""Rowlock's own tables. A test fails if one is missing here, because it would grow for ever."""
+"""The engine's tables. A test fails if one is missing here, because it would grow for ever."""
 _AGED_BY = {"rowlock_audit": "at"}
+
+
+def own_tables(features: Iterable[StoreFeature]) -> dict[str, Lifecycle]:
+    """Return the life cycles of all of Rowlock's tables: those of the engine, and those of `features`."""
+    own = dict(_ENGINE_TABLES)
+    for feature in features:
+        for table, expiry in feature.tables.items():
+            own[table.name] = _RECORD if expiry is None else Lifecycle("transient", ttl=Ttl(*expiry))
+    return own
+
+
+def lifecycles_of(app: Program) -> Lifecycles:
+    """Return the life cycles of an application. The engine's `Program` protocol doesn't list this attribute."""
+    return cast("Any", app)._lifecycles
 
 
 class Lifecycles:
     """The life cycles of one application. `databases` returns the names of its databases."""
 
-    def __init__(self, overrides: Mapping[str, str], databases: Callable[[], Iterable[str]]) -> None:
+    def __init__(
+        self,
+        overrides: Mapping[str, str],
+        databases: Callable[[], Iterable[str]],
+        features: Iterable[StoreFeature] = (),
+    ) -> None:
+        self._own_tables = own_tables(features)
         self._overrides = overrides
         self._databases = databases
         self._declared: dict[tuple[str, str], SweptTable] = {}
@@ -80,7 +94,7 @@ class Lifecycles:
             raise DeclarationTypeError(f"app.lifecycle: {shown(lifecycle)} isn't a Lifecycle; give Lifecycle(…)")
         table = table_of(given, what="app.lifecycle")
         what = f"app.lifecycle of table {table.fullname!r}"
-        if table.name in OWN:
+        if table.name in self._own_tables:
             raise DeclarationError(
                 f"{what}: this table is Rowlock's own, and declared already; retention.overrides in the settings "
                 f"changes its window"
@@ -98,7 +112,7 @@ class Lifecycles:
 
     def floor(self, given: object, at_least: Any, *, who: str, why: str, remedy: str) -> None:
         """Set the shortest window that a reader of the table can work with. Raises DeclarationError."""
-        own = isinstance(given, str) and given in OWN
+        own = isinstance(given, str) and given in self._own_tables
         name = str(given) if own else table_of(given, what="app.retention_floor").fullname
         what = f"app.retention_floor of table {name!r}"
         texts = {
@@ -112,9 +126,12 @@ class Lifecycles:
         for (_, table), subject in self._declared.items():
             if table == name:
                 refuse_below(name, subject.window, [floor])
-        if name in OWN:  # only an override in the settings can make its window longer
+        if name in self._own_tables:  # only an override in the settings can make its window longer
             text, before = self._overrides.get(name), self._floors.get(name, [])
-            windows = (overridden(name, OWN[name].window, text, floors)[0] for floors in (before, [*before, floor]))
+            windows = (
+                overridden(name, self._own_tables[name].window, text, floors)[0]
+                for floors in (before, [*before, floor])
+            )
             # The longer of the two windows, so that an override that is also below this floor is refused.
             refuse_below(name, max((span for span in windows if span is not None), default=None), [floor])
         self._floors.setdefault(name, []).append(floor)
@@ -146,7 +163,9 @@ class Lifecycles:
         If a table has one of these `subscriptions`, only its rows that are done are deleted.
         """
         described = {(each.database, each.table) for each in subscriptions}
-        found = [replace(self._own(name), database=db.name) for name in OWN if name in schema.metadata.tables]
+        found = [
+            replace(self._own(name), database=db.name) for name in self._own_tables if name in schema.metadata.tables
+        ]
         for (database, name), subject in self._declared.items():
             tables = (table for at, table in described if (at, table.name) == (database, name))
             done = [false() if table.done is None else table.done for table in tables]
@@ -178,7 +197,7 @@ class Lifecycles:
 
     def unknown_overrides(self, overrides: Mapping[str, str]) -> list[str]:
         """Return a sentence for each override of a table that isn't declared."""
-        known = {name for _, name in self._declared} | set(OWN)
+        known = {name for _, name in self._declared} | set(self._own_tables)
         known |= {each.archive.table.fullname for each in self._declared.values() if each.archive}
         return [
             f"retention.overrides.{name} names a table without a life cycle; there are {', '.join(sorted(known))}"
@@ -188,7 +207,7 @@ class Lifecycles:
 
     def _own(self, name: str) -> SweptTable:
         table = schema.metadata.tables[name]
-        subject = _subject(table, table, OWN[name], "", what=name, column=_AGED_BY.get(name))
+        subject = _subject(table, table, self._own_tables[name], "", what=name, column=_AGED_BY.get(name))
         if name == schema.job.name:
             # Repeat the index's own condition, because SQLite doesn't see that the state implies it.
             ended = schema.job.c.state.not_in([literal_column("'pending'"), literal_column("'running'")])

@@ -14,10 +14,10 @@ import sqlalchemy as sa
 from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 
-from rowlock.features.batches import sql as batches
 from rowlock.features.retention.sweep_lease import SweepLease, renew
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store import failed_attempts, schema
+from rowlock.store.database import Database
 from rowlock.store.db import Db, database_now
 from rowlock.store.dialects.time_columns import Key
 
@@ -76,7 +76,9 @@ def key_of(subject: SweptTable, row: Any) -> Key:
     return tuple(row._mapping[column] for column in subject.keys)  # noqa: SLF001 - public, in spite of its name
 
 
-def remove(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Sequence[Key], turn: SweepLease) -> int:
+def remove(
+    conn: Connection, db: Database, subject: SweptTable, branch: int, keys: Sequence[Key], turn: SweepLease
+) -> int:
     """Delete those rows that are still due and that nobody else has locked. Return how many.
 
     Raises `TurnLost`, and the database's errors. Then nothing was deleted.
@@ -87,13 +89,16 @@ def remove(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Seq
         if not held:
             return 0
         due = _due(db, subject, branch, database_now(conn, db))
+        ids = [key[0] for key in held]
         if subject.table is schema.job:
-            batches.let_go(conn, db, [key[0] for key in held])
+            for feature in db.features:
+                feature.before_delete(conn, db, ids)
         gone = conn.execute(sa.delete(subject.table).where(*subject.these(db, held, due))).rowcount
         if gone and subject.table is schema.job:
-            failed_attempts.delete_of(conn, db, [key[0] for key in held])
-        if subject.table is schema.batch:
-            batches.forget(conn, db, [key[0] for key in held])
+            failed_attempts.delete_of(conn, db, ids)
+        for feature in db.features:
+            if subject.table in feature.tables:
+                feature.after_expiry(conn, db, subject.table, ids)
         return gone
 
 

@@ -10,6 +10,7 @@ from datetime import timedelta
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sql import reclaim
 from rowlock.features.retention.sweep import PATIENCE_S, Blocking, Sweep
@@ -73,7 +74,7 @@ class Sweeper(Service):
         longest_s = program.settings.job.sweep_ms / 1000
         self.guard.worked(longest_s + RECLAIM_S + PATIENCE_S)  # so a user's guard that hangs shows in the health report
         begun = monotonic()
-        lifecycles, overrides = program._lifecycles, program.settings.retention.overrides
+        lifecycles, overrides = lifecycles_of(program), program.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, program.subscriptions)
         sweep = Sweep(
             db, subjects, turn, databases=program.databases, blocking=self._blocking, until=begun + longest_s,

@@ -1,31 +1,19 @@
-"""The database that holds Rowlock's own telemetry, event and audit tables, and old rows of theirs elsewhere."""
+"""Find rows that stayed in a database after a telemetry database took over their table."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from sqlalchemy import func, select
 from sqlalchemy.engine import Connection
 
-from rowlock.features.retention.registry import OWN, TELEMETRY, TELEMETRY_CLASSES
+from rowlock.features.retention.registry import TELEMETRY_CLASSES, own_tables
 from rowlock.store import schema
+from rowlock.store.telemetry import TELEMETRY, holder
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
-
-
-def holder(names: Iterable[str], database: str) -> str:
-    """Return the name of the database that holds the telemetry, event and audit tables of `database`."""
-    return TELEMETRY if TELEMETRY in names else database
-
-
-def attach_telemetry(databases: Mapping[str, Database]) -> Mapping[str, Database]:
-    """Tell each database which one holds its telemetry, event and audit tables. Return the databases."""
-    for db in databases.values():
-        home = holder(databases, db.name)
-        db.telemetry = databases[home] if home != db.name else None
-    return databases
 
 
 def left_behind(conn: Connection, db: Database, names: Iterable[str]) -> list[str]:
@@ -33,7 +21,7 @@ def left_behind(conn: Connection, db: Database, names: Iterable[str]) -> list[st
     if holder(names, db.name) == db.name:
         return []
     found: list[str] = []
-    for name, lifecycle in OWN.items():
+    for name, lifecycle in own_tables(db.features).items():
         table = schema.metadata.tables.get(name)
         if table is None or lifecycle.kind not in TELEMETRY_CLASSES:
             continue

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy import Row, and_, func, or_, select
 from sqlalchemy.engine import Connection
 
-from rowlock.features.batches.sql import open_of
 from rowlock.model.durations import about
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import JobRecord, get
 from rowlock.store.admin.release import Program, own_jobs, why_not
+from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.jobs.capacity import Capacity, in_work
 from rowlock.store.jobs.known_jobs import last_announced
@@ -76,7 +76,7 @@ class Explanation:
 
 
 def explain(
-    conn: Connection, db: Db, id: int, program: Program, unknown_ms: int, *, error_text: bool = True
+    conn: Connection, db: Database, id: int, program: Program, unknown_ms: int, *, error_text: bool = True
 ) -> Explanation:
     """Explain why job `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
     record = get(conn, db, id)
@@ -94,11 +94,10 @@ def explain(
         reason, sentence, facts = _running(record, now, asked)
     else:
         reason, sentence, facts = _ended(record, program)
-        if record.state is State.BLOCKED and (batches := open_of(conn, id)):
-            sentence += (
-                f"; until it is released, replayed or purged, it keeps batch {', '.join(map(str, batches))} open"
-            )
-            facts["keeps_open"] = batches
+    if record.state is State.BLOCKED:
+        for clause, more in filter(None, (feature.explain_blocked(conn, id) for feature in db.features)):
+            sentence += f"; {clause}"
+            facts.update(more)
     return Explanation(id, record.state, reason, sentence, facts)
 
 

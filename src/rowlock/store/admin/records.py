@@ -11,14 +11,12 @@ from sqlalchemy import ColumnElement, Row, column, func, literal_column, select,
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
-from rowlock.features.progress import sql as progress
-from rowlock.features.results import sql as results
-from rowlock.model.batches import batch_id
 from rowlock.model.context import headers_of
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import schema
 from rowlock.store.admin.by_state import newest, oldest
+from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import places_of
 from rowlock.store.utc_datetime import Instant
@@ -98,7 +96,7 @@ def no_record(db: Db, id: int) -> NotFound:
     return NotFound(f"no job has the id {id} in database {db.name!r}; an id is what enqueue returned")
 
 
-def get(conn: Connection, db: Db, id: int) -> JobRecord:
+def get(conn: Connection, db: Database, id: int) -> JobRecord:
     """Return one job. Raises `NotFound`."""
     if not 0 <= id <= MAX_ID:  # no driver could send it
         raise no_record(db, id)
@@ -106,8 +104,10 @@ def get(conn: Connection, db: Db, id: int) -> JobRecord:
     if row is None:
         raise no_record(db, id)
     record = _told(conn, [row])[0]
-    batch = None if record.headers is None else batch_id(headers_of(record.headers))
-    return replace(record, progress=progress.of(conn, id), result_expires_at=results.kept_until(conn, id), batch=batch)
+    headers = headers_of(record.headers)
+    for feature in db.features:
+        record = replace(record, **feature.record_fields(conn, id, headers))
+    return record
 
 
 def payload(conn: Connection, db: Db, id: int) -> bytes:

@@ -10,7 +10,6 @@ from sqlalchemy import func, select, text
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.batches import sql as batches
 from rowlock.model.settlement import State
 from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
@@ -84,7 +83,8 @@ class Purge(_OfDeadLetters):
         if ids and not dry_run:
             dialect = self.db.dialect
             still = dialect.is_still(*DEAD_LETTERS)
-            batches.let_go(conn, self.db, ids)
+            for feature in self.db.features:
+                feature.before_delete(conn, self.db, ids)
             conn.execute(text(f"DELETE FROM rowlock_job WHERE id {dialect.in_ids(ids)} AND {still}"))
             failed_attempts.delete_of(conn, self.db, ids)
         return Requeued(ids, {}, {})

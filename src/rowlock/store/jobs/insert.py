@@ -50,7 +50,7 @@ class JobPolicy(Protocol):
 class Insertion:
     """The records of one enqueue. It remembers which keys have a record, found or inserted, and which don't yet.
 
-    Every job is written here, also those of schedules and batches. With `exact`, a `run_at` in the past is kept.
+    Every job is written here, also those that features enqueue. With `exact`, a `run_at` in the past is kept.
     """
 
     def __init__(self, db: Db, job: JobPolicy, requests: Sequence[EnqueueRequest], *, exact: bool = False) -> None:

@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.features.results import sql as results
 from rowlock.model.settlement import ErrorCategory, Settlement, State, success
+from rowlock.store import attachments
 from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import HAND_BACKS_FREE, keep_settled
+from rowlock.store.feature import Attached
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.renew import standing
 from rowlock.store.types import FencedUpdate, SettleResult
@@ -52,7 +53,7 @@ def settle_one(conn: Connection, db: Db, settlement: Settlement, *, repeated: bo
 
 
 def success_update(db: Db, successes: Sequence[Settlement]) -> FencedUpdate:
-    """Return the update that settles successes without a result, for a claim to send."""
+    """Return the update that settles successes without an attachment, for a claim to send."""
     records = [{"id": each.id, "token": each.token} for each in successes]
     return FencedUpdate(_assignments(db.dialect, _SUCCEEDED), records)
 
@@ -79,7 +80,7 @@ def _write(conn: Connection, db: Db, settlements: Sequence[Settlement], *, wait:
     kinds: dict[_Kind, list[dict[str, Any]]] = {}
     for settlement in settlements:
         if settlement.state is State.SUCCEEDED:  # nearly all: nothing else is written of one
-            kind = _SUCCEEDED if settlement.result is None else _WITH_RESULT
+            kind = _SUCCEEDED if settlement.attachment is None else _WITH_ATTACHMENT
             kinds.setdefault(kind, []).append({"id": settlement.id, "token": settlement.token})
         else:
             kinds.setdefault(_kind(settlement), []).append(_values(db, settlement))
@@ -93,10 +94,17 @@ def _write(conn: Connection, db: Db, settlements: Sequence[Settlement], *, wait:
                 with db.transaction(conn) if kind.leaves_row else nullcontext():
                     held = db.dialect.fenced_update(conn, db, assignments, part, wait=wait)
                     if kind.leaves_row and held:
-                        keep = results.keep if kind.has_result else keep_settled
-                        keep(conn, db, [each for each in settlements if each.id in held])
+                        _write_beside(conn, db, kind, [each for each in settlements if each.id in held])
                 done |= held
     return done
+
+
+def _write_beside(conn: Connection, db: Db, kind: _Kind, settled: Sequence[Settlement]) -> None:
+    """Write the attachments or the failed attempts, in the transaction that has settled their jobs."""
+    if kind.has_attachment:
+        attachments.save(conn, db, [Attached(s.id, s.token, s.attachment) for s in settled if s.attachment is not None])
+    else:
+        keep_settled(conn, db, settled)
 
 
 def _values(db: Db, settlement: Settlement) -> dict[str, Any]:
@@ -123,12 +131,12 @@ class _Kind(NamedTuple):
     tells_error: bool
     at: bool
     delay: bool
-    has_result: bool = False
+    has_attachment: bool = False
 
     @property
     def leaves_row(self) -> bool:
-        """Whether a handler returned a result, or ran and didn't succeed. A snooze says nothing about the work."""
-        return self.has_result or (self.state is not State.SUCCEEDED and (not self.refund or self.handed_back))
+        """Whether there is an attachment, or a handler ran and didn't succeed. A snooze doesn't count."""
+        return self.has_attachment or (self.state is not State.SUCCEEDED and (not self.refund or self.handed_back))
 
 
 def _kind(settlement: Settlement) -> _Kind:
@@ -141,12 +149,12 @@ def _kind(settlement: Settlement) -> _Kind:
         not in {"snooze", "interrupted"},  # these say nothing about the work: an earlier failure stays in sight
         s.at is not None,
         s.delay_ms is not None,
-        s.result is not None,
+        s.attachment is not None,
     )
 
 
 _SUCCEEDED = _kind(success(0, ""))
-_WITH_RESULT = _SUCCEEDED._replace(has_result=True)
+_WITH_ATTACHMENT = _SUCCEEDED._replace(has_attachment=True)
 
 
 @lru_cache(maxsize=256)

@@ -11,8 +11,10 @@ from rowlock.store import schema
 if TYPE_CHECKING:
     from rowlock.store.db import Db
 
-_OUTLIVE_THEIR_JOB = (schema.result.c.job_id, schema.batch_job.c.job_id, schema.schedule.c.last_id)
-"""A new job must not get one of these ids either. It would inherit an old job's result, batch or schedule."""
+_OUTLIVE_THEIR_JOB = [
+    column for table in schema.metadata.tables.values() for column in table.c if column.info.get("outlives_job")
+]
+"""Columns that can hold the id of a deleted job. A new job with such an id would inherit the old job's rows."""
 
 
 def behind(conn: Connection, db: Db) -> dict[str, int]:

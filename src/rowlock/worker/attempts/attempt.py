@@ -42,9 +42,9 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
     from rowlock.store.types import Claimed
-    from rowlock.worker.attachments import ProgressReports
     from rowlock.worker.attempts.deadlines import DeadlineTimer
     from rowlock.worker.attempts.handler import HandlerSpec
+    from rowlock.worker.job_hooks import JobHooks
     from rowlock.worker.resources import WorkerResources
 
 _gate = threading.Lock()
@@ -70,8 +70,8 @@ class Owner(Protocol):
         ...
 
     @property
-    def progress(self) -> ProgressReports | None:
-        """Where handlers say how far they are. None for rows of queue tables."""
+    def hooks(self) -> JobHooks:
+        """What features have registered."""
         ...
 
     def settlement(self, attempt: Attempt, end: End) -> Settlement:
@@ -477,8 +477,8 @@ class Attempt:
                 database=db.name,
             )
             self._context._is_held = self.is_held  # noqa: SLF001
-            if (reports := self.owner.progress) is not None:
-                self._context._on_progress = partial(reports.tell, self.id, self.token)  # noqa: SLF001
+            if (buffer := self.owner.hooks.attachments) is not None:
+                self._context._on_attach = partial(buffer.add, self.id, self.token)  # noqa: SLF001
             if self.transaction is not None:
                 self.join(self.transaction)
             if self.stop is not None or self.owner.resources.draining:

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from rowlock.model.batches import HEADER
 from rowlock.model.context import StopReason
 from rowlock.model.settlement import (
     Cancelled,
@@ -31,12 +30,12 @@ from rowlock.worker.attempts.deadlines import DeadlineTimer
 from rowlock.worker.attempts.handler import Refused, decode
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.clock import monotonic
+from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.error_log import brief, log
 from rowlock.worker.monitoring.events import Event
 
 if TYPE_CHECKING:
     from rowlock.store.types import Claimed
-    from rowlock.worker.attachments import ProgressReports
     from rowlock.worker.attempts.handler import HandlerRegistry
     from rowlock.worker.claim.transaction_slots import WriterSlot
     from rowlock.worker.handler_processes.pool import ProcessPool
@@ -81,7 +80,7 @@ class Slots:
 
     def __init__(
         self, resources: WorkerResources, supply: HandlerRegistry, held: dict[str, Attempt], settler: SettlementWriter,
-        transactions: Transactions, *, queue: str, size: int,
+        transactions: Transactions, *, queue: str, size: int, hooks: JobHooks | None = None,
     ) -> None:  # fmt: skip
         self.resources = resources
         self.supply = supply
@@ -100,16 +99,13 @@ class Slots:
         self.alarm = DeadlineTimer(resources.loop, self.running)
         self.writer: WriterSlot | None = None
         """On SQLite, the turn of one transactional handler at a time."""
-        self.progress: ProgressReports | None = None
-        """Where handlers say how far they are. None for rows of queue tables."""
+        self.hooks = hooks or JobHooks()
         self.processes: ProcessPool | None = None
         """Where handlers run that want a process of their own. Without it, they run on threads."""
         self.on_room: Callable[[], None] = lambda: None
         """Called when a slot becomes free."""
         self.on_freed: Callable[[], None] = lambda: None
         """Called when a record with a lock or a limit is settled."""
-        self.on_member: Callable[[], None] = lambda: None
-        """Called when a record of a batch was settled."""
         self.nothing_due_at = float("-inf")
         """When the last look found nothing due. What is claimed later became visible after that."""
         self._overran = 0
@@ -274,11 +270,9 @@ class Slots:
         outcome, state = settlement.outcome, settlement.state
         if verdict is SettleResult.CANCELLED:
             outcome, state = "cancelled", State.CANCELLED
-        if (headers := attempt.record.headers) is not None and HEADER in str(headers):
-            self.on_member()
         attempt.series.settled[outcome] += 1
-        if attempt.id in self.db.result_poller.awaited:
-            self.db.result_poller.settled(attempt.id)
+        for hook in self.hooks.after_settlement:
+            hook(attempt.record)
         if self.resources.tell_settled:
             self._tell("settled", attempt, outcome, state=state)
         if state is State.BLOCKED:

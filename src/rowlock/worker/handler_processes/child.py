@@ -23,11 +23,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from rowlock.errors import SafeError
+from rowlock.model.attachments import Attachment
 from rowlock.model.context import Context, Middleware, ProcessContext
 from rowlock.model.error_text import class_paths, full_summary, place
 from rowlock.model.group import groups
 from rowlock.model.job import Job
-from rowlock.model.progress import Progress
 from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.worker import process_name
 from rowlock.worker.app_reference import AppReference
@@ -35,7 +35,7 @@ from rowlock.worker.application import Program
 from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Progressed, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.memory import memory_mb
 
 GUARD_S = 2.0
@@ -100,7 +100,7 @@ class Handlers:
         result_max = app.settings.job.payload_max
         context = self._context
         assert context is not None
-        context._on_progress = lambda progress: self._say(context, progress)  # noqa: SLF001
+        context._on_attach = lambda attachment: self._forward(context, attachment)  # noqa: SLF001
         record = SimpleNamespace(job=call.record_job, id=context.id)
         here: Any = SimpleNamespace(record=record, transaction=None, ended=None, context=lambda: context)
         current.set(here)
@@ -115,9 +115,9 @@ class Handlers:
         if answer is not None:  # to return an outcome and to raise it mean the same
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 
-    def _say(self, context: Context, progress: Progress) -> None:
+    def _forward(self, context: Context, attachment: Attachment) -> None:
         if context is self._context:  # a thread that a handler has left behind says nothing of the next record
-            self._send(Progressed(progress))
+            self._send(attachment)
 
     def _listen(self) -> None:
         with suppress(Exception):

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from rowlock.model.context import StopReason
-from rowlock.model.progress import Progress
 
 
 class Setup(NamedTuple):
@@ -46,12 +45,6 @@ class Ping(NamedTuple):
 
 class Flush(NamedTuple):
     """Run the `atexit` functions, because the process is about to be killed. The answer is an `Ended`."""
-
-
-class Progressed(NamedTuple):
-    """The handler has said how far it is."""
-
-    progress: Progress
 
 
 class Logged(NamedTuple):

@@ -15,12 +15,13 @@ from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING
 
 from rowlock.errors import HandlerKilled
+from rowlock.model.attachments import Attachment
 from rowlock.model.context import StopReason
 from rowlock.model.error_text import CLASSES, PLACE
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_with_all
-from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Progressed, Setup, Stop
+from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.threads import ThreadCall, Threads
 
 if TYPE_CHECKING:
@@ -146,8 +147,8 @@ class HandlerProcess:
                 match pickle.load(self._from_process):  # noqa: S301 - the process has this program's rights
                     case Ended() as ended:
                         return ended
-                    case Progressed(progress) if attempt is not None:
-                        attempt.context().progress(progress.done, progress.total, progress.note)
+                    case Attachment() as attachment if attempt is not None:
+                        attempt.context()._attach(attachment)  # noqa: SLF001
                     case Logged(line):
                         logging.getLogger(line.name).handle(line)
                     case _:

@@ -1,1 +1,1 @@
-"""Background services beside claiming: schedules, orphans, cancel requests, sweeps."""
+"""The engine's background services, other than claiming and settling."""

@@ -6,10 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from msgspec.structs import replace
-
 from rowlock.model.context import Context, Middleware, headers_of
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, headers_text
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, with_headers
 from rowlock.model.job import Call
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.types import Rescued
@@ -136,7 +134,7 @@ class Events:
             headers = dict(headers_of(request.headers))
             try:
                 hook(call.job.name, headers)
-                request = replace(request, headers=headers_text(headers, request.batch))
+                request = with_headers(request, headers)
             except Exception as error:  # noqa: BLE001 - a failing hook never fails the record
                 self.complain(hook, error, "before_enqueue hook")
         return request

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import DatabaseUnavailable, StartRefused
-from rowlock.features.schedules import sql as schedules
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
@@ -24,13 +23,13 @@ from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
 from rowlock.worker.attempts.handler import Rows
+from rowlock.worker.feature import features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import Pauses
 from rowlock.worker.process.http import application
 from rowlock.worker.process.lock_checks import refuse_useless_locks
-from rowlock.worker.registry import jobs_of
 from rowlock.worker.timeouts import bounded
 from rowlock.worker.worker import Worker
 
@@ -74,10 +73,8 @@ async def prepare(
 async def _look_at(app: Program, db: Database, worker: Worker, dead: Collection[str] = ()) -> Collection[str]:
     """Refuse what can't work with the tables of this database. Free records of `dead` workers. Return paused queues."""
     await refuse_useless_locks(app, db, worker)
-    if any(job.schedule for job in jobs_of(app, db)):
-        look = await bounded(db, db.aread(schedules.read), TRY_S)
-        if changed := changed_schedules(app, db, look):  # until somebody accepts the change
-            raise StartRefused("\n".join(changed))
+    if refusals := await bounded(db, db.aread(start_refusals, app), TRY_S):
+        raise StartRefused("\n".join(refusals))
     for rows in worker.consumed[db.name]:
         await bounded(db, db.arun(_prepared, rows), TRY_S)
     if dead:
@@ -162,19 +159,19 @@ def mode_of(app: Program, mode: str | None) -> str:
         )
     jobs = has_work(app)
     http = app.settings.http.app is not None
-    sweeps = bool(app._lifecycles)
+    services = any(feature.has_work(app) for feature in features_of(app))
     if jobs and mode is None and of_file is None and origin != "settings":
         raise StartRefused(
             f"{origin}: runtime.mode is missing; an application with jobs says there what this deployment runs: api, "
             f"worker or all"
         )
-    asked = mode or of_file or ("all" if jobs and http else "worker" if jobs or (sweeps and not http) else "api")
+    asked = mode or of_file or ("all" if jobs and http else "worker" if jobs or (services and not http) else "api")
     if asked != "worker" and not http:
         raise StartRefused(
             f"mode {asked!r} serves HTTP, and {origin} names no application: http.app is missing; add it"
             + (", or use the mode 'worker'" if jobs else "")
         )
-    if asked != "api" and not (jobs or sweeps):
+    if asked != "api" and not (jobs or services):
         raise StartRefused(
             f"mode {asked!r} runs jobs, but this application has no job with a handler, no subscription and no life "
             f"cycle; declare one, or name its module in App(include=[…])"
@@ -190,18 +187,6 @@ def asgi_of(app: Program, mode: str) -> Any:
 def has_work(app: Program) -> bool:
     """Return whether a worker has anything to do: a job with a handler, or a subscription."""
     return any(job.has_handler for job in app.declared_jobs.values()) or bool(app.subscriptions)
-
-
-def changed_schedules(app: Program, db: Database, look: schedules.Look) -> list[str]:
-    """Return a sentence for each schedule that has changed since it last ran."""
-    return [
-        f"{job.where}: schedule={str(job.schedule.cron)!r} differs from the schedule that "
-        f"database {job.database!r} knows, so no worker starts; run `rowlock schedules accept {job.name}`, or in the "
-        f"deploy's own step `rowlock migrate --accept-schedules`, to use the new one from then on, or restore the old "
-        f"one"
-        for job in jobs_of(app, db)
-        if job.schedule is not None and schedules.is_changed(job, look.of(job))
-    ]
 
 
 def _auto_migrate(app: Program, name: str) -> bool:

@@ -1,0 +1,96 @@
+"""Connects batches to the engine."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy import Table
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.errors import WrongDatabase
+from rowlock.features.batches import sql
+from rowlock.features.batches.closer import Closer
+from rowlock.model.batches import HEADER, batch_id
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.store import schema
+from rowlock.store.db import Db
+from rowlock.store.feature import EnqueueWrites, Expiry, Requests
+from rowlock.store.types import Claimed
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import Feature, ServiceContext
+
+
+class BatchesFeature(Feature):
+    """Tracks the jobs of batches from their enqueue to their deletion, and runs the closer."""
+
+    name = "batches"
+    tables = {
+        schema.batch: Expiry("ended_at", "7d"),
+        schema.batch_job: None,  # deleted with its job or its batch
+    }
+
+    @override
+    def enqueue_writes(self, db: Db, requests: Requests) -> EnqueueWrites | None:
+        ids = _batches_of(db, requests)
+        return _AddMembers(db, ids) if ids else None
+
+    @override
+    def before_delete(self, conn: Connection, db: Db, job_ids: Sequence[int]) -> None:
+        sql.let_go(conn, db, job_ids)
+
+    @override
+    def after_expiry(self, conn: Connection, db: Db, table: Table, ids: Sequence[Any]) -> None:
+        if table is schema.batch:
+            sql.forget(conn, db, ids)
+
+    @override
+    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
+        return {"batch": batch_id(headers)}
+
+    @override
+    def explain_blocked(self, conn: Connection, job_id: int) -> tuple[str, Mapping[str, object]] | None:
+        if not (ids := sql.open_of(conn, job_id)):
+            return None
+        clause = f"until it is released, replayed or purged, it keeps batch {', '.join(map(str, ids))} open"
+        return clause, {"keeps_open": ids}
+
+    @override
+    def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        closer = Closer(
+            context.db, context.health("batches"), context.resources.events, context.app._meter, on_made=context.wake
+        )
+
+        def settled(record: Claimed) -> None:
+            # Cheaper than parsing the headers. A false match only costs a poll.
+            if record.headers is not None and HEADER in str(record.headers):
+                closer.look_soon()
+
+        context.hooks.after_settlement.append(settled)
+        return [closer]
+
+
+@dataclass(frozen=True, slots=True)
+class _AddMembers:
+    db: Db
+    batch_ids: set[int]
+
+    def before_insert(self, conn: Connection) -> None:
+        sql.keep_open(conn, self.db, self.batch_ids)
+
+    def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
+        # Duplicates belong to the batch, too, so that it waits for them.
+        sql.add(conn, self.db, [(request.batch, job.id) for request, job in jobs if request.batch is not None])
+
+
+def _batches_of(db: Db, requests: Requests) -> set[int]:
+    given = {each.batch: job for job, of_job in requests.items() for each in of_job if each.batch is not None}
+    for batch, job in given.items():
+        if batch.database != db.name:
+            raise WrongDatabase(
+                f"job {job.name!r} is on database {db.name!r}, and batch {batch.id} in {batch.database!r}; all "
+                f"jobs of a batch are in one database"
+            )
+    return {batch.id for batch in given}

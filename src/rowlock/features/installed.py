@@ -1,0 +1,18 @@
+"""The fixed list of features. The application passes it to the engine, which calls their hooks in this order."""
+
+from __future__ import annotations
+
+from rowlock.features.batches.feature import BatchesFeature
+from rowlock.features.progress.feature import ProgressFeature
+from rowlock.features.results.feature import ResultsFeature
+from rowlock.features.retention.feature import RetentionFeature
+from rowlock.features.schedules.feature import SchedulesFeature
+from rowlock.store.feature import StoreFeature
+
+FEATURES: tuple[StoreFeature, ...] = (
+    ResultsFeature(),
+    ProgressFeature(),
+    SchedulesFeature(),
+    BatchesFeature(),
+    RetentionFeature(),
+)

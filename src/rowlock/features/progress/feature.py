@@ -1,0 +1,29 @@
+"""Connects progress reports to the engine."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.features.progress import sql
+from rowlock.store import schema
+from rowlock.store.db import Db
+from rowlock.store.feature import Attached, Expiry, StoreFeature
+
+
+class ProgressFeature(StoreFeature):
+    """Saves what `ctx.progress` reports, and shows it in the job's record."""
+
+    name = "progress"
+    tables = {schema.progress: Expiry("updated_at", "7d")}
+
+    @override
+    def save(self, conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+        sql.save(conn, db, attached)
+
+    @override
+    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
+        return {"progress": sql.of(conn, job_id)}

@@ -1,0 +1,41 @@
+"""Connects results to the engine."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.features.results import sql
+from rowlock.features.results.poller import ResultPoller
+from rowlock.store import schema
+from rowlock.store.db import Db
+from rowlock.store.feature import Attached, Expiry
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import Feature, ServiceContext
+
+
+class ResultsFeature(Feature):
+    """Saves a result with its job's settlement, and wakes the callers in this process that wait for it."""
+
+    name = "results"
+    tables = {schema.result: Expiry("expires_at", "1h")}
+
+    @override
+    def save(self, conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+        sql.save(conn, db, attached)
+
+    @override
+    def load(self, conn: Connection, db: Db, job_id: int) -> bytes | None:
+        return sql.stored(conn, db, job_id)
+
+    @override
+    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
+        return {"result_expires_at": sql.kept_until(conn, job_id)}
+
+    @override
+    def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        context.hooks.after_settlement.append(context.db.per_process(ResultPoller).settled)
+        return ()

@@ -1,0 +1,14 @@
+"""Data that an attempt stores beside its job, on behalf of a feature."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+
+class Attachment(NamedTuple):
+    """A value that the engine passes to a feature's `save` hook, unless another attempt has taken over the job."""
+
+    feature: str
+    """The feature's name."""
+    value: Any
+    """Only the feature reads it. It must be picklable, because a handler can run in another process."""

@@ -1,0 +1,44 @@
+"""Pass attachments to the features that store them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.store.db import Db
+from rowlock.store.dialects.base import fetch
+from rowlock.store.feature import Attached, StoreFeature
+
+
+def save(conn: Connection, db: Db, attached: Iterable[Attached]) -> None:
+    """Save attachments whose tokens this transaction has checked."""
+    by_feature: dict[str, list[Attached]] = {}
+    for each in attached:
+        by_feature.setdefault(each.attachment.feature, []).append(each)
+    for name, of_feature in by_feature.items():
+        _feature(db, name).save(conn, db, of_feature)
+
+
+def save_if_current(conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+    """Save attachments, except those whose jobs have another token by now.
+
+    This doesn't lock the jobs, because that could delay lease renewal. A claim can therefore overtake the write. So the
+    feature stores the token, and compares it when it reads.
+    """
+    with db.transaction(conn):
+        ids = db.dialect.in_ids([each.job_id for each in attached])
+        rows = fetch(conn, text(f"SELECT id, token FROM rowlock_job WHERE id {ids}"))
+        current = {(id, token) for id, token in rows}
+        in_order = sorted(attached, key=lambda each: each.job_id)  # so that two workers can't deadlock
+        save(conn, db, [each for each in in_order if (each.job_id, each.token) in current])
+
+
+def load(conn: Connection, db: Db, feature: str, job_id: int) -> bytes | None:
+    """Return what a feature has stored for a job, undecoded. None if there is nothing."""
+    return _feature(db, feature).load(conn, db, job_id)
+
+
+def _feature(db: Db, name: str) -> StoreFeature:
+    return {each.name: each for each in db.features}[name]

@@ -1,0 +1,80 @@
+"""The hooks through which a feature takes part in the engine's transactions. They are private to Rowlock."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, NamedTuple, Protocol
+
+from sqlalchemy import Table
+from sqlalchemy.engine import Connection
+
+from rowlock.model.attachments import Attachment
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.job import Job
+from rowlock.store.db import Db
+
+Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
+
+
+class Expiry(NamedTuple):
+    """When the rows of a table are deleted: a duration such as "7d" after the time in an indexed column."""
+
+    column: str
+    after: str
+
+
+class Attached(NamedTuple):
+    """An attachment, with the job and the token of the attempt that made it."""
+
+    job_id: int
+    token: str
+    attachment: Attachment
+
+
+class EnqueueWrites(Protocol):
+    """A feature's statements in the transaction of one enqueue. They can run again after a rollback."""
+
+    def before_insert(self, conn: Connection) -> None:
+        """Take locks, or raise to refuse the enqueue."""
+        ...
+
+    def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
+        """Write rows that refer to the jobs. `jobs` includes duplicates, with the ids of the existing jobs."""
+        ...
+
+
+class StoreFeature:
+    """The base class of all features. Override only the hooks that you need.
+
+    One instance serves all applications and threads, so it keeps no state. `db.features` lists the instances.
+    """
+
+    name: ClassVar[str]
+    tables: ClassVar[Mapping[Table, Expiry | None]] = {}
+    """The feature's tables. With None, rows aren't deleted by age."""
+
+    def enqueue_writes(self, db: Db, requests: Requests) -> EnqueueWrites | None:
+        """Return statements that must commit together with these jobs. Every enqueue calls this, so keep it cheap."""
+        return None
+
+    def save(self, conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+        """Write this feature's attachments, in the transaction that has checked their tokens."""
+        raise NotImplementedError
+
+    def load(self, conn: Connection, db: Db, job_id: int) -> bytes | None:
+        """Return what `save` has stored for a job, undecoded. None if there is nothing."""
+        raise NotImplementedError
+
+    def before_delete(self, conn: Connection, db: Db, job_ids: Sequence[int]) -> None:
+        """Update rows that refer to these finished jobs, in the transaction that is about to delete the jobs."""
+
+    def after_expiry(self, conn: Connection, db: Db, table: Table, ids: Sequence[Any]) -> None:
+        """Clean up in the transaction that has deleted expired rows from one of `tables`."""
+
+    def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
+        """Return the fields that this feature fills in the `JobRecord` of `app.jobs.get`."""
+        return {}
+
+    def explain_blocked(self, conn: Connection, job_id: int) -> tuple[str, Mapping[str, object]] | None:
+        """Return a clause and facts for `app.jobs.explain`, if something waits for this blocked job."""
+        return None

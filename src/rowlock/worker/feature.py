@@ -1,0 +1,74 @@
+"""The hooks through which a feature takes part in a worker. They are private to Rowlock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.model.job import Job
+from rowlock.model.queue_table.subscription import Subscription
+from rowlock.store.database import Database
+from rowlock.store.feature import StoreFeature
+from rowlock.worker.application import Program
+from rowlock.worker.background_service import Service
+from rowlock.worker.job_hooks import JobHooks
+from rowlock.worker.monitoring.outage import Outage, ServiceHealth
+from rowlock.worker.resources import WorkerResources
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceContext:
+    """What a worker offers to a feature, for one database whose jobs it runs."""
+
+    app: Program
+    db: Database
+    resources: WorkerResources
+    jobs: Sequence[Job[Any, Any]]
+    """The jobs that a service may enqueue on its own initiative."""
+    hooks: JobHooks
+    health: Callable[[str], ServiceHealth]
+    """Adds a service with this name to `app.health()`."""
+    wake: Callable[[Collection[str]], None]
+    """Makes the worker claim from these queues now."""
+
+
+class Feature(StoreFeature):
+    """The base class of a feature that also has startup checks or background services."""
+
+    def has_work(self, app: Program) -> bool:
+        """Return whether the application needs a worker even if it has no handlers."""
+        return False
+
+    def check_subscription(self, app: Program, subscription: Subscription[Any]) -> str | None:
+        """Return why a worker must not consume this subscription, or None."""
+        return None
+
+    def check_database(self, conn: Connection, db: Database, app: Program) -> Sequence[str]:
+        """Return the reasons why no worker may start on this database. It must only read."""
+        return ()
+
+    def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        """Register hooks and return services, for a database whose jobs the worker runs.
+
+        The services are cancelled when the shutdown begins. A drain in the test kit calls their `catch_up` instead.
+        """
+        return ()
+
+    def worker_services(
+        self, app: Program, resources: WorkerResources, outages: Mapping[str, Outage]
+    ) -> Sequence[Service]:
+        """Return services that every worker runs, whatever its queues. `outages` has those of its served databases."""
+        return ()
+
+
+def features_of(app: Program) -> list[Feature]:
+    """Return the features that have worker hooks."""
+    return [each for each in app._features if isinstance(each, Feature)]
+
+
+def start_refusals(conn: Connection, db: Database, app: Program) -> list[str]:
+    """Return all features' reasons why no worker may start on this database."""
+    return [reason for each in features_of(app) for reason in each.check_database(conn, db, app)]
