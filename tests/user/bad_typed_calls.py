@@ -1,6 +1,6 @@
 """Calls that pyright and mypy both refuse, each marked, beside calls that both accept. Not run, only read."""
 
-# pyright: reportMissingParameterType=false, reportUnknownParameterType=false
+# pyright: reportMissingParameterType=false, reportUnknownParameterType=false, reportUnknownMemberType=false
 
 from typing import Any
 
