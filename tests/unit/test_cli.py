@@ -97,7 +97,7 @@ def test_python_m_rowlock_is_the_same_command() -> None:
 
 
 def test_a_shell_can_complete_it() -> None:
-    env = {**os.environ, "_ROWLOCK_COMPLETE": "complete_bash", "COMP_WORDS": "rowlock rec", "COMP_CWORD": "1"}
+    env = {**os.environ, "_ROWLOCK_COMPLETE": "complete_bash", "COMP_WORDS": "rowlock jo", "COMP_CWORD": "1"}
     command = [sys.executable, "-c", "from rowlock.cli import main; main()"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
     assert done.stdout.split() == ["jobs"]

@@ -168,9 +168,9 @@ def named(first: str | None, second: str | None) -> tuple[int | None, str | None
 def _ask(verb: str, done: str, count: int) -> None:
     if not sys.stdin.isatty():
         raise CommandError(
-            f"{counted(count, 'record')} would be {done}, and there is no terminal to ask on; give --yes, or --dry-run"
+            f"{counted(count, 'job')} would be {done}, and there is no terminal to ask on; give --yes, or --dry-run"
         )
-    typer.confirm(f"{verb.capitalize()} {counted(count, 'record')}?", abort=True, err=True)
+    typer.confirm(f"{verb.capitalize()} {counted(count, 'job')}?", abort=True, err=True)
 
 
 def _tell(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
@@ -184,7 +184,7 @@ def _tell(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
         )
     unknown = {"unknown": result.unknown} if result.unknown else {}
     output.answer(
-        f"{counted(result.count, 'record')} {'would be ' if dry_run else ''}{done}{more}",
+        f"{counted(result.count, 'job')} {'would be ' if dry_run else ''}{done}{more}",
         {"count": result.count, "conflicts": result.conflicts, **unknown, "dry_run": dry_run},
         json=json,
     )
