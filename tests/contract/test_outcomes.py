@@ -190,7 +190,7 @@ def test_every_outcome_returned_or_raised_by_either_kind_of_handler(engine: sa.E
         "own retry": "retry",
     }
     for (job, name), id_ in enqueued.items():
-        word = (words | {"a number": "ack"}).get(
+        word = (words | {"a number": "succeeded"}).get(
             name, {"retry": "retry", "dead": "dead"}.get(name.split()[0], "failed")
         )
         assert told[job, id_] == word, name
