@@ -22,12 +22,14 @@ from rowlock.databases import Databases, configured
 from rowlock.declare import checks
 from rowlock.declare.checks import Finding
 from rowlock.declare.declarations import Declarations, groups_of
+from rowlock.declare.group import JobDecorators, JobGroup, groups
 from rowlock.declare.hooks import HookDecorators
 from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError, WrongDatabase
 from rowlock.features.batches.block import NewBatch
 from rowlock.features.batches.callbacks import callback_of
 from rowlock.features.batches.operations import Batches
 from rowlock.features.installed import FEATURES
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.results.operations import Results
 from rowlock.features.retention.declarations import Retaining
 from rowlock.features.retention.operations import RetentionView
@@ -36,11 +38,9 @@ from rowlock.features.schedules.operations import Schedules
 from rowlock.model.calls import shared_connection
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.group import JobDecorators, JobGroup, groups
 from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
 from rowlock.store import migrations

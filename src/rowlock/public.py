@@ -4,8 +4,13 @@ The form `import X as X` tells type checkers that a name is meant to be imported
 """
 
 from rowlock.app import App as App
+from rowlock.declare.group import JobGroup as JobGroup
 from rowlock.errors import RowlockError as RowlockError
 from rowlock.errors import SafeError as SafeError
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock as AdvisoryLock
+from rowlock.features.queue_tables.model.claim_forms import Lease as Lease
+from rowlock.features.queue_tables.model.claim_forms import RowLock as RowLock
+from rowlock.features.queue_tables.model.queue_table import QueueTable as QueueTable
 from rowlock.features.retention.lifecycle import Archive as Archive
 from rowlock.features.retention.lifecycle import Lifecycle as Lifecycle
 from rowlock.features.retention.lifecycle import Retention as Retention
@@ -17,12 +22,8 @@ from rowlock.model.context import Context as Context
 from rowlock.model.context import StopReason as StopReason
 from rowlock.model.cron.cron import Cron as Cron
 from rowlock.model.enqueue_options import Enqueued as Enqueued
-from rowlock.model.group import JobGroup as JobGroup
 from rowlock.model.job import Call as Call
 from rowlock.model.job import Job as Job
-from rowlock.model.locks import AdvisoryLock as AdvisoryLock
-from rowlock.model.locks import Lease as Lease
-from rowlock.model.locks import RowLock as RowLock
 from rowlock.model.outcomes import Ack as Ack
 from rowlock.model.outcomes import Dead as Dead
 from rowlock.model.outcomes import Drop as Drop
@@ -31,7 +32,6 @@ from rowlock.model.outcomes import Retry as Retry
 from rowlock.model.outcomes import Snooze as Snooze
 from rowlock.model.payload.model_id import Id as Id
 from rowlock.model.payload.model_id import Secret as Secret
-from rowlock.model.queue_table.queue_table import QueueTable as QueueTable
 from rowlock.model.settings.settings import Settings as Settings
 from rowlock.model.settlement import State as State
 from rowlock.store.admin.records import JobRecord as JobRecord

@@ -9,6 +9,8 @@ from rowlock.admin.workers import Workers
 from rowlock.declare.checks import Finding
 from rowlock.features.batches.operations import Batches
 from rowlock.features.batches.sql import BatchStatus
+from rowlock.features.queue_tables.model.options import SubscribeOptions
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.retention.operations import RetentionView
 from rowlock.features.retention.reports import RetentionPlan, SweepReport, TableSweep
 from rowlock.features.schedules.operations import ScheduleInfo, Schedules, ScheduleState
@@ -16,8 +18,6 @@ from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import ConfiguredJob
 from rowlock.model.job_options import DeclareOptions, JobOptions
 from rowlock.model.progress import Progress
-from rowlock.model.queue_table.options import SubscribeOptions
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settlement import ErrorCategory
 from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
 from rowlock.store.admin.bulk import BulkResult

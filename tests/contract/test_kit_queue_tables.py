@@ -28,7 +28,7 @@ from rowlock import (
     State,
     StopReason,
 )
-from rowlock.model.locks import Form
+from rowlock.features.queue_tables.model.claim_forms import Form
 from rowlock.testing import KitError, TestApp
 from support import ready
 

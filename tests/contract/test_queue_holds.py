@@ -10,9 +10,9 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Dead, Retry
+from rowlock.features.queue_tables.sql import due_index
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Raised, Returned
-from rowlock.store.queue_tables import due_index
 from rowlock.store.types import Clock, SettleResult
 from support.databases import Database
 from support.jobtable import MovedClock, statements

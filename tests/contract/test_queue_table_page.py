@@ -14,8 +14,8 @@ from sqlalchemy import Engine
 
 from rowlock import App, Backoff, Context, Dead, QueueTable
 from rowlock.errors import StartRefused
+from rowlock.features.queue_tables.sql.startup_check import prepare
 from rowlock.model.settlement import Returned
-from rowlock.store.queue_tables.startup_check import prepare
 from support.databases import Database
 from support.live import Live
 from support.queue_tables import FORMS, Hand, Queue, claim_of, skip_missing

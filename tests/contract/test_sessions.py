@@ -15,7 +15,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App, Context, Dead, Retry
-from rowlock.worker.lock_sessions.monitor import SessionMonitor
+from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
 from support.databases import Database
 from support.failures import database_error
 from support.held_work import HELD, Work, locks, terminate, transactions

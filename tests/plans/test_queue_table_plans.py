@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from rowlock import App, Retry
+from rowlock.features.queue_tables.sql import candidates
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Returned
-from rowlock.store.queue_tables import candidates
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from rowlock.cli import failing, main
-from rowlock.model import group
+from rowlock.declare import group
 
 
 @dataclass(frozen=True)

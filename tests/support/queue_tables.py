@@ -20,16 +20,16 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from rowlock import AdvisoryLock, JobGroup, Lease, QueueTable, RowLock
+from rowlock.features.queue_tables.sql.advisory_lock import ByKey
+from rowlock.features.queue_tables.sql.lease import ByLease
+from rowlock.features.queue_tables.sql.local_keys import Keys
+from rowlock.features.queue_tables.sql.row_lock import ByRowLock
+from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ByProcess
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.backoff import Backoff
 from rowlock.model.settlement import End, Returned, Settlement, decide_row
 from rowlock.store.database import Database as Store
-from rowlock.store.queue_tables.advisory_lock import ByKey
-from rowlock.store.queue_tables.lease import ByLease
-from rowlock.store.queue_tables.row_lock import ByRowLock
-from rowlock.store.queue_tables.sqlite_advisory_lock import ByProcess
-from rowlock.store.queue_tables.table_queue import TableQueue
 from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.local_keys import Keys
 from rowlock.store.sessions.protocols import Given, Skip
 from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, Rescued, SettleResult
 from support.live import Live

@@ -13,7 +13,7 @@ from sqlalchemy.types import TypeDecorator
 
 from rowlock import AdvisoryLock, Lease, QueueTable, RowLock
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.model.queue_table.roles import ROLES
+from rowlock.features.queue_tables.model.roles import ROLES
 
 
 class Base(DeclarativeBase):

@@ -18,7 +18,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, column_property, ma
 
 from rowlock import Ack, AdvisoryLock, Backoff, Context, Dead, Drop, Job, JobGroup, Lease, QueueTable, Retry
 from rowlock.errors import CorruptPayload, DeclarationError, DeclarationTypeError, DirectCall
-from rowlock.model.queue_table.subscription import refuse_twice
+from rowlock.features.queue_tables.model.subscription import refuse_twice
 from rowlock.types import Subscription
 
 

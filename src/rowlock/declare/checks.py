@@ -7,11 +7,11 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from rowlock.declare.declarations import ignored_beside
+from rowlock.declare.group import JobGroup
 from rowlock.declare.source_check import direct_calls, users_modules
 from rowlock.errors import RowlockError, StartRefused
-from rowlock.model.group import JobGroup
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.job import Job
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.source_location import Site
 from rowlock.model.validation import counted
 from rowlock.store.database import Database

@@ -11,13 +11,13 @@ from pathlib import Path
 from types import MappingProxyType, ModuleType
 from typing import Any
 
+from rowlock.declare.group import JobGroup
 from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice
 from rowlock.model.durations import show
-from rowlock.model.group import JobGroup
 from rowlock.model.job import Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit
-from rowlock.model.queue_table.subscription import Subscription, refuse_twice
 from rowlock.model.settings.settings import JobSettings
 from rowlock.model.validation import DECLARING, QUEUE_BYTES, check_int, check_text, shown
 from rowlock.worker.lease_length import declared_lease

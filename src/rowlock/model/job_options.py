@@ -9,12 +9,12 @@ from types import FunctionType
 from typing import Any, Literal, NamedTuple, TypedDict, cast, get_type_hints
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.queue_tables.model.claim_forms import LEASE_MAX, LEASE_MIN
 from rowlock.model.backoff import Backoff
 from rowlock.model.cron.cron import Cron
 from rowlock.model.cron.schedule import Schedule, read_schedule
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration
 from rowlock.model.limits import NAME_MAX, Template
-from rowlock.model.locks import LEASE_MAX, LEASE_MIN
 from rowlock.model.validation import (
     NAME_BYTES,
     PRIORITY_MAX,

@@ -8,10 +8,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from rowlock.errors import KitValueError
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.batches import HEADER, Batch
 from rowlock.model.context import Context, StopReason
 from rowlock.model.job import Job
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.store.sessions.protocols import NO_CAP
 from rowlock.testing.transactions import Given, GivenTransaction
 from rowlock.worker import fault_points

@@ -7,11 +7,11 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.model.context import Context
 from rowlock.model.job import Job
 from rowlock.model.limits import Limit
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settings.settings import Settings
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature

@@ -9,16 +9,16 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import KitError, StartRefused
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.startup_check import refuse_missing
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.context import Context
 from rowlock.model.durations import whole_ms
 from rowlock.model.error_text import error_class
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.database import Database
-from rowlock.store.queue_tables.startup_check import refuse_missing
-from rowlock.store.queue_tables.table_queue import TableQueue
-from rowlock.store.queue_tables.time_precision import aware
 from rowlock.store.sessions.protocols import Given
 from rowlock.testing.databases import ConnectionDatabase
 from rowlock.worker.attempts.handler import Rows

@@ -8,9 +8,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
+    from rowlock.features.queue_tables.model.subscription import Subscription
     from rowlock.model.job import Job
     from rowlock.model.limits import Limit
-    from rowlock.model.queue_table.subscription import Subscription
     from rowlock.model.settings.settings import Settings
     from rowlock.store.database import Database
     from rowlock.store.feature import StoreFeature

@@ -9,7 +9,7 @@ from rowlock.errors import StartRefused
 from rowlock.worker.registry import is_held, jobs_of, queues_of, slots_of, slots_of_subscription, subscriptions_of
 
 if TYPE_CHECKING:
-    from rowlock.model.queue_table.subscription import Subscription
+    from rowlock.features.queue_tables.model.subscription import Subscription
     from rowlock.store.database import Database
     from rowlock.worker.application import Program
 

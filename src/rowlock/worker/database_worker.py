@@ -7,8 +7,10 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
+from rowlock.features.queue_tables.sql.local_keys import Keys
+from rowlock.features.queue_tables.worker import ExhaustedRows, SubscriptionWorker
 from rowlock.store.jobs.leases import JobLeases
-from rowlock.store.sessions.local_keys import Keys
 from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.claim.slots import Slots
@@ -17,7 +19,6 @@ from rowlock.worker.feature import ServiceContext, features_of
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.lease_renewer import RenewedLeases
-from rowlock.worker.lock_sessions.monitor import SessionMonitor
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
 from rowlock.worker.maintenance.historian import Historian
@@ -27,7 +28,6 @@ from rowlock.worker.maintenance.rescuer import Rescuer
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
 from rowlock.worker.settler import Settler
-from rowlock.worker.subscription_worker import ExhaustedRows, SubscriptionWorker
 from rowlock.worker.timeouts import end_all
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from typing import Any
 
 from sqlalchemy.engine import Connection
 
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.job import Job
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import Program

@@ -6,12 +6,12 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import StartRefused
+from rowlock.features.queue_tables.model.claim_forms import Lease
 from rowlock.model.job import Job
-from rowlock.model.locks import Lease
 from rowlock.store.database import Database
 
 if TYPE_CHECKING:
-    from rowlock.model.queue_table.subscription import Subscription
+    from rowlock.features.queue_tables.model.subscription import Subscription
 
 COVER = timedelta(seconds=10)
 """On SQLite, a derived lease is this much longer than the timeout."""

@@ -24,11 +24,11 @@ from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 from rowlock.worker.timeouts import end_all
 
 if TYPE_CHECKING:
+    from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
     from rowlock.store.database import Database
     from rowlock.store.sessions.protocols import LeaseSource
     from rowlock.worker.attachments import AttachmentBuffer
     from rowlock.worker.attempts.attempt import Attempt
-    from rowlock.worker.lock_sessions.monitor import SessionMonitor
     from rowlock.worker.resources import WorkerResources
 
 T = TypeVar("T")

@@ -8,10 +8,10 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import StartRefused
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock
 from rowlock.model.backoff import Backoff
 from rowlock.model.job import Job
 from rowlock.model.job_options import MAX_ATTEMPTS
-from rowlock.model.locks import AdvisoryLock, Form, RowLock
 from rowlock.model.settlement import (
     Blocked,
     Cancelled,
@@ -32,7 +32,7 @@ from rowlock.worker.attempts.handler import HandlerSpec, Refused, Rows
 from rowlock.worker.lease_length import lease_of
 
 if TYPE_CHECKING:
-    from rowlock.model.queue_table.subscription import Subscription
+    from rowlock.features.queue_tables.model.subscription import Subscription
 
 
 class JobHandler(HandlerSpec):

@@ -9,7 +9,8 @@ from time import monotonic
 from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.model.locks import AdvisoryLock
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
+from rowlock.features.queue_tables.single_process import SingleProcessLock
 from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.worker.application import Program
@@ -24,7 +25,6 @@ from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.registry import JobRegistry, queues_of, rows_of, slots_of, slots_of_subscription, subscriptions_of
 from rowlock.worker.resources import WorkerResources
-from rowlock.worker.single_process import SingleProcessLock
 from rowlock.worker.threads import Threads
 from rowlock.worker.timeouts import end_all
 

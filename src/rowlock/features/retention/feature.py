@@ -7,9 +7,9 @@ from typing import Any
 
 from typing_extensions import override
 
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.sweeper import sweepers
-from rowlock.model.queue_table.subscription import Subscription
 from rowlock.store import schema
 from rowlock.worker.application import Program
 from rowlock.worker.background_service import Service

@@ -27,7 +27,7 @@ from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import Program
 
 if TYPE_CHECKING:
-    from rowlock.model.queue_table.subscription import Subscription
+    from rowlock.features.queue_tables.model.subscription import Subscription
     from rowlock.store.db import Db
 
 TELEMETRY_CLASSES = frozenset({"telemetry", "event", "audit"})

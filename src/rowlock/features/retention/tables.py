@@ -13,7 +13,7 @@ from sqlalchemy import Column, ColumnElement, Table
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.features.retention.lifecycle import Lifecycle
-from rowlock.model.queue_table import columns as declared
+from rowlock.model import columns as declared
 from rowlock.model.validation import shown
 from rowlock.store.dialects.time_columns import Key
 

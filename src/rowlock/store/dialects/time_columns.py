@@ -15,7 +15,7 @@ from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 from sqlalchemy.types import TypeDecorator, UserDefinedType
 
-from rowlock.model.queue_table.columns import beneath
+from rowlock.model.columns import beneath
 
 Key = tuple[Any, ...]
 """A row's primary key, as its columns' types read it."""

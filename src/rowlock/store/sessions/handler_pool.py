@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
+from rowlock.features.queue_tables.sql.lock_session import LockSession
 from rowlock.store import engines
 from rowlock.store.driver_errors import translated
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
-from rowlock.store.sessions.lock_session import LockSession
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database

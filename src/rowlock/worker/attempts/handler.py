@@ -7,17 +7,17 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.errors import CorruptPayload
+from rowlock.features.queue_tables.model.claim_forms import Lease
+from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.model.backoff import Backoff
-from rowlock.model.locks import Lease
 from rowlock.model.outcomes import Dead, Retry
 from rowlock.model.payload.versions import SchemaMismatch
 from rowlock.model.settlement import Blocked, ErrorCategory, Raised, Returned, State, decide_row
-from rowlock.store.queue_tables.candidates import UNREADABLE
 from rowlock.store.sessions.protocols import Given
 from rowlock.worker.monitoring.error_log import log
 
 if TYPE_CHECKING:
-    from rowlock.model.queue_table.subscription import Subscription
+    from rowlock.features.queue_tables.model.subscription import Subscription
     from rowlock.model.settlement import End, Settlement
     from rowlock.store.database import Database
     from rowlock.store.types import Claimed

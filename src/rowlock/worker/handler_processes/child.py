@@ -22,11 +22,11 @@ from logging.handlers import QueueHandler
 from types import SimpleNamespace
 from typing import Any, cast
 
+from rowlock.declare.group import groups
 from rowlock.errors import SafeError
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import Context, Middleware, ProcessContext
 from rowlock.model.error_text import class_paths, full_summary, place
-from rowlock.model.group import groups
 from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.worker import process_name

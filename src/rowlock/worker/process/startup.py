@@ -10,6 +10,9 @@ from typing import Any, TypeVar
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import DatabaseUnavailable, StartRefused
+from rowlock.features.queue_tables.checks import refuse_useless_locks
+from rowlock.features.queue_tables.sql.startup_check import prepare as prepare_table
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
@@ -17,8 +20,6 @@ from rowlock.store.green_threads import patched_by
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.own_thread import on_a_thread
-from rowlock.store.queue_tables.startup_check import prepare as prepare_table
-from rowlock.store.queue_tables.table_queue import TableQueue
 from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
@@ -29,7 +30,6 @@ from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import Pauses
 from rowlock.worker.process.http import application
-from rowlock.worker.process.lock_checks import refuse_useless_locks
 from rowlock.worker.timeouts import bounded
 from rowlock.worker.worker import Worker
 

@@ -1,0 +1,385 @@
+"""A group of jobs. A domain module declares its jobs on a group, so it doesn't need to import the application."""
+
+from __future__ import annotations
+
+import inspect
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from types import EllipsisType, FrameType, FunctionType
+from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeAlias, TypeVar, Unpack, overload
+
+from rowlock.errors import DeclarationError, DeclarationTypeError, EnqueueTypeError
+from rowlock.features.queue_tables.model.decorators import BatchSubscriber, Subscriber
+from rowlock.features.queue_tables.model.options import SubscribeOptions
+from rowlock.features.queue_tables.model.queue_table import QueueTable
+from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice, subscription
+from rowlock.model.batches import BatchEnded
+from rowlock.model.context import Context
+from rowlock.model.durations import Duration
+from rowlock.model.job import Enqueuer, In, Job, P
+from rowlock.model.job_options import (
+    AttemptLimits,
+    DeclareOptions,
+    JobOptions,
+    Policy,
+    database_name,
+    job_name,
+    read_policy,
+)
+from rowlock.model.payload.parameters import Parameters
+from rowlock.model.payload.versions import Versions
+from rowlock.model.results import KeptResult
+from rowlock.model.signature import names_around, read_parameters, read_result_type, require_function
+from rowlock.model.source_location import Site, caller, local_names, site_of, site_of_function
+from rowlock.model.validation import shown
+
+R = TypeVar("R")
+_Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concatenate[BatchEnded, ...], R]
+"""Functions that earlier overloads take. In the last overload, this keeps mypy from matching them a second time: it
+would call a function with an `Any` in its signature ambiguous, and check none of its enqueues."""
+
+
+class _Untyped:
+    """No annotation names this class, so only an untyped parameter accepts it.
+
+    Without the overload that uses it, a type checker would take an untyped first parameter for the Context.
+    """
+
+
+class Host(Enqueuer, Protocol):
+    """The application that includes a group, as far as the group needs it."""
+
+    def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+        """Add jobs, all or none: those of the group when it is included, and each one that is declared later."""
+        ...
+
+    def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
+        """Add subscriptions, all or none."""
+        ...
+
+
+_groups: weakref.WeakSet[JobGroup] = weakref.WeakSet()
+
+
+def groups() -> list[JobGroup]:
+    """Return the groups of this process, in the order of their declaration, also those that aren't included."""
+    return sorted(_groups, key=lambda group: group.site)
+
+
+class JobDecorators:
+    """The methods that declare jobs and subscriptions, on a group or on an application."""
+
+    @property
+    def _group(self) -> JobGroup:
+        raise NotImplementedError
+
+    @overload
+    def job(
+        self, function: Callable[Concatenate[_Untyped, ...], R], /, **options: Unpack[JobOptions]
+    ) -> Job[..., Callable[..., R]]: ...
+    @overload
+    def job(
+        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Callable[Concatenate[Context, P], R]]: ...
+    @overload
+    def job(
+        self, function: Callable[Concatenate[BatchEnded, P], R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Callable[Concatenate[BatchEnded, P], R]]: ...
+    @overload
+    def job(
+        self, function: Callable[P, R] | _Injected[R], /, **options: Unpack[JobOptions]
+    ) -> Job[P, Callable[P, R]]: ...
+    @overload
+    def job(self, function: None = None, /, **options: Unpack[JobOptions]) -> Declarator: ...
+    def job(self, function: Any = None, /, **options: Any) -> Any:
+        """Declare a function as a job: `@app.job`, or `@app.job(max_attempts=5, timeout="30s")`.
+
+        Args:
+            function: A sync or async function with any signature. A parameter without an annotation takes a JSON value.
+                One that is annotated with `Context` gets it from the worker; type checkers need it first. The returned
+                value is ignored, unless it is an outcome or the job has `keep_result`.
+            **options: `JobOptions` has them with units and bounds. `max_attempts` and `timeout` must be stated here, on
+                the group, or on the application.
+
+        Returns:
+            The `Job`. Without `function`, a decorator that returns it.
+
+        Raises:
+            DeclarationError: An option is invalid, a parameter's type can't be stored, or the name is taken.
+        """
+        if function is None:
+            return Declarator(self._group, options)
+        return self._group._declare_handler(caller(), function, options)
+
+    if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these words, too
+
+        def task(self, function: object = None, /, **_options: object) -> None:
+            """Raise DeclarationTypeError, because other libraries have this word for `job`."""
+            refuse_declaration(function)
+
+        actor = task
+
+    @overload
+    def declare(self, name: str, *, signature: Callable[P, Any], **options: Unpack[DeclareOptions]) -> Job[P, None]: ...
+    @overload
+    def declare(self, name: str, *, input: type[In], **options: Unpack[DeclareOptions]) -> Job[[In], None]: ...
+    @overload
+    def declare(self, name: str, *, input: None = None, **options: Unpack[DeclareOptions]) -> Job[[], None]: ...
+    def declare(self, name: str, *, signature: Any = None, input: Any = None, **options: Any) -> Job[Any, Any]:
+        """Declare a job that this program only enqueues, because its handler lives in another program.
+
+        Args:
+            name: The job's name in the other program, 1..1,024 bytes.
+            signature: A function with the handler's parameters. It is never called.
+            input: Instead of `signature`, the type of the handler's first parameter, whatever its name. Without both,
+                the job takes no arguments.
+            **options: `DeclareOptions` has them with units and bounds.
+
+        Returns:
+            A `Job` without a handler.
+
+        Raises:
+            DeclarationError: An option is invalid, a type can't be stored, or the name is taken.
+        """
+        frame = caller()
+        site, names = site_of(frame), local_names(frame)
+        name = job_name(name, what=f"a job ({site}): name")
+        where = f"job {shown(name)} ({site})"
+        if signature is None:
+            parameters = Parameters.of_type(input, where=where, names=names)
+        elif input is None:
+            parameters = Parameters(read_parameters(signature, job=where, names=names), where=where, names=names)
+        else:
+            raise DeclarationError(f"{where}: signature and input exclude each other; give one of them")
+        return self._group._add_job(where, name, parameters, options, names, None, site)
+
+    @overload
+    def subscribe(
+        self, table: QueueTable, *, batch_size: int, **options: Unpack[SubscribeOptions]
+    ) -> BatchSubscriber: ...
+    @overload
+    def subscribe(
+        self, table: QueueTable, *, batch_size: None = None, **options: Unpack[SubscribeOptions]
+    ) -> Subscriber: ...
+    def subscribe(self, table: QueueTable, **options: Any) -> Any:
+        """Let a function consume a queue table of yours: `@app.subscribe(table, workers=4)`.
+
+        The function takes a row, a Context, or both, and returns None or an outcome.
+
+        Args:
+            table: The description of your table.
+            **options: `SubscribeOptions` has them with units and bounds. With `batch_size`, 1..1,000, the function
+                takes a list of up to so many rows, and returns one outcome for all or a list with one for each.
+
+        Returns:
+            A decorator that returns the `Subscription`.
+
+        Raises:
+            DeclarationError: An option is invalid, or the function doesn't fit the table.
+        """
+        return self._group._subscribe_at(caller(), table, options)
+
+
+class JobGroup(JobDecorators):
+    """A group of jobs. It belongs to one application, which includes it with `app.include(jobs)`.
+
+    Args:
+        database: The database that stores its jobs, unless they name another one.
+        max_attempts: For its jobs that state none, 1..100. If not given, the application's.
+        timeout: For its jobs that state none: seconds, a timedelta or a string. If not given, the application's.
+
+    Raises:
+        DeclarationError: A value is out of bounds.
+    """
+
+    def __init__(
+        self,
+        database: str = "default",
+        *,
+        max_attempts: int | EllipsisType = ...,
+        timeout: Duration | EllipsisType = ...,
+    ) -> None:
+        self._defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "JobGroup")
+        self.database = database_name(database, who="JobGroup")
+        self._jobs: list[Job[Any, Any]] = []
+        self._subscriptions: list[Subscription[Any]] = []
+        self.app: Host | None = None
+        """The application that has included this group."""
+        self.site = site_of(caller())
+        _groups.add(self)
+
+    def __repr__(self) -> str:
+        return f"<JobGroup of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"
+
+    @property
+    def _group(self) -> JobGroup:
+        return self
+
+    @property
+    def jobs(self) -> list[Job[Any, Any]]:
+        """The declared jobs, in the order of their declaration."""
+        return list(self._jobs)
+
+    @property
+    def subscriptions(self) -> list[Subscription[Any]]:
+        """The declared subscriptions to queue tables, in the order of their declaration."""
+        return list(self._subscriptions)
+
+    def _include_in(self, app: Host) -> None:
+        """Add the group to an application. Raises DeclarationError if it belongs to another one."""
+        if self.app is app:
+            return
+        if self.app is not None:
+            raise DeclarationError(
+                f"{self!r} belongs to another application already; a group belongs to one App. "
+                f"Create the App once, outside of your factory; with Flask, use rowlock.flask.Rowlock and init_app"
+            )
+        app._adopt(self._jobs)
+        if self._subscriptions:
+            app._adopt_subscriptions(self._subscriptions)
+        self.app = app
+
+    # --- for the decorator and for App --------------------------------------------------------------------
+
+    def _declare_handler(
+        self, frame: FrameType, handler: Callable[..., Any], options: Mapping[str, object]
+    ) -> Job[Any, Any]:
+        """Declare `handler`. `frame` is the place in the user's code that does so."""
+        given = options.get("name")
+        label = given or getattr(handler, "__qualname__", None) or type(handler).__name__
+        function = require_function(handler, job=f"job {shown(label)} ({site_of(frame)})")
+        site = site_of_function(function)
+        default = f"{site.module}.{function.__qualname__}"
+        where = f"job {shown(given) if isinstance(given, str) else repr(default)} ({site})"
+        name = job_name(default if given is None else given, what=f"{where}: name")
+        names = names_around(handler, local_names(frame))
+        parameters = Parameters(read_parameters(handler, job=where, names=names), where=where, names=names)
+        rest = {option: value for option, value in options.items() if option != "name"}
+        return self._add_job(where, name, parameters, rest, names, handler, site)
+
+    def _subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
+        """Return the decorator of `subscribe`. `frame` is the place in the user's code that called it."""
+        if not isinstance(table, QueueTable):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
+            raise DeclarationTypeError(
+                f"subscribe ({site_of(frame)}): {shown(table)} isn't a QueueTable; describe your table, for example "
+                f'QueueTable(MailJob, id="id", payload="body")'
+            )
+        decorator = Subscriber if options.get("batch_size") is None else BatchSubscriber
+        return decorator(lambda frame, handler: self._subscribe(frame, handler, table, options))
+
+    def _subscribe(
+        self, frame: FrameType, handler: Callable[..., Any], table: QueueTable, options: Mapping[str, object]
+    ) -> Subscription[Any]:
+        new = subscription(frame, handler, table, options, database=self.database)
+        refuse_twice(new, self._subscriptions)
+        if self.app is not None:
+            self.app._adopt_subscriptions([new])
+        self._subscriptions.append(new)
+        return new
+
+    def _add_job(
+        self,
+        where: str,
+        name: str,
+        parameters: Parameters,
+        options: Mapping[str, object],
+        names: Mapping[str, Any],
+        handler: Callable[..., Any] | None,
+        site: Site,
+    ) -> Job[Any, Any]:
+        policy = read_policy(options, job=where, name=name, database=self.database)
+        _refuse_schedule(policy, where, parameters, handler)
+        _refuse_process(policy, where, handler)
+        versions = Versions(parameters, policy.accepts, job=where, names=names)
+        result = _kept_result(policy, where, handler, names)
+        job: Job[Any, Any] = Job(self, name, policy, versions, handler=handler, site=site, result=result)
+        if policy.lock is not None and (why := policy.lock.unknown_field(job._template_fields)):
+            raise DeclarationError(why)
+        job._inherit(self._defaults)
+        if self.app is not None:
+            self.app._adopt([job])
+        self._jobs.append(job)
+        return job
+
+
+def refuse_declaration(function: object) -> NoReturn:
+    """Refuse the decorators that other libraries have. Name the right way."""
+    where = ""
+    if isinstance(function, FunctionType):
+        where = f"function {function.__qualname__.rpartition('.')[2]!r} ({site_of_function(function)}): "
+    raise DeclarationTypeError(f"{where}declare a job with @app.job, or @app.job(max_attempts=5, timeout=30)")
+
+
+def _kept_result(
+    policy: Policy, where: str, handler: Callable[..., Any] | None, names: Mapping[str, Any]
+) -> KeptResult | None:
+    if policy.keep_result is None:
+        return None
+    if handler is None:
+        raise DeclarationError(
+            f"{where}: keep_result can't be given to a job whose handler lives in another program; declare it there"
+        )
+    result_type = read_result_type(handler, job=where, names=names)
+    if result_type is None:
+        raise DeclarationError(
+            f"{where}: keep_result is given, but the return annotation names no result; annotate the handler with the "
+            f"type that it returns, or leave keep_result out"
+        )
+    return KeptResult(result_type, policy.keep_result, job=where, names=names)
+
+
+def _refuse_schedule(policy: Policy, where: str, parameters: Parameters, handler: Callable[..., Any] | None) -> None:
+    if policy.schedule is None:
+        return
+    try:
+        parameters.bind((), {})
+    except EnqueueTypeError as error:
+        raise DeclarationError(
+            f"{where}: schedule={policy.schedule.cron.text!r} calls the job without arguments, so {error}; give it a "
+            f"default"
+        ) from None
+    if handler is None:
+        raise DeclarationError(
+            f"{where}: schedule={policy.schedule.cron.text!r} can't be given to a job whose handler lives in another "
+            f"program; declare the schedule there"
+        )
+
+
+def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | None) -> None:
+    why = None
+    if not policy.in_process:
+        return
+    if handler is None:
+        why = "is for a job with a handler; its handler lives in another program, so declare it there"
+    elif inspect.iscoroutinefunction(handler):
+        why = "is for a function that blocks; an async one is cancelled at its deadline, so leave executor out"
+    elif policy.transactional:
+        why = "can't be combined with transactional=True, because a transaction can't leave its process"
+    elif "<locals>" in getattr(handler, "__qualname__", ""):
+        why = "needs a function at the top of a module, where another process finds it"
+    if why:
+        raise DeclarationError(f'{where}: executor="process" {why}')
+
+
+class Declarator:
+    """The decorator that `jobs.job(…)` returns, typed by what the handler takes."""
+
+    def __init__(self, group: JobGroup, options: Mapping[str, object]) -> None:
+        self._group = group
+        self._options = options
+
+    @overload
+    def __call__(self, handler: Callable[Concatenate[_Untyped, ...], R], /) -> Job[..., Callable[..., R]]: ...
+    @overload
+    def __call__(
+        self, handler: Callable[Concatenate[Context, P], R], /
+    ) -> Job[P, Callable[Concatenate[Context, P], R]]: ...
+    @overload
+    def __call__(
+        self, handler: Callable[Concatenate[BatchEnded, P], R], /
+    ) -> Job[P, Callable[Concatenate[BatchEnded, P], R]]: ...
+    @overload
+    def __call__(self, handler: Callable[P, R] | _Injected[R], /) -> Job[P, Callable[P, R]]: ...
+    def __call__(self, handler: Callable[..., Any], /) -> Job[Any, Any]:
+        """Declare `handler`."""
+        return self._group._declare_handler(caller(), handler, self._options)

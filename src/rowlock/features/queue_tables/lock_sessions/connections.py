@@ -1,0 +1,277 @@
+"""The connections that hold rows of one queue table: opened, used again, and closed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
+from time import monotonic
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from rowlock.errors import DatabaseUnavailable
+from rowlock.features.queue_tables.lock_sessions.session import Session, aworking, opened, working
+from rowlock.store.types import SettleResult
+from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
+from rowlock.worker.timeouts import end_all
+
+if TYPE_CHECKING:
+    from rowlock.features.queue_tables.sql.lock_session import LockSession
+    from rowlock.model.settlement import Settlement
+    from rowlock.store.database import Database
+    from rowlock.store.sessions.protocols import LockSource
+    from rowlock.store.types import Claimed
+    from rowlock.worker.attempts.attempt import Attempt
+    from rowlock.worker.claim.transaction_slots import TransactionSlots
+    from rowlock.worker.monitoring.outage import ServiceHealth
+    from rowlock.worker.resources import WorkerResources
+
+T = TypeVar("T")
+RECENT_S = 5.0
+AGAIN_S = 0.1
+IN_LINE_S = 0.05
+HAND_OVER_S = 2.0
+
+
+class LockConnections:
+    """One connection for each record in work, or for each batch. It also writes how they ended.
+
+    `is_async` says whether the connections are used on the event loop, or on threads.
+    """
+
+    def __init__(
+        self,
+        db: Database,
+        resources: WorkerResources,
+        handling: TransactionSlots,
+        guard: ServiceHealth,
+        form: LockSource,
+        *,
+        is_async: bool,
+    ) -> None:
+        self.db = db
+        self.guard = handling.guard
+        self.in_use: set[Session] = set()
+        """The sessions that hold records. Another thread reads this, too."""
+        self.on_outage: Callable[[Session], None] = lambda _: None
+        """Called when a connection was lost together with the database."""
+        self.on_room: Callable[[], None] = lambda: None
+        """Called when a connection has become free."""
+        self._resources = resources
+        self._handlers = handling.handlers
+        self._claiming = guard
+        self._form = form
+        self._is_async = is_async
+        self._by_token: dict[str, Session] = {}
+        self._idle: list[Session] = []
+        self._ending: set[asyncio.Task[object]] = set()
+
+    # --- a connection for a claim -----------------------------------------------------------------------------
+
+    async def take(self) -> Session:
+        """Return a connection that holds nothing."""
+        while self._idle:
+            session = self._idle.pop()
+            if session.since > self.db.trusted_from:
+                return session.renew()
+            self.drop_later(session)  # another connection of its time got no answer
+        return await self._opened()
+
+    async def _opened(self) -> Session:
+        patience_s = self._claiming.patience_s
+        return await opened(self._resources.threads, self._handlers, self._form, patience_s, is_async=self._is_async)
+
+    def give_back(self, session: Session) -> None:
+        """Keep a connection for the next claim. It holds nothing."""
+        self._idle.append(session)
+
+    def hold(self, session: Session, records: Sequence[Claimed]) -> None:
+        """Keep in mind which records the connection holds."""
+        session.records = records
+        session.open = {record.token for record in records}
+        self._by_token |= dict.fromkeys(session.open, session)
+        self.in_use.add(session)
+
+    async def run(self, session: Session, function: Callable[[], T]) -> T:
+        """Run a function on the connection. Raise TimeoutError if it takes too long."""
+        try:
+            async with asyncio.timeout(self._claiming.patience_s):
+                return await session.run(function)
+        except TimeoutError:
+            self.db.trusted_from = monotonic()
+            raise
+
+    async def room(self) -> None:
+        """Wait until a connection has ended what it writes, if one does."""
+        if self._ending:
+            await asyncio.wait(tuple(self._ending), return_when=asyncio.FIRST_COMPLETED)
+
+    # --- the handler's transaction, on the connection that holds its record -------------------------------------
+
+    def open(self, attempt: Attempt) -> AbstractContextManager[LockSession]:
+        """Begin the transaction of a sync handler, on its thread."""
+        return working(self._holder(attempt))
+
+    def aopen(self, attempt: Attempt, patience_s: float) -> AbstractAsyncContextManager[LockSession]:
+        """Begin the transaction of an async handler."""
+        return aworking(self._holder(attempt), self._handlers, patience_s)
+
+    def _holder(self, attempt: Attempt) -> LockSession:
+        session = self._by_token.get(attempt.parts[0].token)
+        if session is None:
+            raise DatabaseUnavailable(
+                f"database {self.db.name!r}: the connection that held row {attempt.id} is closed; the row is free"
+            )
+        return session.held
+
+    def within(self, seconds: float) -> asyncio.Timeout:
+        """Return a time limit for answers that may never come."""
+        return self._handlers.within(seconds)
+
+    # --- how the records ended ------------------------------------------------------------------------------------
+
+    @property
+    def backlog(self) -> int:
+        """How many connections still write how their records ended."""
+        return len(self._ending)
+
+    def add(self, attempt: Attempt, settlement: Settlement) -> None:
+        """Write the settlement, once all records of its connection have an outcome. Returns at once."""
+        session = self._by_token[attempt.token]
+        session.ends.append((attempt, settlement))
+        self._fixed(session, attempt)
+
+    def drop(self, attempt: Attempt) -> None:
+        """Write nothing for this record. It is lost, or was settled in its handler's own transaction."""
+        session = self._by_token.get(attempt.token)
+        if session is not None and attempt.token in session.open:
+            session.lost = session.lost or attempt.lost
+            self._fixed(session, attempt)
+
+    def _fixed(self, session: Session, attempt: Attempt) -> None:
+        session.open.discard(attempt.token)
+        if not session.open:
+            self.spawn(self._end(session))
+
+    async def _end(self, session: Session) -> None:
+        """Write how the records ended. Then keep the connection, or close it if anything is wrong with it."""
+        held = session.held
+        settlements = [settlement for _, settlement in session.ends]
+        verdicts = [SettleResult.LOST] * len(settlements)
+        fit, lost, failure = False, session.lost, None
+        try:
+            if held.is_free and not lost:
+                verdicts = await self.finish(session, settlements)
+                fit = not held.broken
+            elif settlements and not lost:
+                # A handler still uses the connection, or left it in the middle of a statement. So it is closed, and
+                # another one writes how the record ended, if nobody was faster.
+                verdicts = await self._end_anew(session, settlements)
+        except DATABASE_FAILURES as error:  # the next claim will see whether it was written
+            lost, failure = True, error
+        finally:
+            self.in_use.discard(session)
+            for record in session.records:
+                self._by_token.pop(record.token, None)
+            for (attempt, settlement), verdict in zip(session.ends, verdicts, strict=True):
+                attempt.owner.settled(attempt, settlement, verdict)
+            if not fit:
+                answers = await self._drop(session)
+                if failure is not None and not answers:
+                    self._claiming.failed(failure)
+                if lost and self.unrest_s:
+                    self.on_outage(session)
+            elif self._resources.draining or held.was_shown:
+                await session.close()
+            else:
+                self._idle.append(session)
+
+    async def finish(self, session: Session, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        """Write settlements and let go of the records. Wait for rows that somebody else has locked."""
+        held = session.held
+        verdicts: dict[Any, SettleResult] = {}
+        if not settlements:
+            await self.run(session, held.let_go)
+        waiting: list[Settlement] = list(settlements)
+        while waiting:
+            said = await self.run(session, partial(held.finish_with, waiting))
+            verdicts |= {each.id: verdict for each, verdict in zip(waiting, said, strict=True)}
+            waiting = [each for each in waiting if verdicts[each.id] is SettleResult.BUSY]
+            if waiting and session.lost:
+                break
+            if waiting:
+                await asyncio.sleep(AGAIN_S)
+        return [verdicts[each.id] for each in settlements]
+
+    async def _end_anew(self, session: Session, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        """Write settlements on another connection. It waits for the records before the first one lets them go."""
+        other = await self._opened()
+        other.held.inherit(session.held)
+        writing = asyncio.create_task(self.run(other, lambda: other.held.finish_anew(settlements, wait=True)))
+        try:
+            await asyncio.wait([writing], timeout=IN_LINE_S)
+            await self._drop(session)
+            async with asyncio.timeout(HAND_OVER_S):  # somebody else was faster, and keeps them
+                return await writing
+        finally:
+            await end_all([writing])
+            await self._drop(other)
+
+    # --- closing --------------------------------------------------------------------------------------------------
+
+    async def _drop(self, session: Session) -> bool:
+        """Close the connection, and have the server end its session. A statement under way would keep the records.
+
+        Return False if the server doesn't answer others either.
+        """
+        number, session.held.number = session.held.number, None
+        if session.held.is_cut:  # the server has ended it already
+            number = None
+        await session.drop()
+        if number is not None and not self.db.pooler:
+            try:
+                await self._claiming.ask(self.db.arun(_end_session, number))
+            except DATABASE_FAILURES:
+                return False  # it ends by itself, when the server notices that nobody is there
+        return True
+
+    def drop_later(self, session: Session) -> None:
+        """Close a connection without waiting for it."""
+        self.spawn(self._drop(session))
+
+    def spawn(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run something in the background that `flush` waits for."""
+        task = asyncio.Task(work, loop=self._resources.loop, name="rowlock end of a lock")
+        self._ending.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[object]) -> None:
+        self._ending.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.error("database %r: a connection that held a row could not be closed in order (%s)",
+                      self.db.name, brief(error))  # fmt: skip
+        self.on_room()
+
+    @property
+    def unrest_s(self) -> float:
+        """The seconds for which lost connections are still blamed on an outage. 0 if the database works."""
+        outage = self._claiming.outage
+        return RECENT_S if outage.said else max(0.0, outage.over_since + RECENT_S - monotonic())
+
+    async def flush(self) -> None:
+        """Wait until everything that has ended is written."""
+        while self._ending:
+            await asyncio.wait(tuple(self._ending))
+
+    async def close(self) -> None:
+        """Close all connections, also those that still hold something."""
+        await end_all(self._ending)
+        while self._idle:
+            await self._idle.pop().close()
+        for session in tuple(self.in_use):
+            await session.drop()
+
+
+def _end_session(conn: Any, db: Any, number: Any) -> None:
+    db.dialect.end_session(conn, number)

@@ -1,0 +1,100 @@
+"""Claims rows of a queue table on connections that hold them: by row locks, or by locks on a key.
+
+There is one connection for each row in work, or for each batch. It claims the row, serves a transactional handler, and
+writes the settlement. One free slot polls for all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
+
+from rowlock.store.types import Claimed, Peek, Rescued
+from rowlock.worker.clock import monotonic
+
+if TYPE_CHECKING:
+    from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
+    from rowlock.features.queue_tables.lock_sessions.suspects import Suspects
+    from rowlock.store.sessions.protocols import LockSource
+    from rowlock.worker.claim.slots import Slots
+
+
+class LockClaimer:
+    """Claims rows for the free slots of one queue table.
+
+    With `one_by_one`, a claim has to know what the one before it took, because rows exclude each other.
+    """
+
+    met_limited = False  # limits are for jobs
+    drained = False
+
+    def __init__(
+        self, slots: Slots, connections: LockConnections, suspects: Suspects, source: LockSource, *, one_by_one: bool
+    ) -> None:
+        self._slots = slots
+        self._connections = connections
+        self._suspects = suspects
+        self._source = source
+        self._one_by_one = one_by_one
+        self._width = 1
+        """The number of slots that the next claim tries to fill."""
+
+    def peek(self) -> Coroutine[Any, Any, Peek]:
+        """Ask whether something is due."""
+        return self._slots.db.aread(self._source.peek)
+
+    async def claim(self, limit: int) -> int:
+        """Claim due rows for at most `limit` slots.
+
+        Each connection needs a round trip and a commit for its row. So as long as all find something, they work side by
+        side, twice as many each time.
+        """
+        await self._suspects.take_back()
+        limit = min(limit, self._slots.size - len(self._connections.in_use))
+        if limit < 1:  # the slots are free, but their connections still write how the last records ended
+            await self._connections.room()
+            limit = 1
+        width = 1 if self._one_by_one else min(limit, self._width)
+        claims = await asyncio.gather(*(self._claim_one() for _ in range(width)), return_exceptions=True)
+        self._width = 1
+        for claim in claims:
+            if isinstance(claim, BaseException):
+                raise claim
+        started = [claim for claim in claims if not isinstance(claim, BaseException) and claim]
+        if len(started) == width:
+            self._width = 2 * width
+        return sum(started)
+
+    async def _claim_one(self) -> int:
+        """Start what one connection can claim. Return how many rows that are."""
+        sent, connections, suspects = monotonic(), self._connections, self._suspects
+        session = await connections.take()
+        records: list[Claimed] = []
+        try:
+            if not self._slots.resources.draining:
+                records = await suspects.take(session)
+        except BaseException:
+            connections.drop_later(session)
+            suspects.owe(session)
+            raise
+        finally:
+            if session.apart:
+                self._slots.resources.apart.keep(records[0].token if records else None, self._slots.held)
+        if not records:
+            connections.give_back(session)
+            return 0
+        connections.hold(session, records)
+        return self._slots.hand_over(records, sent)
+
+    async def bury_exhausted(self, limit: int) -> list[Rescued]:
+        """Move rows without attempts left to the dead letter, each while a connection holds it."""
+        session = await self._connections.take()
+        held = session.held
+        try:
+            found = await self._connections.run(session, lambda: held.bury_exhausted(limit))
+        except BaseException:
+            self._connections.drop_later(session)
+            raise
+        self._connections.give_back(session)
+        return found

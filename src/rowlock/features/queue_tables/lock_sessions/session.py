@@ -1,0 +1,136 @@
+"""A connection that holds rows of a queue table, as the worker's event loop deals with it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from time import monotonic
+from typing import TYPE_CHECKING, TypeVar
+
+from sqlalchemy.exc import SQLAlchemyError
+
+from rowlock.store import engines
+from rowlock.worker.threads import ThreadCall, Threads
+
+if TYPE_CHECKING:
+    from rowlock.features.queue_tables.sql.lock_session import LockSession
+    from rowlock.model.settlement import Settlement
+    from rowlock.store.sessions.handler_pool import Handlers
+    from rowlock.store.sessions.protocols import LockSource
+    from rowlock.store.types import Claimed
+    from rowlock.worker.attempts.attempt import Attempt
+
+T = TypeVar("T")
+
+
+class Session:
+    """One use of a connection, from a claim to the settlement of all that it holds."""
+
+    def __init__(self, threads: Threads, held: LockSession) -> None:
+        self.held = held
+        self._threads = threads
+        self.records: Sequence[Claimed] = ()
+        self.open: set[str] = set()
+        """Tokens of the records that have no outcome yet."""
+        self.ends: list[tuple[Attempt, Settlement]] = []
+        """What is to be written when all have one."""
+        self.lost = False
+        self.apart = False
+        """Whether it has reserved the place for a suspect. See `suspects.py`."""
+        self.since = monotonic()
+        """When it was taken. It answered then."""
+
+    def renew(self) -> Session:
+        """Return the same connection for other records."""
+        self.held.before, self.held.source = {}, None
+        return Session(self._threads, self.held)
+
+    async def run(self, function: Callable[[], T]) -> T:
+        """Run a function where the connection can be used: in a task of the loop, or on a thread."""
+        conn = self.held.aconnection
+        if conn is None:
+            return await ThreadCall(self._threads, lambda: self._on_thread(function))
+        with self.held.using():
+            return await conn.run_sync(lambda _: function())
+
+    def _on_thread(self, function: Callable[[], T]) -> T:
+        with _closing(self.held), self.held.using():
+            return function()
+
+    async def drop(self) -> None:
+        """Close the connection, which lets go of all that it holds. A handler that still uses it gets an error."""
+        if self.held.give_up():
+            await _discard(self.held)
+
+    async def close(self) -> None:
+        """Return the connection to the pool. It holds nothing."""
+        held = self.held
+        if held.aconnection is not None:
+            await held.aconnection.close()
+        else:
+            await ThreadCall(self._threads, held.sync.close)
+
+
+async def opened(
+    threads: Threads, handlers: Handlers, form: LockSource, patience_s: float, *, is_async: bool
+) -> Session:
+    """Return a connection that holds nothing yet. Raise TimeoutError after `patience_s`, or what databases raise."""
+    if is_async:
+        return Session(threads, await handlers.ahold(form, patience_s))
+    return Session(threads, await ThreadCall(threads, lambda: handlers.hold(form), unwanted=_discard_sync))
+
+
+@contextmanager
+def working(held: LockSession) -> Generator[LockSession]:
+    """Begin a sync handler's transaction, on its thread and on the connection that holds its record."""
+    with _closing(held), held.using(), held.working():
+        yield held
+
+
+@asynccontextmanager
+async def aworking(held: LockSession, handlers: Handlers, patience_s: float) -> AsyncGenerator[LockSession]:
+    """Begin an async handler's transaction on the connection that holds its record."""
+    conn = held.aconnection
+    assert conn is not None
+    context = held.working()
+    try:
+        with held.using():
+            async with handlers.within(patience_s):
+                await conn.run_sync(lambda _: context.__enter__())
+            try:
+                yield held
+            finally:
+                try:
+                    async with handlers.within(patience_s):
+                        await conn.run_sync(lambda _: context.__exit__(None, None, None))
+                except TimeoutError:  # the outcome of the handler stands, whatever becomes of the connection
+                    held.broken = True
+    finally:
+        if held.is_left:
+            await _discard(held)
+
+
+@contextmanager
+def _closing(held: LockSession) -> Generator[None]:
+    """Close a connection that was given up while this thread used it."""
+    try:
+        yield
+    finally:
+        if held.is_left:
+            _discard_sync(held)
+
+
+async def _discard(held: LockSession) -> None:
+    held.forget()
+    if held.aconnection is None:
+        _discard_sync(held)
+        return
+    with suppress(SQLAlchemyError):  # it is closed already
+        await engines.drop(held.aconnection)
+    await held.aconnection.close()
+
+
+def _discard_sync(held: LockSession) -> None:
+    with suppress(SQLAlchemyError):
+        held.sync.invalidate()
+    held.sync.close()

@@ -1,0 +1,138 @@
+"""Rows whose last attempt never ended. They may have crashed their process, so a process runs one of them at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from rowlock.features.queue_tables.sql import start_log
+from rowlock.features.queue_tables.sql.sqlite_advisory_lock import APART_S
+from rowlock.model.settlement import ErrorCategory, Settlement, State
+from rowlock.store.types import Rescued
+from rowlock.worker.monitoring.error_log import log
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
+
+if TYPE_CHECKING:
+    from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
+    from rowlock.features.queue_tables.lock_sessions.session import Session
+    from rowlock.store.sessions.protocols import LockSource, Skip
+    from rowlock.store.types import Claimed
+    from rowlock.worker.claim.slots import Slots
+    from rowlock.worker.monitoring.outage import ServiceHealth
+
+
+class Suspects:
+    """Counts starts of rows, and lets a process run one suspect at a time. With `noted` False, it counts nothing."""
+
+    def __init__(
+        self,
+        slots: Slots,
+        connections: LockConnections,
+        source: LockSource,
+        guard: ServiceHealth,
+        skip: Callable[[], Skip],
+        *,
+        noted: bool,
+    ) -> None:
+        self._slots = slots
+        self._connections = connections
+        self._source = source
+        self._guard = guard
+        self._skip = skip
+        self._noted = noted
+        self._owed: set[Any] = set()
+        """Records that were lost without a crash. The database still has to learn that."""
+        connections.on_outage = self.owe
+
+    async def take(self, session: Session) -> list[Claimed]:
+        """Claim rows, and count their starts. Return either a single suspect, or rows that aren't suspects."""
+        held, connections, singly = session.held, self._connections, False
+        while True:
+            past, size = self._skip(), 1 if singly else (self._slots.batch or 1)
+            records = await connections.run(session, lambda past=past, size=size: held.take(size, past))
+            crashes = await self._crashes(session, records) if records and self._noted else dict[Any, int]()
+            suspects = [id_ for id_, times in crashes.items() if times]
+            if not suspects:
+                return records
+            singly = len(records) > 1
+            used_up = not singly and crashes[suspects[0]] >= records[0].max_attempts
+            unrest_s = connections.unrest_s
+            if used_up and not unrest_s:
+                await self._give_up(session, records)
+                continue
+            if not singly and not used_up and self._slots.resources.apart.reserve():
+                session.apart = True
+                return records
+            await connections.run(session, held.undo)
+            if used_up:  # others may be about to say that it was lost with the database, and not by a crash
+                await asyncio.sleep(unrest_s)
+            elif not singly:
+                held.form.refuse(suspects[0], APART_S)
+
+    async def _crashes(self, session: Session, records: Sequence[Claimed]) -> Mapping[Any, int]:
+        held, db, source = session.held, self._slots.db, self._slots.queue
+        ids = [record.id for record in records]
+        if held.form.counted:  # nothing to ask for a first attempt
+            held.source = source
+            if all(each.attempt <= 1 for each in records):
+                return {}
+            return await self._connections.run(session, held.crashes)
+        held.source, held.before = source, dict.fromkeys(ids, 0)
+        before = await self._guard.ask(db.arun(start_log.record_starts, source, ids))
+        # This process lives. So what it had until now was lost in another way.
+        here = self._slots.here
+        held.before = {id_: max(0, n - (id_ in here or id_ in self._owed)) for id_, n in before.items()}
+        return held.before
+
+    async def _give_up(self, session: Session, records: list[Claimed]) -> None:
+        """End records whose every attempt was cut off, most likely by a crash of its process."""
+        dead = [
+            Settlement(
+                each.id, each.token, State.DEAD, "exhausted", category=ErrorCategory.ATTEMPTS_EXHAUSTED, refund=True
+            )
+            for each in records
+        ]
+        await self._connections.finish(session, dead)
+        log.warning(
+            "queue %r: gave up %d rows, because each of their attempts ended with a crash of the process or a lost "
+            "session", self._slots.queue, len(records),
+        )  # fmt: skip
+        told = [
+            Rescued(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
+            for each in records
+        ]
+        resources = self._slots.resources
+        resources.events.tell_moved(told, self._slots.db.name, resources.tally)
+
+    # --- starts that were no crashes ------------------------------------------------------------------------------
+
+    def owe(self, session: Session) -> None:
+        """Remember that the records were lost in an outage, so that the next worker doesn't take it for a crash."""
+        if session.held.source is not None and not session.held.committed:
+            self._owed.update(session.held.records)
+            self._connections.spawn(self._pay())
+
+    async def _pay(self) -> None:
+        try:
+            await self.take_back()
+        except DATABASE_FAILURES:
+            return  # before the next claim
+
+    async def take_back(self) -> None:
+        """Tell the database which starts weren't crashes."""
+        while self._owed:
+            ids = list(self._owed)
+            self._owed.clear()
+            try:
+                await self._guard.ask(self._slots.db.arun(_note_no_crash, self._slots.queue, ids, self._source.counted))
+            except BaseException:
+                self._owed.update(ids)
+                raise
+
+
+def _note_no_crash(conn: Any, db: Any, source: str, ids: Sequence[Any], counted: int) -> None:
+    if counted:  # the attempt is spent, and has ended
+        start_log.record_starts(conn, db, source, ids)
+    else:
+        start_log.undo_starts(conn, source, ids)

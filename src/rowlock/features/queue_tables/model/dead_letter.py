@@ -1,0 +1,74 @@
+"""The place for rows that are given up."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, cast
+
+import sqlalchemy as sa
+from sqlalchemy import Column, Table
+from sqlalchemy.types import SchemaType
+
+from rowlock.errors import DeclarationError
+from rowlock.features.queue_tables.model.queue_table import QueueTable
+from rowlock.features.queue_tables.model.values import value_of
+from rowlock.model.columns import table_of
+from rowlock.model.validation import NAME_BYTES, check_text, shown
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class DeadLetter:
+    """The place for rows that are given up: another group of their table, or another table. One of them is None."""
+
+    group: object | None = None
+    table: Table[Any] | None = None
+
+
+def read_dead_letter(given: object, table: QueueTable, group: object | None, *, where: str) -> DeadLetter | None:
+    """Return the place that `dead_letter=` names, for a subscription to `group` (None for all).
+
+    A text is a group if the table has groups, else the name of a table in the same schema. Raises `DeclarationError`,
+    and `DeclarationTypeError` for a value of a wrong type.
+    """
+    what = f"{where}: dead_letter"
+    if given is None:
+        return None
+    if "group" in table.roles and not isinstance(given, Table | type):
+        dead = value_of(given, table.roles["group"], what=what)
+        if dead == group:
+            raise DeclarationError(
+                f"{what} is {shown(given)}, the subscription's own group, which would get its dead letters again; name "
+                f"another one"
+            )
+        return DeadLetter(group=dead)
+    if isinstance(given, str):
+        target = _like(table.table, check_text(given, what=what, high=NAME_BYTES))
+    else:
+        target = table_of(cast("object", given), what=what)
+    if target is table.table or target.fullname == table.name:
+        raise DeclarationError(
+            f"{what} is {table.name!r}, the subscription's own table, which would get its dead letters again; name "
+            f"another one with the same columns"
+        )
+    there = {column.name for column in target.c}
+    missing = [column.name for column in table.table.c if column.name not in there]
+    if missing:
+        raise DeclarationError(
+            f"{what}: table {target.fullname!r} lacks {', '.join(missing)} of {table.name!r}, but it needs all "
+            f"columns; add them"
+        )
+    return DeadLetter(table=target)
+
+
+def _like(table: Table[Any], name: str) -> Table[Any]:
+    """Return a table of that name with the same columns and schema, which no MetaData of the user's knows."""
+    columns: list[Column[Any]] = []
+    for column in table.c:
+        # Some types belong to one column, and listen to its table.
+        kind: Any = column.type
+        if isinstance(column.type, SchemaType):
+            kind = kind.copy()
+        columns.append(
+            Column(column.name, kind, key=column.key, primary_key=column.primary_key, nullable=column.nullable)
+        )
+    return Table(name, sa.MetaData(), *columns, schema=table.schema)

@@ -1,0 +1,73 @@
+"""New rows of a queue table, written as the handler of a subscription will read them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from inspect import iscoroutinefunction
+from typing import Any
+
+import msgspec
+import sqlalchemy as sa
+from sqlalchemy import Column
+
+from rowlock.errors import ConnectionTypeError, EncodeError, EnqueueTypeError
+from rowlock.features.queue_tables.model.queue_table import QueueTable
+from rowlock.model.columns import beneath, column_of
+
+
+def insertion(
+    table: QueueTable, group: object | None, encode: Callable[[Any], str | bytes] | None, value: object,
+    columns: Mapping[str, object], *, what: str,
+) -> sa.Insert:  # fmt: skip
+    """Return the statement that inserts a row with this payload and these other columns.
+
+    `encode` is None if the handler takes no payload. `what` begins each message.
+    """
+    row: dict[Column[Any], Any] = {}
+    if (attempt := table.roles.get("attempt")) is not None:
+        row[attempt] = table.attempt_from
+    if table.status is not None:
+        row[table.roles["status"]] = table.status.waiting
+    if group is not None:
+        row[table.roles["group"]] = group
+    if encode is not None:
+        try:
+            row[table.roles["payload"]] = _as_column_takes(encode(value), table.roles["payload"])
+        except EncodeError as error:
+            error.args = (f"{what}: {error}",)
+            raise
+    elif value is not None:
+        raise EnqueueTypeError(
+            f"{what}: its handler takes no payload; give the row's columns by name, for example account=7"
+        )
+    for name, given in columns.items():
+        if isinstance(given, datetime) and given.tzinfo is not None:
+            given = given.astimezone(UTC)  # noqa: PLW2901 - most columns drop the zone, and Rowlock reads them as UTC
+        row[column_of(table.model or table.table, table.table, name, what=what)] = given
+    return sa.insert(table.table).values(row)
+
+
+def execute(connection: Any, statement: sa.Insert, *, is_async: bool, what: str) -> Any:
+    """Run the statement on the caller's connection. Return what that returns, for a coroutine to await."""
+    run = getattr(connection, "execute", None)
+    if run is None or iscoroutinefunction(run) is not is_async:
+        raise ConnectionTypeError(
+            f"{what}: connection is of type {type(connection).__name__}; give insert a SQLAlchemy Session or "
+            f"Connection, and await ainsert with an AsyncSession or AsyncConnection"
+        )
+    return run(statement)
+
+
+def new_id(table: QueueTable, result: Any) -> Any:
+    """Return the id of the inserted row. None if the database made it, and the description has no primary key."""
+    return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table.roles["id"])
+
+
+def _as_column_takes(payload: str | bytes, column: Column[Any]) -> object:
+    kind = beneath(column)
+    if isinstance(kind, sa.JSON):
+        return msgspec.json.decode(payload)
+    if isinstance(kind, sa.LargeBinary):
+        return payload.encode() if isinstance(payload, str) else payload
+    return payload if isinstance(payload, str) else payload.decode()

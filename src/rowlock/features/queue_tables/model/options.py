@@ -1,0 +1,118 @@
+"""The options of a subscription to a queue table: their names, their bounds, and which of them go together."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any, Literal, TypeAlias, TypedDict, cast, get_args
+
+from sqlalchemy import Table
+
+from rowlock.errors import DeclarationError
+from rowlock.features.queue_tables.model.dead_letter import DeadLetter
+from rowlock.features.queue_tables.model.queue_table import QueueTable
+from rowlock.features.queue_tables.model.values import ColumnValue, value_of
+from rowlock.model.backoff import Backoff
+from rowlock.model.durations import Duration
+from rowlock.model.validation import Options, shown
+
+POLL_MAX = timedelta(seconds=60)
+WORKERS_MAX = 256
+BATCH_MAX = 1_000
+OnDecodeError: TypeAlias = Literal["dead_letter", "retry"]
+
+
+class SubscribeOptions(TypedDict, total=False):
+    """The options of a subscription, except `batch_size`. None is the same as not given.
+
+    Durations are a duration.
+    """
+
+    group: ColumnValue | None
+    """Take only the rows of this group. If not given, take all but dead letters. Needs the role `group`."""
+    workers: int | None
+    """1..256 slots in one process. If not given, the settings decide."""
+    max_attempts: int | None
+    """1..100. The first execution counts. Without it, a row is tried forever. Goes with `dead_letter`,
+    unless the table has the role `status`: then rows that are given up stay, marked as dead."""
+    dead_letter: ColumnValue | Table[Any] | type[Any] | None
+    """Where given-up rows go: to another group if the table has groups, else to a table with the same columns."""
+    timeout: Duration | None
+    """1 ms..3,600 s, counted from the handler's start; 3,600 s if not given."""
+    backoff: Backoff | Duration | None
+    """How long a row waits after a failed attempt. If not given, the settings decide."""
+    poll: Duration | None
+    """1 ms..60 s between two searches for due rows. If not given, the settings decide."""
+    on_decode_error: OnDecodeError | None
+    """What to do with rows that can't be decoded: "dead_letter" (the default if there is one) or "retry"."""
+    transactional: bool
+    """Run the handler in a transaction that commits together with the settlement, or not at all."""
+    fifo: bool
+    """Run one row of a group at a time, over all processes, in the order of (priority, id)."""
+    overrun: Duration | None
+    """1 ms..7,200 s: how long to wait for a handler after its deadline. If not given, one lease."""
+    database: str | None
+    """The configured database that has the table. If not given, the group's."""
+
+
+OPTIONS = frozenset({*SubscribeOptions.__annotations__, "batch_size"})
+
+
+def read_group(options: Options, table: QueueTable) -> object | None:
+    """Return the group as a value of its column; None if it isn't given."""
+    value = options.get("group")
+    if value is None:
+        return None
+    if "group" not in table.roles:
+        raise DeclarationError(
+            f"{options.where}: group is {shown(value)}, but no column of the table plays the role group; name one in "
+            f'its QueueTable, for example group="kind", or leave it out'
+        )
+    return value_of(value, table.roles["group"], what=f"{options.where}: group")
+
+
+def refuse_half(max_attempts: int | None, dead: DeadLetter | None, table: QueueTable, *, where: str) -> None:
+    """Refuse `max_attempts` and `dead_letter` without each other. With a status, a row can stay where it is."""
+    if max_attempts is not None and dead is None and table.status is None:
+        raise DeclarationError(
+            f"{where}: max_attempts={max_attempts} is given without dead_letter, but a row that is given up must go "
+            f"somewhere; give dead_letter=…, name a column for the role status, or leave out max_attempts"
+        )
+    if max_attempts is None and dead is not None:
+        raise DeclarationError(
+            f"{where}: dead_letter is given without max_attempts; say after how many executions a row is given up, for "
+            f"example max_attempts=5, or leave out dead_letter"
+        )
+
+
+def read_fifo(options: Options, table: QueueTable, batch_size: int | None) -> bool:
+    """Return the option `fifo`. Refuse it where the order of a group couldn't be kept."""
+    if not options.flag("fifo"):
+        return False
+    where = f"{options.where}: fifo=True runs one row of a group at a time"
+    if "group" not in table.roles:
+        raise DeclarationError(
+            f"{where}, but no column of the table plays the role group; name one in its QueueTable, for example "
+            f'group="account"'
+        )
+    if "partition" in table.roles:
+        raise DeclarationError(f"{where}, so the role partition has nothing to order; leave one of them out")
+    if batch_size is not None and batch_size > 1:
+        raise DeclarationError(f"{where}, but batch_size={batch_size} would take several; leave one of them out")
+    return True
+
+
+def read_on_decode_error(options: Options, dead: DeadLetter | None) -> OnDecodeError:
+    """Return the option `on_decode_error`, or its default."""
+    value = options.get("on_decode_error")
+    if value is None:
+        return "retry" if dead is None else "dead_letter"
+    if value not in get_args(OnDecodeError):
+        raise DeclarationError(
+            f'{options.where}: on_decode_error is {shown(value)}; it must be "dead_letter" or "retry"'
+        )
+    if value == "dead_letter" and dead is None:
+        raise DeclarationError(
+            f'{options.where}: on_decode_error="dead_letter" is given without dead_letter; say where the rows go, with '
+            f'dead_letter=… and max_attempts=…, or say "retry"'
+        )
+    return cast("OnDecodeError", value)

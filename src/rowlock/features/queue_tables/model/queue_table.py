@@ -1,0 +1,128 @@
+"""The description of a queue table: which column plays which role, and how a worker holds its rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import PurePath
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Literal
+
+import sqlalchemy as sa
+from sqlalchemy import Column, ColumnElement, FromClause, Table
+
+from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock
+from rowlock.features.queue_tables.model.roles import read_roles, refuse_misfit
+from rowlock.features.queue_tables.model.status import Status, StatusWords, read_status
+from rowlock.model.columns import column_of, table_of
+from rowlock.model.source_location import Site, caller, site_of
+from rowlock.model.validation import check_int, shown
+
+if TYPE_CHECKING:
+    from rowlock.features.queue_tables.model.roles import ColumnName
+
+_OWN = "rowlock_"
+
+
+class QueueTable:
+    """Describes a table of your own that Rowlock works off. The table, its DDL and its rows stay yours.
+
+    `table` is a SQLAlchemy Table or a mapped class. Name the column of each role, or give the Column or the mapped
+    attribute. Only `id` is required. Without a role, its behaviour is switched off.
+
+    - `id` names a row. `payload` is the handler's input; without it, the handler takes the row.
+    - `group` divides the rows between subscriptions. `partition` keeps rows with the same value in order within one
+      process.
+    - `priority` (smaller first) and `run_at` (not before) decide which row is next.
+    - `attempt` counts the executions. It holds the number of the next one, and `attempt_from` is the first.
+    - `processed_at` is set when a row is done. Without it and `status`, the row is deleted.
+    - `status` says whether a row is waiting, running, done or dead. If the column has other words for that, give them,
+      as `status_words={"waiting": "new", "done": "sent"}`. Rows with any other status are left alone.
+    - `lease` and `token` are for the claim form `Lease`. `headers` go to the handler's Context.
+
+    `claim` is RowLock() (the default; PostgreSQL, MySQL, MariaDB), Lease(…) or AdvisoryLock("accounts-{account}").
+    Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
+    """
+
+    def __init__(
+        self,
+        table: type[Any] | Table[Any],
+        *,
+        id: ColumnName | None = None,
+        group: ColumnName | None = None,
+        priority: ColumnName | None = None,
+        run_at: ColumnName | None = None,
+        attempt: ColumnName | None = None,
+        processed_at: ColumnName | None = None,
+        status: ColumnName | None = None,
+        status_words: StatusWords | None = None,
+        lease: ColumnName | None = None,
+        token: ColumnName | None = None,
+        headers: ColumnName | None = None,
+        payload: ColumnName | None = None,
+        partition: ColumnName | None = None,
+        claim: Form | None = None,
+        attempt_from: Literal[0, 1] = 1,
+    ) -> None:
+        self.site: Site = site_of(caller())
+        """Where it is declared."""
+        self.table: Table[Any] = table_of(
+            table, what=f"QueueTable ({self.site})", apart=", and tell the rows apart by the role group"
+        )
+        self.model: type | None = table if isinstance(table, type) else None
+        """The mapped class, if one was given."""
+        self.name = f"{self.table.fullname}"  # a plain str, whatever type SQLAlchemy has for it
+        """The table's name, with its schema if it is declared with one."""
+        what = f"QueueTable of {self.name!r} ({self.site})"
+        if self.table.name.lower().startswith(_OWN):
+            raise DeclarationError(f"{what}: tables named {_OWN}… are Rowlock's own; describe a table of yours")
+        if claim is not None and not isinstance(claim, Form):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
+            raise DeclarationTypeError(
+                f'{what}: claim is {shown(claim)}; give RowLock(), Lease(…) or AdvisoryLock("accounts-{{account}}")'
+            )
+        self.claim: Form = RowLock() if claim is None else claim
+        """How a worker holds a row that it works on."""
+        self.attempt_from: int = check_int(attempt_from, what=f"{what}: attempt_from", low=0, high=1)
+        """The `attempt` of a row that was never tried: 1 or 0."""
+        roles = read_roles(
+            table, self.table,
+            {
+                "id": id, "group": group, "priority": priority, "run_at": run_at, "attempt": attempt,
+                "processed_at": processed_at, "status": status, "lease": lease, "token": token, "headers": headers,
+                "payload": payload, "partition": partition,
+            },
+            what=what,
+        )  # fmt: skip
+        refuse_misfit(self.claim, roles, what=what)
+        self.roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
+        """The columns by role, without the roles that no column plays."""
+        self.status: Status | None = read_status(status_words, roles.get("status"), self.claim, what=what)
+        """The words in the column that plays the role `status`."""
+        fields = self.claim.fields if isinstance(self.claim, AdvisoryLock) else ()
+        self.key_columns: tuple[Column[Any], ...] = tuple(
+            column_of(table, self.table, name, what=f"{what}: {self.claim!r}") for name in fields
+        )
+        """The columns in the template of an AdvisoryLock, in the order of its `fields`."""
+
+    def unfinished(self, rows: FromClause) -> list[ColumnElement[bool]]:
+        """Return the conditions for rows that are neither done nor dead. `rows` is the table, or an alias of it."""
+        found: list[ColumnElement[bool]] = []
+        if (processed := self.roles.get("processed_at")) is not None:
+            found.append(rows.c[processed.key].is_(None))
+        if self.status is not None:
+            column = rows.c[self.roles["status"].key]
+            words = dict.fromkeys((self.status.waiting, self.status.running))
+            found.append(sa.or_(*(column == word for word in words)))
+        return found
+
+    @property
+    def done(self) -> ColumnElement[bool] | None:
+        """The condition for rows that are done, for any description of this table. None if Rowlock deletes them."""
+        column = self.roles.get("processed_at") if self.status is None else self.roles["status"]
+        if column is None:
+            return None
+        named: ColumnElement[Any] = sa.column(column.name, column.type)
+        return named.is_not(None) if self.status is None else named == self.status.done
+
+    def __repr__(self) -> str:
+        return f"<QueueTable {self.name!r} ({PurePath(self.site.file).name}:{self.site.line})>"

@@ -1,0 +1,115 @@
+"""Find the column for each role of a queue table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
+
+import sqlalchemy as sa
+from sqlalchemy import Column, Table
+
+from rowlock.errors import DeclarationError
+from rowlock.features.queue_tables.model.claim_forms import Form, Lease
+from rowlock.model.columns import column_of, holds_instants, holds_integers
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import QueryableAttribute
+
+    ColumnName: TypeAlias = str | Column[Any] | QueryableAttribute[Any]
+
+Role: TypeAlias = Literal[
+    "id", "group", "priority", "run_at", "attempt", "processed_at", "status", "lease", "token", "headers", "payload",
+    "partition",
+]  # fmt: skip
+ROLES: tuple[Role, ...] = get_args(Role)
+
+
+def read_roles(
+    described: object, table: Table[Any], given: Mapping[Role, ColumnName | None], *, what: str
+) -> dict[str, Column[Any]]:
+    """Return the columns by role, in the order of `ROLES`.
+
+    `described` is the model or table that the user gave, and `what` begins each message. Raises `DeclarationError`, and
+    `DeclarationTypeError` for a value of a wrong type.
+    """
+    roles: dict[str, Column[Any]] = {}
+    for role in ROLES:
+        name = given.get(role)
+        if name is None:
+            continue
+        column = column_of(described, table, name, what=f"{what}: {role}")
+        for other, taken in roles.items():
+            if taken is column:
+                raise DeclarationError(
+                    f"{what}: column {column.name!r} plays the roles {other} and {role}, which would overwrite each "
+                    f"other; give each role a column"
+                )
+        _check_type(role, column, what=what)
+        roles[role] = column
+    if "id" not in roles:
+        keys = [column.name for column in table.primary_key.columns]
+        raise DeclarationError(
+            f"{what}: no column plays the role id; name the one that identifies a row, for example "
+            f'id="{keys[0] if len(keys) == 1 else "id"}"'
+        )
+    _refuse_ambiguous(roles["id"], described, table, what=what)
+    return roles
+
+
+def refuse_misfit(claim: Form, roles: Mapping[str, Column[Any]], *, what: str) -> None:
+    """Refuse a claim form without its role, and roles that it doesn't use. Raises `DeclarationError`."""
+    if isinstance(claim, Lease):
+        if "lease" not in roles:
+            raise DeclarationError(
+                f"{what}: claim={claim!r} needs a column for its deadline, but no column plays the role lease; name "
+                f'it, for example lease="locked_until", or choose another form'
+            )
+        return
+    for role in "lease", "token":
+        if role in roles:
+            raise DeclarationError(
+                f"{what}: column {roles[role].name!r} plays the role {role}, which claim={claim!r} does not use; give "
+                f"claim=Lease(…), or leave the role out"
+            )
+
+
+def _check_type(role: Role, column: Column[Any], *, what: str) -> None:
+    if role in ("run_at", "processed_at", "lease") and not holds_instants(column):
+        needed = "an instant; give it a column of type DateTime"
+    elif role in ("attempt", "priority") and not holds_integers(column):
+        needed = "a whole number; give it a column of type Integer"
+    else:
+        return
+    raise DeclarationError(
+        f"{what}: {role}: column {column.name!r} is {type(column.type).__name__}, but this role is {needed}"
+    )
+
+
+def _refuse_ambiguous(column: Column[Any], described: object, table: Table[Any], *, what: str) -> None:
+    """Refuse an id that several rows may share, because a settlement would take the others, too.
+
+    A table that is declared without a primary key may be described only for these roles. The database knows its keys.
+    """
+    keys = list(_keys(described, table))
+    if keys and [column.name] not in keys:
+        raise DeclarationError(
+            f"{what}: id: column {column.name!r} is neither the primary key nor unique, so it can't identify a row; "
+            f"give another column. If the database keeps it unique and the model doesn't say so, describe a Table "
+            f"without a primary key"
+        )
+
+
+def _keys(described: object, table: Table[Any]) -> Iterator[list[str]]:
+    """Yield the columns of each key that is declared, the primary key first. Without a primary key there is none."""
+    mapper: Any = None if described is table else sa.inspect(described)
+    primary = list(table.primary_key.columns) or ([] if mapper is None else mapper.primary_key)
+    if not primary:
+        return
+    yield [each.name for each in primary]
+    for constraint in table.constraints:
+        if isinstance(constraint, sa.UniqueConstraint):
+            yield [each.name for each in constraint.columns]
+    for index in table.indexes:
+        partial = any(option.endswith("_where") for option in index.dialect_kwargs)
+        if index.unique and not partial:
+            yield [each.name if isinstance(each, Column) else "" for each in index.expressions]

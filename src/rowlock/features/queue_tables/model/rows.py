@@ -1,0 +1,151 @@
+"""The input of a subscription's handler: the payload, decoded or as it is stored, or the row itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, cast, get_args, get_origin
+
+import sqlalchemy as sa
+
+from rowlock.errors import CorruptPayload, DeclarationError, DeclarationTypeError, EncodeTypeError
+from rowlock.features.queue_tables.model.queue_table import QueueTable
+from rowlock.model.columns import table_of
+from rowlock.model.payload.codec import WireType, bytes_of, wire_type
+from rowlock.model.payload.model_id import is_mapped
+from rowlock.model.payload.shape import Misfit
+from rowlock.model.signature import name_of, plain_type
+from rowlock.model.validation import shown
+
+
+class Codec(NamedTuple):
+    """How one row is read, and how a program can write one."""
+
+    decode: Callable[[Any], Any]
+    """Turns the stored value into the handler's input. Raises `CorruptPayload`."""
+    encode: Callable[[Any], str | bytes] | None = None
+    """Turns an input into the payload. Raises `EncodeError`. None if the handler takes the row."""
+
+
+_ANY_VALUES = (), (str, Any), (str, object)
+
+
+def one_of(annotation: Any, *, many: bool, where: str) -> Any:
+    """Return the type of one row, given the annotation of the handler's parameter.
+
+    With `batch_size=`, the handler takes a list of rows, and without it one row.
+    """
+    if many and get_origin(annotation) is list:
+        return plain_type(get_args(annotation)[0])
+    if many:
+        raise DeclarationTypeError(
+            f"{where} is {name_of(annotation)}, but with batch_size= the handler takes a list; annotate it with a "
+            f"list of rows, for example list[Mail], or leave out batch_size="
+        )
+    if (get_origin(annotation) or annotation) is list:
+        raise DeclarationTypeError(
+            f"{where} is a list, but without batch_size= the handler takes one row at a time; write batch_size=16, or "
+            f"annotate it with the type of a row"
+        )
+    return annotation
+
+
+def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[str, Any]) -> Codec:
+    """Return the codec for rows of `table` and a handler that takes this type.
+
+    `where` begins each message and names the parameter. `names` are those that annotations may use. Raises
+    `DeclarationError`, and `DeclarationTypeError` for a wrong type.
+    """
+    mapped = isinstance(annotation, type) and is_mapped(annotation)
+    if "payload" not in table.roles:
+        if mapped:
+            return Codec(_model_reader(annotation, table, where=where))
+        if (get_origin(annotation) or annotation) in (Mapping, dict) and get_args(annotation) in _ANY_VALUES:
+            return Codec(dict)
+        raise DeclarationTypeError(
+            f"{where} is {name_of(annotation)}, but no column of {table.name!r} plays the role payload, so the handler "
+            f"takes the row itself; annotate it with the mapped class or dict[str, Any], or name the payload's column "
+            f"in the QueueTable"
+        )
+    if mapped:
+        raise DeclarationTypeError(
+            f"{where} is the mapped class {annotation.__name__}, but the handler takes the value of column "
+            f"{table.roles['payload'].name!r} of {table.name!r}; annotate it with the payload's type, or leave out the "
+            f"role payload to take the row"
+        )
+    if annotation in (str, bytes):
+        return _plain(annotation, table)
+    kind: WireType[Any] = wire_type(annotation, where=where, localns=names)
+    if kind.payload_class is None:
+        raise DeclarationTypeError(
+            f"{where} is {kind.name}, but the payload of a queue table is read as a payload class; annotate it with "
+            f"one, or with str or bytes to take the text as it is stored"
+        )
+    return Codec(kind.decode, kind.encode)
+
+
+def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
+    """Return a codec that leaves the payload as it is stored. It is for tables that other programs write."""
+    column = f"{table.name}.{table.roles['payload'].name}"
+
+    def read(raw: object) -> str | bytes:
+        try:
+            stored = bytes_of(raw)
+            return stored.decode() if wanted is str else stored
+        except Misfit:
+            rule = "is NULL or a number, but the handler takes text"
+        except UnicodeError:
+            rule = "isn't valid UTF-8"
+        raise CorruptPayload(f"the payload in {column} {rule}; find out which program wrote it, and correct it")
+
+    def write(value: object) -> str | bytes:
+        if isinstance(value, wanted):
+            return value
+        raise EncodeTypeError(f"the payload is {shown(value)}, but the handler takes {wanted.__name__}")
+
+    return Codec(read, write)
+
+
+def _model_reader(model: type, table: QueueTable, *, where: str) -> Callable[[Any], Any]:
+    """Return rows as instances, as a query would, but without a session. Add or merge them to use relationships."""
+    own = table_of(model, what=where)
+    if own is not table.table and own.fullname != table.name:
+        raise DeclarationError(
+            f"{where} is {model.__name__} of table {own.fullname!r}, but the rows are of {table.name!r}; annotate it "
+            f"with the class of that table"
+        )
+    there = {column.name for column in table.table.c}
+    base: Any = sa.inspect(cast("object", model))
+    missing = [column.name for column in base.primary_key if column.name not in there]
+    if missing:
+        raise DeclarationError(
+            f"{where} is {model.__name__}, but the Table that describes {table.name!r} lacks its key column "
+            f"{', '.join(missing)}; give QueueTable the class itself"
+        )
+    kind: str | None = getattr(base.polymorphic_on, "name", None)
+    attributes: dict[Any, list[tuple[str, str]]] = {}
+
+    def read(raw: Mapping[str, object]) -> object:
+        mapper = base if kind is None else base.polymorphic_map.get(raw.get(kind), base)
+        if mapper not in attributes:  # not earlier: a mapper knows its attributes when all classes exist
+            attributes[mapper] = [
+                (attribute.key, column.name)
+                for attribute in mapper.column_attrs
+                for column in attribute.columns
+                if getattr(column, "table", None) is own  # an expression has no table, and is loaded on access
+            ]
+        return _instance(mapper, {key: raw[name] for key, name in attributes[mapper] if name in raw})
+
+    return read
+
+
+def _instance(mapper: Any, values: Mapping[str, object]) -> object:
+    from sqlalchemy.orm import make_transient_to_detached
+    from sqlalchemy.orm.attributes import set_committed_value
+
+    row: object = mapper.class_manager.new_instance()  # like a query, without the class's __init__
+    for key, value in values.items():
+        set_committed_value(row, key, value)
+    make_transient_to_detached(row)
+    # Tell those who listen to loading: reconstructors, and types that track changes inside a value.
+    mapper.class_manager.dispatch.load(sa.inspect(row), None)
+    return row

@@ -1,0 +1,53 @@
+"""The words that a table's `status` column has for the states of a row."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple, TypedDict
+
+from sqlalchemy import Column
+
+from rowlock.errors import DeclarationError
+from rowlock.features.queue_tables.model.claim_forms import Form, RowLock
+from rowlock.features.queue_tables.model.values import ColumnValue, value_of
+from rowlock.model.validation import Options
+
+
+class StatusWords(TypedDict, total=False):
+    """The words of a `status` column. Without a word, the column has the name of the state, for example "done"."""
+
+    waiting: ColumnValue
+    running: ColumnValue
+    """Never written with `RowLock`. It can be the word for waiting."""
+    done: ColumnValue
+    dead: ColumnValue
+
+
+class Status(NamedTuple):
+    """The word for each state, as the column takes it."""
+
+    waiting: object
+    running: object
+    done: object
+    dead: object
+
+
+def read_status(
+    given: Mapping[str, object] | None, column: Column[Any] | None, claim: Form, *, what: str
+) -> Status | None:
+    """Return the words of the column that plays the role `status`. Raises `DeclarationError`."""
+    if column is None:
+        if given is not None:
+            raise DeclarationError(f"{what}: status_words is given, but no column plays the role status; name it, too")
+        return None
+    options = Options(given or {}, frozenset(Status._fields), where=f"{what}: status_words")
+    words = {state: state if (word := options.get(state)) is None else word for state in Status._fields}
+    if isinstance(claim, RowLock):
+        words["running"] = words["waiting"]
+    status = Status(**{state: value_of(word, column, what=f"{what}: {state}") for state, word in words.items()})
+    if {status.waiting, status.running} & {status.done, status.dead}:
+        raise DeclarationError(
+            f"{what}: status_words has one word for rows that are done or dead and for others, so that Rowlock would "
+            f"run them again; give each its own"
+        )
+    return status

@@ -1,0 +1,225 @@
+"""A subscription: a handler that takes the rows of a queue table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import PurePath
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from rowlock.errors import DeclarationError, DirectCall
+from rowlock.features.queue_tables.model.claim_forms import LEASE_MAX
+from rowlock.features.queue_tables.model.dead_letter import DeadLetter, read_dead_letter
+from rowlock.features.queue_tables.model.insertion import execute, insertion, new_id
+from rowlock.features.queue_tables.model.options import (
+    BATCH_MAX,
+    OPTIONS,
+    POLL_MAX,
+    WORKERS_MAX,
+    OnDecodeError,
+    read_fifo,
+    read_group,
+    read_on_decode_error,
+    refuse_half,
+)
+from rowlock.features.queue_tables.model.queue_table import QueueTable
+from rowlock.features.queue_tables.model.rows import Codec, codec_of, one_of
+from rowlock.features.queue_tables.model.values import text_of
+from rowlock.model.backoff import Backoff
+from rowlock.model.durations import MILLISECOND
+from rowlock.model.job_options import MAX_ATTEMPTS, TIMEOUT_MAX, backoff_of, database_name
+from rowlock.model.signature import Signature, names_around, plain_type, read_signature, require_function
+from rowlock.model.source_location import local_names, site_of, site_of_function
+from rowlock.model.validation import Options, check_int, check_span
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Insert
+    from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
+    from sqlalchemy.orm import Session, scoped_session
+
+H = TypeVar("H")
+
+
+@dataclass(frozen=True, eq=False, repr=False, kw_only=True)
+class Subscription(Generic[H]):
+    """A handler that takes the rows of a queue table. Made by `@jobs.subscribe(table, …)`, never directly.
+
+    Like a job, it isn't a function. Rows of its table call it, or `.handler` in a unit test does. The attributes are
+    its checked options. Where one is None, the settings decide, or the feature isn't used.
+    """
+
+    table: QueueTable
+    handler: H
+    """The plain function, for unit tests."""
+    name: str
+    """The table, or table/group: in logs, metrics and health, and for `--queue`."""
+    module: str
+    file: str
+    line: int
+    group: object | None
+    workers: int | None
+    batch_size: int | None
+    max_attempts: int | None
+    dead_letter: DeadLetter | None
+    timeout: timedelta
+    backoff: Backoff | None
+    poll: timedelta | None
+    on_decode_error: OnDecodeError
+    transactional: bool
+    fifo: bool
+    overrun: timedelta | None
+    database: str
+    is_async: bool
+    wants_context: bool
+    takes_row: bool
+    """Whether the handler takes the row itself, because the table has no payload."""
+    _signature: Signature
+    _codec: Codec | None
+
+    def __repr__(self) -> str:
+        return f"<Subscription {self.name!r} ({PurePath(self.file).name}:{self.line})>"
+
+    if not TYPE_CHECKING:  # absent from the static type, so that a type checker refuses the call, too
+
+        def __call__(self, *_args: object, **_kwargs: object) -> None:
+            """Refuse every call."""
+            raise DirectCall(
+                f"subscription {self.name!r} is not a function; insert a row into its table, or call .handler(…) in a "
+                f"unit test"
+            )
+
+    @property
+    def where(self) -> str:
+        """The subscription and its place in the source, as messages begin."""
+        return f"subscription {self.name!r} ({self.file}:{self.line})"
+
+    @property
+    def gives_up(self) -> bool:
+        """Whether a row can be given up: moved to the dead letter, or marked as dead."""
+        return self.dead_letter is not None or self.table.status is not None
+
+    def doubts(self) -> Iterator[str]:
+        """Yield a sentence for the log at the start if a missing role lets rows fail forever."""
+        counts, waits = "attempt" in self.table.roles, "run_at" in self.table.roles
+        if self.max_attempts is not None and self.max_attempts > 1 and not counts:
+            yield (
+                f"subscription {self.name!r}: max_attempts={self.max_attempts} has no effect on rows that fail, "
+                f"because no column plays the role attempt; name the column that counts, or rows are tried forever"
+            )
+        elif not counts and not waits:
+            yield (
+                f"subscription {self.name!r}: its table has neither the role attempt nor run_at, so a row that fails "
+                f"is tried forever, and only the memory of one process delays it"
+            )
+
+    def arguments(self, input: object, context: object) -> tuple[object, ...]:
+        """Return `input` and `context` in the handler's order. For a batch, `input` is a list."""
+        return self._signature.arguments(input, context)
+
+    def read(self, raw: object) -> Any:
+        """Return one row's input, from the stored payload or from the row as a dict of its columns.
+
+        It is None if the handler takes no input. Raises `CorruptPayload`, for which `on_decode_error` decides.
+        """
+        return None if self._codec is None else self._codec.decode(raw)
+
+    def insert(
+        self, value: object = None, /, *, connection: Session | scoped_session[Any] | Connection, **columns: Any
+    ) -> Any:
+        """Insert a row as the handler will read it, in the caller's transaction. Return its id.
+
+        `value` is what the handler takes: one row, also for a batch. Give other columns by their names, for example
+        `account=7`. If the handler takes the row itself, there are only columns. Raises `EncodeError` for a value that
+        the handler couldn't read, `DeclarationError` for an unknown column, and `ConnectionTypeError`.
+
+        Args:
+            connection: The Session or Connection whose transaction gets the row.
+            **columns: The values of other columns by name.
+        """
+        what = f"subscription {self.name!r}: insert"
+        return new_id(self.table, execute(connection, self._row(value, columns, what), is_async=False, what=what))
+
+    async def ainsert(
+        self,
+        value: object = None,
+        /,
+        *,
+        connection: AsyncSession | async_scoped_session[Any] | AsyncConnection,
+        **columns: Any,
+    ) -> Any:
+        """`insert` from a coroutine."""
+        what = f"subscription {self.name!r}: ainsert"
+        return new_id(self.table, await execute(connection, self._row(value, columns, what), is_async=True, what=what))
+
+    def _row(self, value: object, columns: Mapping[str, object], what: str) -> Insert:
+        encode = None if self._codec is None else self._codec.encode
+        return insertion(self.table, self.group, encode, value, columns, what=what)
+
+
+def subscription(
+    frame: FrameType, handler: Callable[..., Any], table: QueueTable, options: Mapping[str, object], *, database: str
+) -> Subscription[Any]:
+    """Declare `handler` at the place that `frame` runs. `database` is the group's.
+
+    Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
+    """
+    function = require_function(handler, job=f"subscription to {table.name!r} ({site_of(frame)})")
+    site = site_of_function(function)
+    where = f"subscription to {table.name!r} ({site})"
+    given = Options(options, OPTIONS, where=where)
+    group = read_group(given, table)
+    max_attempts = given.read("max_attempts", check_int, None, low=1, high=MAX_ATTEMPTS)
+    dead = read_dead_letter(given.get("dead_letter"), table, group, where=where)
+    refuse_half(max_attempts, dead, table, where=where)
+    batch_size = given.read("batch_size", check_int, None, low=1, high=BATCH_MAX)
+
+    names = names_around(handler, local_names(frame))
+    signature = read_signature(handler, job=where, names=names, many=batch_size is not None)
+    codec = None
+    if signature.input_name is not None:
+        parameter = f"{where}: parameter {signature.input_name!r}"
+        record = one_of(plain_type(signature.input_type), many=batch_size is not None, where=parameter)
+        codec = codec_of(record, table, where=parameter, names=names)
+    return Subscription(
+        table=table,
+        handler=handler,
+        name=table.name if group is None else f"{table.name}/{text_of(group, table.roles['group'])}",
+        module=site.module,
+        file=site.file,
+        line=site.line,
+        group=group,
+        workers=given.read("workers", check_int, None, low=1, high=WORKERS_MAX),
+        batch_size=batch_size,
+        max_attempts=max_attempts,
+        dead_letter=dead,
+        timeout=given.read("timeout", check_span, None, low=MILLISECOND, high=TIMEOUT_MAX) or timedelta(hours=1),
+        backoff=backoff_of(given),
+        poll=given.read("poll", check_span, None, low=MILLISECOND, high=POLL_MAX),
+        on_decode_error=read_on_decode_error(given, dead),
+        transactional=given.flag("transactional"),
+        fifo=read_fifo(given, table, batch_size),
+        overrun=given.read("overrun", check_span, None, low=MILLISECOND, high=LEASE_MAX),
+        database=database_name(database if given.get("database") is None else options["database"], who=where),
+        is_async=signature.is_async,
+        wants_context=signature.wants_context,
+        takes_row=codec is not None and "payload" not in table.roles,
+        _signature=signature,
+        _codec=codec,
+    )
+
+
+def refuse_twice(new: Subscription[Any], there: Iterable[Subscription[Any]]) -> None:
+    """Refuse a second subscription to one table and group. A subscription without a group takes every group.
+
+    `there` has the subscriptions so far, and may contain `new`. Raises `DeclarationError`.
+    """
+    for other in there:
+        if other is new or (other.database, other.table.name) != (new.database, new.table.name):
+            continue
+        if new.group is None or other.group is None or new.group == other.group:
+            raise DeclarationError(
+                f"{new.where} takes the same rows as {other.name!r} "
+                f"({other.file}:{other.line}); give each a group of its own, or remove one"
+            )

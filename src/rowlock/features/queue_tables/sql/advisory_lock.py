@@ -1,0 +1,147 @@
+"""Queue tables whose rows are held by advisory locks of a database session.
+
+Everything here runs on the connection that holds the locks. They outlast its transactions, until `let_go`.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
+from rowlock.features.queue_tables.sql import candidates, settle, start_log
+from rowlock.features.queue_tables.sql.advisory_keys import free_last, try_key
+from rowlock.features.queue_tables.sql.candidates import Candidate, claimed_of
+from rowlock.features.queue_tables.sql.group_guards import group_key
+from rowlock.features.queue_tables.sql.row_errors import is_refusal, log_skipped_row
+from rowlock.features.queue_tables.sql.row_lock import LockedTable
+from rowlock.features.queue_tables.sql.settle import moved
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.model.settlement import REFUSED_MS, Settlement
+from rowlock.store.db import Db
+from rowlock.store.sessions.protocols import Skip
+from rowlock.store.types import Claimed, Rescued, SettleResult
+
+
+class ByKey(LockedTable):
+    """Advisory locks on keys that are rendered from rows. A claim counts the attempt."""
+
+    counted = 1
+
+    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+        """Lock at most `limit` due rows by their keys. Leave no transaction open."""
+        claimed: list[Claimed] = []
+        for candidate in candidates.candidates(conn, db, self.feed, self.feed.without_refused(past), more=limit):
+            record = self._take(conn, db, candidate)
+            if record is not None:
+                claimed.append(record)
+                if len(claimed) >= limit:
+                    break
+        conn.commit()
+        return claimed
+
+    def _take(self, conn: Connection, db: Db, candidate: Candidate) -> Claimed | None:
+        feed = self.feed
+        keys = keys_of(feed, candidate)
+        if not self._try_all(conn, db, keys):
+            return None
+        # Skip the row if it was settled, or its key was changed, before we had the lock.
+        lane = candidate.lanes[0] or ()
+        same = [column == value for column, value in zip(feed.description.key_columns, lane, strict=False)]
+        statement = (
+            sa.select(*feed.columns)
+            .where(candidates.by_ids(db, feed, [candidate.id]), *candidates.due(db, feed), *same)
+            .with_for_update(skip_locked=True)
+        )
+        rows = candidates.read(conn, feed, statement)
+        if not rows or not self._count(conn, db, candidate.id):
+            conn.rollback()
+            free_last(conn, db, len(keys))
+            return None
+        now = candidates.now_of(conn, db, rows) if feed.column("run_at") is not None else None
+        conn.commit()
+        return claimed_of(conn, feed, rows[0], secrets.token_hex(16), now, keys[0])
+
+    def _count(self, conn: Connection, db: Db, id_: Any) -> bool:
+        """Count the attempt. If the row can't be written to, skip it for a while and return False."""
+        changes = settle.claim_changes(self.feed)
+        try:
+            if changes:
+                conn.execute(sa.update(self.feed.table).where(candidates.by_ids(db, self.feed, [id_])).values(changes))
+        except DBAPIError as error:
+            if not is_refusal(db, error):
+                raise
+            log_skipped_row(self.feed, id_, "to be claimed", error, REFUSED_MS / 1000)
+            return False
+        return True
+
+    def _try_all(self, conn: Connection, db: Db, keys: Sequence[str]) -> bool:
+        for n, key in enumerate(keys):
+            if not try_key(conn, db, key):
+                free_last(conn, db, n)
+                return False
+        return True
+
+    def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        """Write how attempts ended. This connection holds the keys, but rows may be gone or locked by others."""
+        feed = self.feed
+        ids = [settlement.id for settlement in settlements]
+        statement = sa.select(feed.id).where(candidates.still(db, feed, ids, feed.open))
+        locked = {row[0] for row in conn.execute(statement.with_for_update(skip_locked=True))}
+        mine = [settlement for settlement in settlements if settlement.id in locked]
+        if mine:
+            settle.write(conn, db, feed, mine, counted=True)
+        # Others can have a row locked without its key, for example the user's own program.
+        busy = {row[0] for row in conn.execute(statement)} - locked if len(mine) < len(ids) else set[Any]()
+        return [
+            SettleResult.SETTLED if each.id in locked else SettleResult.BUSY if each.id in busy else SettleResult.LOST
+            for each in settlements
+        ]
+
+    def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> dict[Any, int]:
+        """Return how many earlier attempts of each record never ended."""
+        return start_log.crashes(conn, self.feed.name, {record.id: record.attempt for record in records})
+
+    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+        """Move rows without attempts left to the dead letter, one by one.
+
+        Each needs its key first, because a row in its last attempt looks exhausted, too.
+        """
+        feed = self.feed
+        conditions = feed.used_up(db)
+        if conditions is None:
+            return []
+        lanes = [column for lane in feed.lanes for column in lane]
+        rows = conn.execute(sa.select(feed.id, *lanes).where(*conditions).limit(limit)).all()
+        conn.commit()
+        found: list[Rescued] = []
+        for row in rows:
+            keys = keys_of(feed, Candidate(row[0], feed.values_of(row)))
+            if self._try_all(conn, db, keys):
+                again = candidates.lock_used_up(conn, db, feed, 1, only=row[0])
+                found += moved(conn, db, feed, again)
+                conn.commit()
+                free_last(conn, db, len(keys))
+        return found
+
+
+def keys_of(feed: TableQueue, candidate: Candidate) -> list[str]:
+    """Return the keys that hold a row: its own ones, and in a FIFO also the group's guard.
+
+    The row's id is always locked as well. If the user changes the columns of the key while the row is in work, nobody
+    else can take it by its new key. A NULL in the key's columns means that the row has no key.
+    """
+    claim = feed.claim
+    assert isinstance(claim, AdvisoryLock)
+    values, keys = candidate.lanes[0], [f"rowlock row {feed.description.name} {candidate.id}"]
+    key = None if values is None else claim.render(values)
+    if key is not None:
+        keys = [key] if any(column is feed.id for column in feed.description.key_columns) else [key, *keys]
+    if feed.fifo and candidate.lanes[-1] is not None:
+        keys.append(group_key(feed, candidate.lanes[-1]))
+    return keys

@@ -1,0 +1,152 @@
+"""Find out where a table's due rows are, without reading the rows that aren't due yet.
+
+A read in claim order would pass all waiting rows with a better priority, and each idle poll would read them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from time import monotonic
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy import Column, ColumnElement
+from sqlalchemy.engine import Connection
+
+from rowlock.features.queue_tables.sql.time_precision import now_for
+from rowlock.store.db import Db
+
+MOST_LEVELS = 24
+"""A table with more priorities is read in claim order."""
+SLOW_S = 0.02
+"""A claim that took longer may have read many rows that aren't due. The next ones look for due rows first."""
+FOR_S = 60.0
+FRESH_S = 0.1
+
+
+class Span(NamedTuple):
+    """A part of the claim order: the condition for its rows, and their order."""
+
+    where: tuple[ColumnElement[bool], ...]
+    order: tuple[ColumnElement[Any], ...]
+    by: str | None = None
+    """The index that has this order."""
+
+
+class DueIndex:
+    """The priorities and the index that lead to the due rows of one table queue.
+
+    `open` has the conditions for rows that aren't done, `order` is the claim order, and `equal` names the columns that
+    a claim compares for equality.
+    """
+
+    def __init__(
+        self, key: Column[Any], priority: Column[Any] | None, run_at: Column[Any] | None, *,
+        open: tuple[ColumnElement[bool], ...], order: tuple[ColumnElement[Any], ...], equal: frozenset[str],
+    ) -> None:  # fmt: skip
+        self._key, self._priority, self._run_at = key, priority, run_at
+        self._table = key.table
+        self._open, self._whole, self._equal = open, order, equal
+        self._order: tuple[ColumnElement[Any], ...] | None = None
+        """The columns of an index that finds due rows. Empty if there is none, and None until it is first needed."""
+        self._index: str | None = None
+        self._levels: tuple[Any, ...] = ()
+        """The priorities at the last look. A new one costs another query."""
+        self._seen: tuple[float, list[Span]] = (float("-inf"), [])
+        self._walks_until = float("-inf")
+        self._elsewhere_from = float("-inf")
+        """Until then, don't look for times in other forms: there are too many rows to read."""
+        self._asked = 0
+
+    def due(self, conn: Connection, db: Db, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
+        """Return the spans that have due rows, best first, with one query. Return None if no index supports it."""
+        priority, run_at = self._priority, self._run_at
+        if run_at is None:
+            return None
+        if self._order is None:
+            self._order, self._index = self._found(conn, db)
+        if not self._order:
+            return None
+        order, to_priority = self._order, self._order[:-2]
+        parts = self._past(db, run_at)
+        while True:
+            levels: list[tuple[ColumnElement[bool], ...]] = [()]
+            if priority is not None:
+                levels = [(priority == level,) for level in self._levels]
+                if priority.nullable:
+                    levels.insert(0, (priority.is_(None),))
+            spans = [Span((*level, part), order, self._index) for level in levels for part in parts]
+            # Any row would do, but without an order the database may read the whole table to find one.
+            asked = [
+                self._first(db, sa.literal_column("1"), *conditions, *span.where, order=order[:-1]) for span in spans
+            ]
+            if priority is not None:
+                asked.append(self._first(db, priority, *self._open, priority.is_not(None), order=to_priority))
+                asked += [
+                    self._first(db, priority, *self._open, priority > level, order=to_priority)
+                    for level in self._levels
+                ]
+            began = monotonic()
+            row = conn.execute(sa.select(*(each.label(f"rl_{n}") for n, each in enumerate(asked)))).one()
+            took, before, self._asked = monotonic() - began, self._asked, len(asked)
+            if took > SLOW_S and before == len(asked):  # the first time, most of it is SQLAlchemy's
+                self._elsewhere_from = monotonic() + 50 * took
+            there = tuple(sorted({level for level in row[len(spans) :] if level is not None}))
+            known, self._levels = set(self._levels), there
+            if len(there) > MOST_LEVELS:
+                self._levels, self._order = (), ()
+                return None
+            if known.issuperset(there):
+                found = [span for span, one in zip(spans, row[: len(spans)], strict=True) if one is not None]
+                self._seen = monotonic(), found
+                return found
+
+    def _past(self, db: Db, run_at: Column[Any]) -> list[ColumnElement[bool]]:
+        """Return the parts of the index that can have times in the past, NULL first."""
+        parts: list[ColumnElement[bool]] = [run_at.is_(None)] if run_at.nullable else []
+        parts.append(run_at <= now_for(db, run_at))
+        if db.clock.bound is not None or monotonic() >= self._elsewhere_from:
+            parts += db.dialect.aging.elsewhere(run_at, db.clock.host_now())
+        return parts
+
+    def for_claim(self, conn: Connection, db: Db, conditions: Sequence[ColumnElement[bool]]) -> list[Span]:
+        """Return the spans to claim from: the whole order, unless that is slow or `due` has just found better ones."""
+        (at, found), self._seen = self._seen, (float("-inf"), [])
+        if found and monotonic() - at < FRESH_S:
+            return found
+        if monotonic() < self._walks_until and (spans := self.due(conn, db, conditions)) is not None:
+            return spans
+        return [Span((), self._whole)]
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether a claim should read the whole order now."""
+        if self._run_at is None:
+            return True
+        now = monotonic()
+        return now >= self._walks_until and not (self._seen[1] and now - self._seen[0] < FRESH_S)
+
+    def took(self, seconds: float) -> None:
+        """Report how long a claim's read took. After a slow one, claims use `due` for a minute."""
+        if seconds > SLOW_S:
+            self._walks_until = monotonic() + FOR_S
+
+    def _first(
+        self, db: Db, what: ColumnElement[Any], *where: ColumnElement[bool], order: Sequence[Any]
+    ) -> ColumnElement[Any]:
+        statement = sa.select(what).select_from(self._table).where(*where).order_by(*order)
+        one = statement.limit(sa.literal_column("1", sa.Integer()))
+        return db.dialect.by_index(one, self._table, self._index).scalar_subquery()
+
+    def _found(self, conn: Connection, db: Db) -> tuple[tuple[ColumnElement[Any], ...], str | None]:
+        """Return the columns and the name of an index in claim order, or no columns if there is none."""
+        table = self._table
+        order = [column.name for column in (self._priority, self._run_at) if column is not None]
+        by_name = {column.name: column for column in table.c}
+        for index in sa.inspect(conn).get_indexes(table.name, schema=table.schema):
+            names = [name or "" for name in index["column_names"]]
+            first = names.index(order[0]) if order[0] in names else 0
+            if names[first : first + len(order)] == order and self._equal.issuperset(names[:first]):
+                since = 0 if db.dialect.orders_nulls else first
+                return (*(by_name[name] for name in names[since : first + len(order)]), self._key), index["name"]
+        return (), None

@@ -1,0 +1,53 @@
+"""Guards for the groups of a FIFO. Only one claim at a time looks for a group's first row.
+
+Without them, two claims can take two rows of one group: one looks before a row is inserted at the front, and the other
+one after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.features.queue_tables.sql import candidates
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.store.db import Db
+from rowlock.store.sessions.protocols import Skip
+
+
+def lock_rows(conn: Connection, db: Db, feed: TableQueue, limit: int, past: Skip, guards: list[Any]) -> list[Any]:
+    """Lock at most `limit` due rows, and of a FIFO's group only the first. Add the guards taken to `guards`."""
+    if not feed.fifo or db.dialect.one_writer:
+        return candidates.lock_due(conn, db, feed, limit, past)
+    taken: list[Any] = []
+    for candidate in candidates.candidates(conn, db, feed, past, more=limit):
+        group = candidate.lanes[-1]
+        if group is not None:
+            name = db.dialect.key_name(conn, group_key(feed, group))
+            if not db.dialect.try_guard(conn, name):
+                continue
+            guards.append(name)
+        # Now that the guard is ours, check again that this row is the first, and that nobody has the group.
+        taken += candidates.lock(conn, db, feed, [candidate.id])
+        if len(taken) >= limit:
+            break
+    return taken
+
+
+def group_key(feed: TableQueue, group: tuple[Any, ...]) -> str:
+    """Return the name of a group's guard."""
+    return f"rowlock fifo {feed.description.name} {group[0]}"
+
+
+@contextmanager
+def guarded(conn: Connection, db: Db) -> Generator[list[Any]]:
+    """Yield a list for the guards of a claim, and release them after its transaction has ended."""
+    guards: list[Any] = []
+    try:
+        yield guards
+    finally:
+        if guards and not conn.invalidated and not conn.closed:
+            db.dialect.free_guards(conn, guards)

@@ -1,0 +1,236 @@
+"""Queue tables whose rows are held by leases: a deadline in each row, and a token if there is a column for it."""
+
+from __future__ import annotations
+
+import secrets
+import uuid
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy import Column
+from sqlalchemy.engine import Connection
+
+from rowlock.features.queue_tables.sql import candidates, settle
+from rowlock.features.queue_tables.sql.candidates import claimed_of
+from rowlock.features.queue_tables.sql.group_guards import guarded, lock_rows
+from rowlock.features.queue_tables.sql.row_errors import claimed, ended, unit
+from rowlock.features.queue_tables.sql.settle import moved
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.features.queue_tables.sql.time_precision import aware, rounded_up
+from rowlock.model.settlement import Settlement
+from rowlock.store.db import Db, database_now
+from rowlock.store.dialects.time_columns import accepted
+from rowlock.store.sessions.handler_transaction import JOINED, WHOLE
+from rowlock.store.sessions.protocols import Skip
+from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult, at_most
+
+
+class _Own(NamedTuple):
+    """The values by which a lease without a token is recognised."""
+
+    deadlines: tuple[datetime, ...]
+    attempt: int | None
+
+
+class ByLease:
+    """Leases, written by short statements on any connection."""
+
+    def __init__(self, feed: TableQueue) -> None:
+        self.feed = feed
+        lease = feed.column("lease")
+        assert lease is not None
+        self._lease: Column[Any] = lease
+        self._token = feed.column("token")
+        self._attempt = feed.column("attempt")
+        self._deadlines: dict[str, _Own] = {}
+        """Only without a token column: the values by which each lease is recognised, by its token here."""
+
+    def peek(self, conn: Connection, db: Db) -> Peek:
+        """Return whether there is something to claim, with one read."""
+        return candidates.look(conn, db, self.feed)
+
+    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+        """Claim at most `limit` due rows and count their attempts, in one transaction."""
+        # Look first, so that an idle poll doesn't need SQLite's write lock (C7).
+        if db.dialect.one_writer and not db.in_transaction(conn) and not self.peek(conn, db).due:
+            return []
+        return claimed(db, self.feed, limit, past, lambda limit, past: self._claim(conn, db, limit, past))
+
+    def _claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+        with guarded(conn, db) as guards, unit(conn, db):
+            rows = at_most(past.suspects, lock_rows(conn, db, self.feed, limit, past, guards), candidates.is_suspect)
+            if past.suspects and self.feed.subscription.batch_size:  # a row that may crash the process runs alone
+                rows = [row for row in rows if candidates.is_suspect(row)] or rows
+            if not rows:
+                return []
+            now = candidates.now_of(conn, db, rows)
+            deadline = self._deadline(conn, db, now, self.feed.given.lease_ms)
+            nonce = secrets.token_hex(16)
+            changes: dict[Column[Any], Any] = {self._lease: accepted(self._lease, deadline)}
+            if self._token is not None:
+                nonce = nonce[: getattr(self._token.type, "length", None)]
+                changes[self._token] = _as_token(self._token, nonce)
+            ids = self.feed.trying = [row.rl_id for row in rows]
+            changes |= settle.claim_changes(self.feed)
+            conn.execute(sa.update(self.feed.table).where(candidates.by_ids(db, self.feed, ids)).values(changes))
+        records = [claimed_of(conn, self.feed, row, f"{nonce}:{row.rl_id}", now) for row in rows]
+        if self._token is None:
+            self.forget([token for token in tuple(self._deadlines) if not self.feed.has_in_work(token)])
+            own = (_Own((deadline,), self._next(row)) for row in rows)
+            self._deadlines |= {record.token: each for record, each in zip(records, own, strict=True)}
+        return records
+
+    def settle(
+        self, conn: Connection, db: Db, settlements: Sequence[Settlement], *, repeated: bool = False,
+        wait: bool = False,
+    ) -> list[SettleResult]:  # fmt: skip
+        """Write settlements, and return a result for each. Wait for locked rows only with `wait`."""
+
+        def write(some: Sequence[Settlement]) -> set[Any]:
+            held = self._held(conn, db, [(s.id, s.token) for s in some], wait=wait)
+            mine = [settlement for settlement in some if settlement.id in held]
+            if mine:
+                settle.write(conn, db, self.feed, mine, counted=True)
+            return held
+
+        held, refused = ended(conn, db, self.feed, settlements, write)
+        verdicts = self._verdicts(conn, db, settlements, held, refused, repeated=repeated)
+        if conn.info.get(JOINED) != WHOLE:  # otherwise, the commit is still to come, and may fail
+            self.forget(
+                s.token for s, verdict in zip(settlements, verdicts, strict=True) if verdict is not SettleResult.BUSY
+            )
+        return verdicts
+
+    def settle_one(self, conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
+        """Write one settlement, and wait for its row. The clock is read after the wait."""
+        return self.settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
+
+    def forget(self, tokens: Iterable[str]) -> None:
+        """Forget leases that are over."""
+        for token in tokens:
+            self._deadlines.pop(token, None)
+
+    def renew(self, conn: Connection, db: Db, holds: Sequence[LeaseRef], *, wait: bool = False) -> Renewal:
+        """Extend all leases that are still valid."""
+        with db.transaction(conn):
+            renewed = self._held(conn, db, [(hold.id, hold.token) for hold in holds], wait=wait)
+            if mine := [hold for hold in holds if hold.id in renewed]:
+                # All leases of a subscription have the same length.
+                deadline = self._deadline(conn, db, database_now(conn, db), mine[0].lease_ms)
+                self._expect(mine, deadline)
+                conn.execute(
+                    sa.update(self.feed.table)
+                    .where(candidates.by_ids(db, self.feed, [hold.id for hold in mine]))
+                    .values({self._lease: accepted(self._lease, deadline)})
+                )
+        rest = [(hold.id, hold.token) for hold in holds if hold.id not in renewed]
+        busy = self._standing(conn, db, rest) if rest else set[Any]()
+        return Renewal(renewed, {id_ for id_, _ in rest} - busy, busy)
+
+    def renew_one(self, conn: Connection, db: Db, hold: LeaseRef) -> bool:
+        """Extend one lease, and wait for its row. Return False if the lease is lost."""
+        return hold.id in self.renew(conn, db, [hold], wait=True).renewed
+
+    def verify_holds(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+        """Return the ids, of pairs of id and token, whose lease is lost."""
+        return {id_ for id_, _ in pairs} - self._standing(conn, db, pairs)
+
+    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+        """Move rows without attempts left to the dead letter."""
+        with db.transaction(conn):
+            return moved(conn, db, self.feed, candidates.lock_used_up(conn, db, self.feed, limit))
+
+    # --- ownership ------------------------------------------------------------------------------------------
+
+    def _deadline(self, conn: Connection, db: Db, now: datetime, lease_ms: int) -> datetime:
+        """Return the end of a lease, rounded up to what the column can store, so that no lease is too short."""
+        return rounded_up(now + timedelta(milliseconds=lease_ms), self.feed.unit(conn, db, self._lease))
+
+    def _expect(self, holds: Sequence[LeaseRef], deadline: datetime) -> None:
+        """Remember a deadline before it is written, because a settlement may come before the database answers."""
+        if self._token is None:
+            for hold in holds:
+                if (own := self._deadlines.get(hold.token)) is not None:
+                    self._deadlines[hold.token] = own._replace(deadlines=(*own.deadlines[-1:], deadline))
+
+    def _held(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]], *, wait: bool) -> set[Any]:
+        """Lock the rows whose lease is still valid, and return their ids. The clock is read after the locks."""
+        statement = self._owners(db, [id_ for id_, _ in pairs]).with_for_update(skip_locked=not wait)
+        rows = conn.execute(statement).all()
+        if not rows:
+            return set()
+        now = database_now(conn, db) if wait else candidates.now_of(conn, db, rows)
+        return self._among(rows, dict(pairs), now)
+
+    def _standing(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+        rows = conn.execute(self._owners(db, [id_ for id_, _ in pairs])).all()
+        return self._among(rows, dict(pairs), candidates.now_of(conn, db, rows)) if rows else set()
+
+    def _owners(self, db: Db, ids: Sequence[Any]) -> Any:
+        token = sa.null() if self._token is None else self._token
+        attempt = sa.null() if self._attempt is None else self._attempt
+        columns = (self.feed.id, self._lease, token, attempt, self.feed.clock.label("rl_now"))
+        return sa.select(*columns).where(candidates.still(db, self.feed, ids, self.feed.open))
+
+    def _among(self, rows: Sequence[Any], tokens: dict[Any, str], now: datetime) -> set[Any]:
+        return {
+            id_
+            for id_, lease, token, attempt, _ in rows
+            if (until := aware(lease)) is not None and until > now and self._is_mine(tokens[id_], until, token, attempt)
+        }
+
+    def _is_mine(self, token: str, lease: datetime, stored: Any, attempt: Any) -> bool:
+        if self._token is not None:
+            return _as_text(stored) == token.partition(":")[0]
+        own = self._deadlines.get(token)
+        if own is None or lease not in own.deadlines:
+            return False
+        # If a row is released and claimed again at once, its deadline can be the same. Its attempt is higher then.
+        return own.attempt is None or attempt == own.attempt
+
+    def _next(self, row: Any) -> int | None:
+        """Return the attempt that a claimed row has while it is held, or None if that is unknown."""
+        if self._attempt is None or not isinstance(row.rl_attempt, int | None):
+            return None
+        return (self.feed.description.attempt_from if row.rl_attempt is None else row.rl_attempt) + 1
+
+    def _verdicts(
+        self, conn: Connection, db: Db, settlements: Sequence[Settlement], held: set[Any], refused: set[Any],
+        *, repeated: bool,
+    ) -> list[SettleResult]:  # fmt: skip
+        rest = [(s.id, s.token) for s in settlements if s.id not in held and s.id not in refused]
+        busy = self._standing(conn, db, rest) if rest else set[Any]()
+        done = self._own_effects(conn, db, [pair for pair in rest if pair[0] not in busy]) if repeated else set[Any]()
+        said = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(busy, SettleResult.BUSY)
+        said |= dict.fromkeys(held | done, SettleResult.SETTLED)
+        return [said.get(settlement.id, SettleResult.LOST) for settlement in settlements]
+
+    def _own_effects(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+        """Return the ids that an earlier try has settled.
+
+        Their rows are gone or done, or they wait with this token still in them.
+        """
+        if not pairs:
+            return set()
+        rows: dict[Any, Any] = {row[0]: row for row in conn.execute(self._owners(db, [id_ for id_, _ in pairs]))}
+        return {
+            id_
+            for id_, token in pairs
+            if id_ not in rows
+            or (self._token is not None and rows[id_][1] is None and _as_text(rows[id_][2]) == token.partition(":")[0])
+        }
+
+
+def _as_token(column: Column[Any], nonce: str) -> Any:
+    """Return the token as the column's type takes it."""
+    if isinstance(column.type, sa.Uuid):
+        return uuid.UUID(nonce) if column.type.as_uuid else str(uuid.UUID(nonce))
+    return nonce
+
+
+def _as_text(stored: Any) -> str:
+    if isinstance(stored, uuid.UUID):
+        return stored.hex
+    return str(stored).replace("-", "") if stored is not None else ""

@@ -1,0 +1,316 @@
+"""A database session that holds records while they are in work, and a handler's transaction in it."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+import threading
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from rowlock.errors import DatabaseUnavailable
+from rowlock.features.queue_tables.sql import start_log
+from rowlock.features.queue_tables.sql.advisory_keys import let_go
+from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
+from rowlock.store.db import Db
+from rowlock.store.driver_errors import is_outage
+from rowlock.store.sessions.handler_transaction import JOINED, HandlerTransaction
+from rowlock.store.sessions.protocols import LockSource, Skip
+from rowlock.store.sockets import is_cut, shut
+from rowlock.store.types import Claimed, Rescued, SettleResult
+
+NUMBER = "rowlock_session"
+"""The entry in a connection's `info` for the server's id of its session."""
+TRIES = 5
+"""How often a settlement is tried if there are deadlocks."""
+log = logging.getLogger("rowlock")
+
+
+class LockSession(HandlerTransaction):
+    """A database session that holds records by its locks. One thread or task uses it at a time."""
+
+    def __init__(self, db: Db, form: LockSource, sync: Connection, aconnection: AsyncConnection | None = None) -> None:
+        super().__init__(db, form, sync, aconnection)
+        self.form = form
+        self.number: Any = None
+        """The server's id of the session. With it, other connections can check that the session still exists."""
+        self.records: Mapping[Any, Claimed] = {}
+        """The records that it holds, by id."""
+        self.source: str | None = None
+        """The name under which `start_log` notes its records, or None if it doesn't."""
+        self.before: Mapping[Any, int] = {}
+        """How often each of its records was started before without an end."""
+        self.committed = self.broken = False
+        """A broken session can't be used again, and its records may be free already."""
+        self.was_shown = False
+        """Whether a handler had the connection. It may have kept a reference, so others get a new connection."""
+        self._gate = threading.Lock()
+        self._users = 0
+        self._given_up = False
+
+    def greet(self) -> None:
+        """Read the number that the server gives the session, once for each connection."""
+        self._raw = self.sync.connection.driver_connection
+        if NUMBER not in self.sync.info:
+            self.sync.info[NUMBER] = self._asked()
+            self.sync.commit()
+        self.number = self.sync.info[NUMBER]
+
+    def _asked(self) -> Any:
+        return self.db.dialect.session_id(self.sync)
+
+    def take(self, limit: int, past: Skip) -> list[Claimed]:
+        """Claim at most `limit` due records, and hold them."""
+        self._require_same()
+        if self.db.pooler:
+            self._prepare_session()
+        with self._joined():
+            records = self.form.claim(self.sync, self.db, limit, past)
+        if records and self.db.pooler:  # each transaction has another session on the server
+            self.number = self._asked()
+        self.records = {record.id: record for record in records}
+        return records
+
+    # --- how its records ended --------------------------------------------------------------------------------
+
+    def finish_with(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        """Write how its records ended, commit, and release them. After `BUSY`, ask again: somebody has a row locked.
+
+        If one of them is refused, each is written by itself, so that it doesn't undo the others.
+        """
+        self._require_same()
+        try:
+            verdicts = self._written(settlements)
+        except SQLAlchemyError as error:
+            if self._is_gone(error):
+                raise
+            self.sync.rollback()
+            verdicts = self.finish_anew(settlements)
+        if SettleResult.BUSY not in verdicts:
+            self.let_go()
+        return verdicts
+
+    def inherit(self, other: LockSession) -> None:
+        """Take over the records of another session, to write how they ended."""
+        self.records, self.source, self.before = other.records, other.source, other.before
+
+    def finish_anew(self, settlements: Sequence[Settlement], *, wait: bool = False) -> list[SettleResult]:
+        """Write how released records ended, one by one, unless somebody has had them since.
+
+        `wait` is for the last try, and waits for locked rows.
+        """
+        return [self._finish_one(settlement, wait=wait) for settlement in settlements]
+
+    def _finish_one(self, settlement: Settlement, *, wait: bool) -> SettleResult:
+        said, refused = settlement, False
+        for _ in range(TRIES):
+            try:
+                with self._joined():
+                    again = self.form.regain(self.sync, self.db, [self.records[settlement.id]], wait=wait)
+                if not again:
+                    self.sync.rollback()
+                    return SettleResult.LOST
+                verdict = self._written([said])[0]
+            except SQLAlchemyError as error:
+                if self._is_gone(error):
+                    raise
+                self.sync.rollback()
+                if not refused and not self._is_passing(error):
+                    log.warning(
+                        "job %s (%r): the database refuses it to end as %s (%s). Rowlock tries again in %g s",
+                        settlement.id, self.records[settlement.id].job, settlement.outcome, type(error).__name__,
+                        REFUSED_MS / 1000,
+                    )  # fmt: skip
+                    said, refused = retry_later(settlement), True
+                    self.form.refuse(settlement.id, REFUSED_MS / 1000)
+            else:
+                return SettleResult.REFUSED if refused else verdict
+        return SettleResult.REFUSED if refused else SettleResult.LOST
+
+    def _is_passing(self, error: SQLAlchemyError) -> bool:
+        """Whether the error is a deadlock or a lock timeout, so that the next try may work."""
+        dialect = self.db.dialect
+        return isinstance(error, DBAPIError) and (dialect.is_conflict(error) or dialect.is_lock_timeout(error))
+
+    def _written(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        with self._joined():
+            verdicts = self.form.settle(self.sync, self.db, settlements)
+            self._note_ends(settlements)
+        self.sync.commit()
+        return verdicts
+
+    def _is_gone(self, error: BaseException) -> bool:
+        return self.sync.closed or self.sync.invalidated or is_outage(self.db, error)
+
+    def let_go(self) -> None:
+        """Release its locks. If the server doesn't confirm one, nobody else may use the connection."""
+        with self._joined():
+            if not let_go(self.sync, self.db):
+                self.broken = True
+        if not self.broken and not self._reset():
+            self.sync.invalidate()
+
+    def bury_exhausted(self, limit: int) -> list[Rescued]:
+        """Move records without attempts left to the dead letter. The session holds nothing before or after."""
+        self._require_same()
+        with self._joined():
+            return self.form.bury_exhausted(self.sync, self.db, limit)
+
+    # --- records that may crash their process --------------------------------------------------------------
+
+    def crashes(self) -> Mapping[Any, int]:
+        """Return how often each of its records was started without an end, if claims count attempts."""
+        self._require_same()
+        with self._joined():
+            found: Mapping[Any, int] = self.form.crashes(self.sync, self.db, list(self.records.values()))
+        self.sync.commit()
+        return found
+
+    def undo(self) -> None:
+        """Release records that weren't started, so that this attempt doesn't count."""
+        self.sync.rollback()
+        if self.form.counted:
+            back = (
+                Settlement(each.id, each.token, State.PENDING, "interrupted", refund=True)
+                for each in self.records.values()
+            )
+            self.finish_with(list(back))
+        elif self.source is not None:
+            start_log.undo_starts(self.sync, self.source, self.before)
+            self.sync.commit()
+        self.let_go()
+
+    # --- the handler's transaction, within the hold -----------------------------------------------------------
+
+    @contextmanager
+    def working(self) -> Generator[LockSession]:
+        """Open the transaction of a handler. Undo its work unless it was committed, and keep the records locked."""
+        self._ended = self._ours = self.committed = False
+        self._session = self._asession = None
+        self._mark = f"rowlock_{secrets.token_hex(8)}"
+        self._require_same()
+        self.was_shown = True
+        try:
+            self.begin()
+            yield self
+        finally:
+            self.quiet()
+            self._ended = self._ours = True
+            if not self.committed:
+                self._undo()
+
+    def _undo(self) -> None:
+        if self.sync.closed or self.sync.invalidated:
+            self.broken = True
+            return
+        try:
+            self.sync.exec_driver_sql(f"ROLLBACK TO SAVEPOINT {self._mark}")
+            # A late reply to an earlier statement would be taken for the reply to this one.
+            if self.sync.execute(text(f"SELECT '{self._mark}'")).scalar_one() != self._mark:
+                self.broken = True
+            else:
+                self._restore_for_settlement()  # MySQL doesn't roll back USE or SET
+        except Exception:  # noqa: BLE001 - whatever the error, the record may not be held any more
+            self.broken = True
+
+    def commit(self) -> None:
+        """Commit the handler's work together with the settlement."""
+        super().commit()
+        self.committed = True
+
+    def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        self._require_same()
+        verdicts = self.form.settle(self.sync, self.db, settlements)
+        self._note_ends(settlements)
+        return verdicts
+
+    # --- who has the connection ---------------------------------------------------------------------------------
+
+    @contextmanager
+    def using(self) -> Generator[None]:
+        """Count a thread or task as a user of the connection."""
+        with self._gate:
+            self._users += 1
+        try:
+            yield
+        finally:
+            with self._gate:
+                self._users -= 1
+
+    def give_up(self) -> bool:
+        """Let nobody use the session again. Return True if nobody uses it now, so that the caller closes it.
+
+        Otherwise, its user's wait for an answer ends with an error, and the user closes the session.
+        """
+        with self._gate:
+            self.broken = self._given_up = True
+            if not self._users:
+                return True
+        self.cut_off()
+        return False
+
+    @property
+    def is_free(self) -> bool:
+        """Whether the session works and nobody uses it."""
+        with self._gate:
+            return not (self._users or self.broken or self.sync.closed or self.sync.invalidated)
+
+    @property
+    def is_left(self) -> bool:
+        """Whether the session was given up while it was used. The last user then has to close it."""
+        with self._gate:
+            return self._given_up and not self._users
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the server has closed the connection. Any thread can ask."""
+        return is_cut(self._raw)
+
+    def cut_off(self) -> None:
+        """Shut down the connection's socket, from any thread."""
+        shut(self._raw)
+
+    # --- inside -------------------------------------------------------------------------------------------------
+
+    def _require_same(self) -> None:
+        """Raise if SQLAlchemy has reconnected, because the new session holds nothing."""
+        sync = self.sync
+        if sync.closed or sync.invalidated or sync.connection.driver_connection is not self._raw:
+            self.broken = True
+            raise DatabaseUnavailable(
+                f"database {self.db.name!r}: the session that held a row is gone, so others can claim the row"
+            )
+
+    @contextmanager
+    def _joined(self) -> Generator[None]:
+        """Leave the end of the transaction to this class, and not to the functions inside."""
+        self.sync.info[JOINED] = True
+        try:
+            yield
+        finally:
+            if not self.sync.closed and not self.sync.invalidated:
+                self.sync.info.pop(JOINED, None)
+
+    def _note_ends(self, settlements: Sequence[Settlement]) -> None:
+        """Write which attempts ended, so that earlier crashes of a record still count when it is tried again.
+
+        With row locks, each start was noted before, and is taken back here. An advisory lock's claim has counted the
+        attempt. There, ends are noted instead, but only for the few records that are tried again.
+        """
+        if self.source is None:
+            return
+        if self.form.counted:
+            # Nothing is noted for a record that is done after its first attempt.
+            said = [each for each in settlements if each.state is State.PENDING or self.records[each.id].attempt > 1]
+            start_log.note_ends(self.sync, self.db, self.source, said)
+            return
+        start_log.clear_starts(
+            self.sync, self.source, [each.id for each in settlements if each.state is not State.PENDING]
+        )
+        start_log.undo_starts(self.sync, self.source, [each.id for each in settlements if each.state is State.PENDING])

@@ -1,0 +1,129 @@
+"""Changes that a user's table refuses: by a constraint, a trigger, or a value out of bounds.
+
+A refusal delays its own row and no other.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.model.settlement import REFUSED_MS, Settlement, retry_later
+from rowlock.store.db import Db
+from rowlock.store.driver_errors import is_outage
+from rowlock.store.sessions.handler_transaction import JOINED, WHOLE
+from rowlock.store.sessions.protocols import Skip
+from rowlock.store.types import Claimed
+
+T = TypeVar("T")
+LONG_S = 3_600.0
+"""How long a row is skipped if the dead letter refuses it, too."""
+log = logging.getLogger("rowlock")
+
+
+def is_refusal(db: Db, error: DBAPIError) -> bool:
+    """Return whether the table refused a change though the database works, so that trying again won't help."""
+    dialect = db.dialect
+    return not (is_outage(db, error) or dialect.is_conflict(error) or dialect.is_lock_timeout(error))
+
+
+@contextmanager
+def unit(conn: Connection, db: Db) -> Generator[None]:
+    """Run a transaction, or a savepoint if a transaction is open."""
+    if not db.in_transaction(conn):
+        with db.transaction(conn):
+            yield
+        return
+    conn.exec_driver_sql("SAVEPOINT rowlock_unit")
+    try:
+        yield
+    except Exception:
+        if not conn.invalidated:
+            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_unit")
+        raise
+    conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_unit")
+
+
+def ended(
+    conn: Connection, db: Db, feed: TableQueue, settlements: Sequence[Settlement],
+    write: Callable[[Sequence[Settlement]], set[Any]],
+) -> tuple[set[Any], set[Any]]:  # fmt: skip
+    """Return the ids that `write` settled, and those that the table refused.
+
+    All are written at once. If one is refused, each is written by itself, so that it doesn't undo the others.
+    """
+    if conn.info.get(JOINED) == WHOLE:  # it commits with the handler's work, or not at all
+        return write(settlements), set()
+    try:
+        with unit(conn, db):
+            return write(settlements), set()
+    except DBAPIError as error:
+        if not is_refusal(db, error):
+            raise
+    done, refused = set[Any](), set[Any]()
+    for settlement in settlements:
+        for said in (settlement, retry_later(settlement)):
+            try:
+                with unit(conn, db):
+                    done |= write([said])
+                break
+            except DBAPIError as error:
+                if not is_refusal(db, error):
+                    raise
+                if said is settlement:
+                    log_skipped_row(feed, settlement.id, f"to end as {settlement.outcome}", error, REFUSED_MS / 1000)
+                refused.add(settlement.id)
+    return done - refused, refused
+
+
+def claimed(
+    db: Db, feed: TableQueue, limit: int, past: Skip, take: Callable[[int, Skip], list[Claimed]]
+) -> list[Claimed]:
+    """Return what `take` claims. From then on, skip a row that can't be written to."""
+    while True:
+        feed.trying = ()
+        try:
+            return take(limit, feed.without_refused(past))
+        except DBAPIError as error:
+            if not feed.trying or not is_refusal(db, error):
+                raise
+            limit = max(1, len(feed.trying) // 2)  # halve the claim until the refused row is found
+            if len(feed.trying) == 1:
+                log_skipped_row(feed, feed.trying[0], "to be claimed", error, REFUSED_MS / 1000)
+
+
+def one_by_one(
+    conn: Connection, db: Db, feed: TableQueue, rows: Sequence[T], do: Callable[[Sequence[T]], object]
+) -> list[T]:
+    """Apply `do` to rows, and return those that the table accepted.
+
+    All go at once. If one is refused, each goes by itself.
+    """
+    try:
+        with unit(conn, db):
+            do(rows)
+        return list(rows)
+    except DBAPIError as error:
+        if not is_refusal(db, error):
+            raise
+        if len(rows) == 1:
+            id_: Any = rows[0]
+            log_skipped_row(feed, id_.rl_id, "to go to the dead letter", error, LONG_S)
+            return []
+    return [row for one in rows for row in one_by_one(conn, db, feed, [one], do)]
+
+
+def log_skipped_row(feed: TableQueue, id_: Any, what: str, error: DBAPIError, seconds: float) -> None:
+    """Skip a row for a while in this process, and log why."""
+    feed.delays.add(id_, seconds)
+    log.warning(
+        "%s: the database refuses row %s %s (%s). Rowlock tries again in %g s; look at the constraints and triggers of "
+        "the row's table, and of the dead letter",
+        *(feed.name, id_, what, type(error.orig).__name__, seconds),
+    )

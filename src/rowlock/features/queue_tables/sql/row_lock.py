@@ -1,0 +1,107 @@
+"""Queue tables whose rows are held by row locks, and what these have in common with advisory locks."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+
+from rowlock.features.queue_tables.sql import candidates, settle
+from rowlock.features.queue_tables.sql.advisory_keys import free_last, let_go, try_key
+from rowlock.features.queue_tables.sql.candidates import claimed_of
+from rowlock.features.queue_tables.sql.group_guards import group_key
+from rowlock.features.queue_tables.sql.settle import moved
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.model.settlement import Settlement
+from rowlock.store.db import Db
+from rowlock.store.sessions.protocols import Skip
+from rowlock.store.types import Claimed, Peek, Rescued, SettleResult
+
+
+class LockedTable:
+    """A queue table whose rows are held by a database session."""
+
+    def __init__(self, feed: TableQueue) -> None:
+        self.feed = feed
+
+    def peek(self, conn: Connection, db: Db) -> Peek:
+        """Return whether there is something to claim, with one read on any connection."""
+        return candidates.look(conn, db, self.feed)
+
+    counted = 0
+    """By how much a claim raises a row's attempt."""
+
+    def regain(self, conn: Connection, db: Db, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
+        """Lock rows again that Rowlock released, to write how they ended. Return the ids that nobody has had since.
+
+        The attempt tells. If the table doesn't count attempts, all rows count that exist and are free.
+        """
+        feed, attempt = self.feed, self.feed.column("attempt")
+        number = (sa.null() if attempt is None else attempt).label("rl_attempt")
+        ids = [record.id for record in records]
+        statement = sa.select(feed.id, number).where(candidates.still(db, feed, ids, feed.open))
+        rows = {row[0]: row for row in conn.execute(statement.with_for_update(skip_locked=not wait))}
+        return {
+            record.id
+            for record in records
+            if record.id in rows
+            and (attempt is None or candidates.attempt_of(feed, rows[record.id]) == record.attempt + self.counted)
+        }
+
+    def refuse(self, id_: Any, seconds: float) -> None:
+        """Skip a row for a while, because its table refuses to have it changed."""
+        self.feed.delays.add(id_, seconds)
+
+    def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> dict[Any, int]:
+        """Return nothing, because a claim by row lock writes nothing. `start_log` counts starts instead."""
+        return {}
+
+
+class ByRowLock(LockedTable):
+    """Row locks of the claim's open transaction. Nothing is written before the settlement."""
+
+    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+        """Lock at most `limit` due rows. If there are any, leave the transaction open."""
+        feed = self.feed
+        rows = self._heads(conn, db, limit, past) if feed.fifo else candidates.lock_due(conn, db, feed, limit, past)
+        if not rows:
+            conn.rollback()
+            let_go(conn, db)
+            return []
+        now = candidates.now_of(conn, db, rows) if feed.column("run_at") is not None else None
+        return [claimed_of(conn, feed, row, secrets.token_hex(16), now) for row in rows]
+
+    def _heads(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Any]:
+        """Lock the first row of each group, and keep the group's guard for as long as the row."""
+        taken: list[Any] = []
+        for candidate in candidates.candidates(conn, db, self.feed, past, more=limit):
+            group = candidate.lanes[-1]
+            if group is not None and not self._guard(conn, db, group_key(self.feed, group)):
+                continue
+            rows = candidates.lock(conn, db, self.feed, [candidate.id])
+            if not rows and group is not None and not db.pooler:
+                free_last(conn, db)
+            taken += rows
+            if len(taken) >= limit:
+                break
+        return taken
+
+    @staticmethod
+    def _guard(conn: Connection, db: Db, key: str) -> bool:
+        if db.pooler:  # the next transaction is in another session, which couldn't release it
+            return db.dialect.try_guard(conn, db.dialect.key_name(conn, key))
+        return try_key(conn, db, key)
+
+    def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:
+        """Write how attempts ended. This transaction has the rows locked, so nobody has changed them."""
+        settle.write(conn, db, self.feed, settlements, counted=False)
+        return [SettleResult.SETTLED] * len(settlements)
+
+    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+        """Move rows without attempts left to the dead letter, and commit."""
+        found = moved(conn, db, self.feed, candidates.lock_used_up(conn, db, self.feed, limit))
+        conn.commit()
+        return found

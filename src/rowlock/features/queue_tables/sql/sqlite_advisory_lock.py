@@ -1,0 +1,120 @@
+"""Queue tables on SQLite with advisory locks: the one process that serves the file holds them in memory."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy.engine import Connection
+
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
+from rowlock.features.queue_tables.sql import candidates, settle, start_log
+from rowlock.features.queue_tables.sql.candidates import claimed_of
+from rowlock.features.queue_tables.sql.local_keys import KeysInWork
+from rowlock.features.queue_tables.sql.row_errors import claimed, ended, unit
+from rowlock.features.queue_tables.sql.settle import moved
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.model.settlement import Settlement
+from rowlock.store.db import Db, database_now
+from rowlock.store.sessions.protocols import Skip
+from rowlock.store.types import Claimed, Peek, Rescued, SettleResult, at_most
+
+APART_S = 0.25
+"""How long a row that may crash the process is skipped while another one runs."""
+
+
+class ByProcess:
+    """Keys in this process's memory. A claim counts the attempt, and nothing has to be renewed."""
+
+    def __init__(self, feed: TableQueue, keys: KeysInWork) -> None:
+        self.feed = feed
+        self._keys = keys
+
+    def peek(self, conn: Connection, db: Db) -> Peek:
+        """Return whether there is something to claim, with one read."""
+        return candidates.look(conn, db, self.feed)
+
+    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+        """Claim at most `limit` due rows, and none of `past`, which has all that this process has in work."""
+        self._keys.forget_ended()
+        if not db.in_transaction(conn) and not candidates.look(conn, db, self.feed, past).due:
+            return []
+        return claimed(db, self.feed, limit, past, lambda limit, past: self._claim(conn, db, limit, past))
+
+    def _claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+        with unit(conn, db):
+            rows = candidates.lock_due(conn, db, self.feed, limit, past, admits=self._admits)
+            rows, suspects = self._apart(conn, rows, past)
+            changes = settle.claim_changes(self.feed)
+            if rows and changes:
+                ids = self.feed.trying = [row.rl_id for row in rows]
+                conn.execute(sa.update(self.feed.table).where(candidates.by_ids(db, self.feed, ids)).values(changes))
+        now = database_now(conn, db)
+        records = [claimed_of(conn, self.feed, row, secrets.token_hex(16), now, key_of(self.feed, row)) for row in rows]
+        records = [record._replace(suspect=record.id in suspects) for record in records]
+        for record in records:
+            if record.key is not None:
+                self._keys.take(record.key, record.token)
+        return records
+
+    def _apart(self, conn: Connection, rows: list[Any], past: Skip) -> tuple[list[Any], Collection[Any]]:
+        """Return the rows that may run now, and which rows are suspects. The others are left alone for a moment."""
+        feed = self.feed
+        if feed.subscription.max_attempts is None or past.suspects is None:
+            return rows, ()
+        suspects = start_log.crashes(conn, feed.name, {row.rl_id: candidates.attempt_of(feed, row) for row in rows})
+        kept = at_most(past.suspects, rows, lambda row: row.rl_id in suspects)
+        if feed.subscription.batch_size:
+            kept = [row for row in kept if row.rl_id in suspects] or kept
+        for id_ in suspects.keys() - {row.rl_id for row in kept}:
+            feed.delays.add(id_, APART_S)
+        return kept, suspects
+
+    def _admits(self, candidate: candidates.Candidate) -> bool:
+        """Whether no record in work has this row's key, in any queue or table."""
+        claim = self.feed.claim
+        if not isinstance(claim, AdvisoryLock) or candidate.lanes[0] is None:
+            return True
+        return self._keys.is_free(claim.render(candidate.lanes[0]))
+
+    def settle(
+        self, conn: Connection, db: Db, settlements: Sequence[Settlement], *, repeated: bool = False
+    ) -> list[SettleResult]:
+        """Write settlements. A row that is gone or done counts as lost, unless an earlier try may have settled it."""
+        feed = self.feed
+
+        def write(some: Sequence[Settlement]) -> set[Any]:
+            ids = [settlement.id for settlement in some]
+            statement = sa.select(feed.id).where(candidates.still(db, feed, ids, feed.open))
+            there = {row[0] for row in conn.execute(statement)}
+            mine = [settlement for settlement in some if settlement.id in there]
+            if mine:
+                settle.write(conn, db, feed, mine, counted=True)
+                if feed.subscription.max_attempts is not None:
+                    start_log.note_ends(conn, db, feed.name, mine)
+            return there
+
+        there, refused = ended(conn, db, feed, settlements, write)
+        said = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(there, SettleResult.SETTLED)
+        return [said.get(each.id, SettleResult.SETTLED if repeated else SettleResult.LOST) for each in settlements]
+
+    def settle_one(self, conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
+        """Write one settlement. There is nobody to wait for."""
+        return self.settle(conn, db, [settlement], repeated=repeated)[0]
+
+    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+        """Move rows without attempts left to the dead letter, but none that is in work at its last attempt."""
+        in_work = self.feed.ids_in_work()
+        with db.transaction(conn):
+            rows = [row for row in candidates.lock_used_up(conn, db, self.feed, limit) if row.rl_id not in in_work]
+            return moved(conn, db, self.feed, rows)
+
+
+def key_of(feed: TableQueue, row: Any) -> str | None:
+    """Return the key that the row shares with rows that mustn't run beside it, or None."""
+    if not isinstance(feed.claim, AdvisoryLock) or isinstance(row, candidates.Unreadable):
+        return None
+    values = feed.values_of(row)[0]
+    return None if values is None else feed.claim.render(values)

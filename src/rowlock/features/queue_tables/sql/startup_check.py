@@ -1,0 +1,121 @@
+"""Check a subscription's statements against the live table before anything is claimed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from textwrap import shorten
+
+import sqlalchemy as sa
+from sqlalchemy import Table
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError, NoSuchTableError
+
+from rowlock.errors import DatabaseUnavailable, StartRefused
+from rowlock.features.queue_tables.sql import candidates, settle
+from rowlock.features.queue_tables.sql.row_errors import is_refusal, unit
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.store.db import Db
+from rowlock.store.driver_errors import is_outage, unavailable
+
+
+def prepare(conn: Connection, db: Db, feed: TableQueue) -> None:
+    """Check that the table has what the subscription needs, and that this program may use it.
+
+    Raises `StartRefused` with the table and the statement if not, and `DatabaseUnavailable` if somebody has the table
+    locked, during a migration for example.
+    """
+    try:
+        _hold_against(conn, db, feed)
+    except DBAPIError as error:
+        if is_outage(db, error):
+            raise unavailable(db, error) from error
+        if is_refusal(db, error):
+            raise
+        raise DatabaseUnavailable(
+            f"subscription {feed.name!r}: table {feed.table.fullname!r} of database {db.name!r} is kept locked by "
+            f"another session, perhaps by a migration; find out which session holds the lock"
+        ) from error
+
+
+def _hold_against(conn: Connection, db: Db, feed: TableQueue) -> None:
+    dead = feed.subscription.dead_letter
+    tables = [feed.table] if dead is None or dead.table is None else [feed.table, dead.table]
+    for table in tables:
+        refuse_missing(conn, db, feed, table)
+    if dead is not None and dead.table is not None:
+        _refuse_narrow(conn, feed, dead.table)
+    for what, act in _acts(conn, db, feed):
+        try:
+            _try(conn, db, act)
+        except DBAPIError as error:
+            if not is_refusal(db, error):
+                raise
+            shown = shorten(error.statement or "", 300, placeholder="…")
+            raise StartRefused(
+                f"subscription {feed.name!r}: table {feed.table.fullname!r} of database {db.name!r} refuses the "
+                f"statement that {what} it ({_said(error)}): {shown}; check the "
+                f"table's columns, and the permissions of {db.url.username or 'this program'}"
+            ) from error
+
+
+def refuse_missing(conn: Connection, db: Db, feed: TableQueue, table: Table) -> None:
+    """Raise `StartRefused` if the table or one of its columns doesn't exist.
+
+    Names are compared, because SQLite takes a misspelt column in quotes for a text.
+    """
+    where = f"subscription {feed.name!r}: database {db.name!r} has no"
+    try:
+        there = {column["name"] for column in sa.inspect(conn).get_columns(table.name, schema=table.schema)}
+    except NoSuchTableError:
+        there = set[str]()
+    if not there:
+        raise StartRefused(f"{where} table {table.fullname!r}; create it, or check its name and schema")
+    if missing := [column.name for column in table.c if column.name not in there]:
+        raise StartRefused(
+            f"{where} column {', '.join(map(repr, missing))} in table {table.fullname!r}; it has "
+            f"{', '.join(sorted(there))}. Migrate the table, or change its QueueTable"
+        )
+
+
+def _refuse_narrow(conn: Connection, feed: TableQueue, target: Table) -> None:
+    """Raise `StartRefused` if the dead letter lacks a column, because whole rows move there."""
+    there = {column["name"] for column in sa.inspect(conn).get_columns(target.name, schema=target.schema)}
+    if lost := [name for name in settle.stored_columns(conn, feed.table) if name not in there]:
+        raise StartRefused(
+            f"subscription {feed.name!r}: the dead-letter table {target.fullname!r} has no column "
+            f"{', '.join(map(repr, lost))} of {feed.table.fullname!r}, but whole rows move there; add what is missing"
+        )
+
+
+def _acts(conn: Connection, db: Db, feed: TableQueue) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yield the statements that claim and settle, each for no row."""
+    nobody = sa.false()
+    read = sa.select(*feed.columns).where(*candidates.due(db, feed), nobody).order_by(*feed.order)
+    yield "claims from", lambda: conn.execute(read.with_for_update(skip_locked=True))
+    if feed.description.done is None:
+        yield "settles in", lambda: conn.execute(sa.delete(feed.table).where(nobody))
+    roles = ("processed_at", "status", "run_at", "attempt", "lease")
+    if same := {column: column for role in roles if (column := feed.column(role)) is not None}:
+        yield "settles in", lambda: conn.execute(sa.update(feed.table).where(nobody).values(same))
+    if feed.subscription.dead_letter is not None:
+        yield "moves dead letters from", lambda: settle.bury(conn, db, feed, [None])
+
+
+class _Tried(Exception):  # noqa: N818 - it ends a transaction that mustn't leave anything behind
+    pass
+
+
+def _try(conn: Connection, db: Db, act: Callable[[], object]) -> None:
+    with suppress(_Tried), unit(conn, db):
+        act()
+        raise _Tried
+
+
+def _said(error: DBAPIError) -> str:
+    """Return the database's error message. It can't quote anybody's data, because the statement matched no row."""
+    cause = error.orig or error
+    cause = cause.__cause__ or cause  # SQLAlchemy wraps the errors of async drivers
+    words = next((each for each in reversed(cause.args) if isinstance(each, str) and each.strip()), "")
+    kind = type(cause).__name__
+    return f"{kind}: {words.strip().splitlines()[0]}" if words else kind

@@ -1,0 +1,273 @@
+"""A subscription's table: its columns, and the conditions and values for its statements.
+
+Each role switches on one behaviour. If the table has no column for it, the statements leave it out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from functools import cached_property
+from typing import Any
+
+import msgspec
+import sqlalchemy as sa
+from sqlalchemy import Column, ColumnElement
+from sqlalchemy.engine import Connection
+from sqlalchemy.types import TypeDecorator
+
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.compiled import Statements
+from rowlock.features.queue_tables.sql.delays import MemoryDelays
+from rowlock.features.queue_tables.sql.due_index import DueIndex
+from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
+from rowlock.model.columns import beneath
+from rowlock.store import schema
+from rowlock.store.db import Db
+from rowlock.store.dialects.time_columns import accepted, is_native
+from rowlock.store.sessions.protocols import Given, Skip, Values
+
+
+class TableQueue:
+    """The rows that a subscription takes from its table in one database."""
+
+    def __init__(self, db: Db, subscription: Subscription[Any], given: Given) -> None:
+        self.subscription = subscription
+        self.name = subscription.name
+        self.description = subscription.table
+        self.table = subscription.table.table
+        self.claim = subscription.table.claim
+        self.given = given
+        self.fifo = subscription.fifo
+        self._roles = subscription.table.roles
+        self._db = db
+        self._in_work: dict[str, tuple[Any, tuple[Values | None, ...]]] = {}
+        self.statements = Statements()
+        self._units: dict[str, timedelta] = {}
+        self.delays = MemoryDelays(
+            self.name, db.clock, given.poll_ms / 1000, has_run_at=self.column("run_at") is not None,
+            for_ever=self.column("attempt") is None or subscription.max_attempts is None,
+        )  # fmt: skip
+        self.trying: Sequence[Any] = ()
+        """The rows that the current claim writes to."""
+
+    def column(self, role: str) -> Column[Any] | None:
+        """Return the column that plays `role`, or None."""
+        return self._roles.get(role)
+
+    @property
+    def id(self) -> Column[Any]:
+        """The column that identifies a row."""
+        return self._roles["id"]
+
+    # --- time ---------------------------------------------------------------------------------------------
+
+    def in_ms(self, db: Db, column: Column[Any], milliseconds: int) -> Any:
+        """Return the time `milliseconds` from now, as a value for `column`. The clock is read with the row locked."""
+        if db.clock.bound is None and not db.dialect.one_writer and is_native(column):
+            return sa.text(db.dialect.plus_ms(db.dialect.now(db), str(int(milliseconds))))
+        return accepted(column, db.clock.host_now() + timedelta(milliseconds=milliseconds))
+
+    def unit(self, conn: Connection, db: Db, column: Column[Any]) -> timedelta:
+        """Return the smallest step that the live column can store. It is read once."""
+        if column.name not in self._units:
+            self._units[column.name] = unit_of(conn, db, column)
+        return self._units[column.name]
+
+    def is_timeless(self, db: Db) -> bool:
+        """Return whether statements use the database's clock, so that their text is always the same."""
+        columns = (self.column(role) for role in ("run_at", "lease"))
+        own = db.clock.bound is None and not db.dialect.one_writer
+        return own and all(column is None or is_native(column) for column in columns)
+
+    # --- conditions ---------------------------------------------------------------------------------------
+
+    @cached_property
+    def mine(self) -> tuple[ColumnElement[bool], ...]:
+        """The conditions for this subscription's rows: those of its group, and no dead letters."""
+        group, subscription = self.column("group"), self.subscription
+        if group is None:
+            return ()
+        if subscription.group is not None:
+            return (group == subscription.group,)
+        dead = subscription.dead_letter
+        if dead is not None and dead.group is not None:
+            return (sa.or_(group.is_(None), group != dead.group),)
+        return ()
+
+    @cached_property
+    def open(self) -> tuple[ColumnElement[bool], ...]:
+        """The conditions for this subscription's rows that are neither done nor dead."""
+        return (*self.mine, *self.description.unfinished(self.table))
+
+    def _past(self, db: Db, role: str) -> list[ColumnElement[bool]]:
+        """Return the condition that the time in this role's column has passed, if there is such a column."""
+        column = self.column(role)
+        return [] if column is None else [_none_or(column, passed(db, column))]
+
+    @cached_property
+    def _left(self) -> ColumnElement[bool] | None:
+        attempt, most = self.column("attempt"), self.subscription.max_attempts
+        if attempt is None or most is None:
+            return None
+        return _none_or(attempt, attempt < most + self.description.attempt_from)
+
+    @cached_property
+    def _not_paused(self) -> ColumnElement[bool]:
+        """The condition that the subscription isn't paused."""
+        queue = schema.pause.c.queue
+        return ~sa.exists(sa.select(queue).where(queue == self._db.dialect.as_text(self.name)))
+
+    def due(self, db: Db) -> list[ColumnElement[bool]]:
+        """Return the conditions for rows that can be claimed."""
+        return [*self.ready(db), *self._past(db, "lease")]
+
+    def ready(self, db: Db) -> list[ColumnElement[bool]]:
+        """Return the conditions for rows that can be claimed, or are in work."""
+        left = () if self._left is None else (self._left,)
+        return [*self.open, *left, *self._past(db, "run_at"), self._not_paused]
+
+    def used_up(self, db: Db) -> list[ColumnElement[bool]] | None:
+        """Return the conditions for free rows without attempts left, or None if attempts aren't limited."""
+        return None if self._left is None else [*self.open, sa.not_(self._left), *self._past(db, "lease")]
+
+    @cached_property
+    def suspect(self) -> ColumnElement[bool] | None:
+        """A row whose last attempt never ended: its deadline is still there. None if the table doesn't tell.
+
+        Without a limit of attempts it doesn't matter either, because no row is ever given up.
+        """
+        lease, attempt, first = self.column("lease"), self.column("attempt"), self.description.attempt_from
+        if lease is None or attempt is None or self._left is None:
+            return None
+        return sa.and_(lease.is_not(None), sa.func.coalesce(attempt, first) > first)
+
+    @cached_property
+    def order(self) -> tuple[ColumnElement[Any], ...]:
+        """The claim order: priority, run_at, id, as far as the table has them. A FIFO leaves out run_at."""
+        roles = ("priority",) if self.fifo else ("priority", "run_at")
+        first = [self._db.dialect.first_of_nulls(each) for role in roles if (each := self.column(role)) is not None]
+        return (*first, self.id.asc())
+
+    @cached_property
+    def walk(self) -> DueIndex:
+        """The way to its due rows. In a FIFO, `run_at` doesn't affect the order."""
+        equal = [self.column("processed_at"), None if self.subscription.group is None else self.column("group")]
+        if (words := self.description.status) is not None and words.waiting == words.running:
+            equal.append(self.column("status"))
+        return DueIndex(
+            self.id, self.column("priority"), None if self.fifo else self.column("run_at"), open=self.open,
+            order=self.order, equal=frozenset(column.name for column in equal if column is not None),
+        )  # fmt: skip
+
+    # --- what a claim reads --------------------------------------------------------------------------------
+
+    @cached_property
+    def columns(self) -> tuple[ColumnElement[Any], ...]:
+        """The columns that a claim reads: id, lanes, roles, and the payload or the whole row."""
+        told = [
+            column.label(f"rl_lane_{n}") for n, column in enumerate(column for lane in self.lanes for column in lane)
+        ]
+        for role in ("priority", "run_at", "attempt", "headers"):
+            column = self.column(role)
+            told.append((sa.null() if column is None else column).label(f"rl_{role}"))
+        told.append(self.clock.label("rl_now"))
+        if self.suspect is not None:  # as a number, because drivers' booleans would need a conversion
+            told.append(sa.type_coerce(self.suspect, sa.Integer).label("rl_suspect"))
+        payload = self.column("payload")
+        if payload is not None:
+            told.append(self._db.dialect.as_stored(payload).label("rl_payload"))
+        elif self.subscription.takes_row:
+            told += [column.label(f"rl_column_{n}") for n, column in enumerate(self.table.c)]
+        return (self.id.label("rl_id"), *told)
+
+    @cached_property
+    def clock(self) -> ColumnElement[Any]:
+        """The database's clock, for statements that wait for no lock. NULL if another clock is used."""
+        own = self._db.clock.bound is None and not self._db.dialect.one_writer
+        return sa.literal_column(self._db.dialect.callers_now(self._db)) if own else sa.null()
+
+    def payload_of(self, conn: Connection, row: Any) -> Any:
+        """Return the handler's input: the stored payload, or the row as a dict of its columns."""
+        payload = self.column("payload")
+        if payload is not None:
+            return _meant(conn, payload, row.rl_payload)
+        if not self.subscription.takes_row:
+            return None
+        first = len(self.columns) - len(self.table.c)
+        return dict(zip((column.name for column in self.table.c), row[first:], strict=True))
+
+    # --- keys ----------------------------------------------------------------------------------------------
+
+    @cached_property
+    def lanes(self) -> tuple[tuple[Column[Any], ...], ...]:
+        """Columns whose values exclude other rows: those of the advisory key, the partition and a FIFO's group."""
+        lanes: list[tuple[Column[Any], ...]] = []
+        if isinstance(self.claim, AdvisoryLock):
+            lanes.append(self.description.key_columns)
+        partition, group = self.column("partition"), self.column("group")
+        if partition is not None:
+            lanes.append((partition,))
+        if self.fifo and group is not None:
+            lanes.append((group,))
+        return tuple(lanes)
+
+    def values_of(self, row: Sequence[Any]) -> tuple[Values | None, ...]:
+        """Return a row's values in each lane, which follow its id. None excludes no other row."""
+        values: list[Values | None] = []
+        start = 1
+        for lane in self.lanes:
+            value = tuple(row[start : start + len(lane)])
+            start += len(lane)
+            values.append(None if None in value else value)
+        return tuple(values)
+
+    # --- what is in work here ----------------------------------------------------------------------------------
+
+    def note(self, token: str, id_: Any, values: tuple[Values | None, ...]) -> None:
+        """Remember that a record was claimed with this token."""
+        self._in_work[token] = (id_, values)
+
+    def has_in_work(self, token: str) -> bool:
+        """Return whether this claim's record was in work at the last call of `past`, or was claimed since."""
+        return token in self._in_work
+
+    def ids_in_work(self) -> set[Any]:
+        """Return the rows of the last claim, and of those before it that were in work then."""
+        return {id_ for id_, _ in list(self._in_work.values())}
+
+    def past(self, tokens: Collection[str]) -> Skip:
+        """Return what the next claim has to skip: rows that wait, rows in work, and the rows that these exclude."""
+        past = Skip(self.delays.ids(), [set[Values]() for _ in self.lanes])
+        for token in [token for token in list(self._in_work) if token not in tokens]:
+            del self._in_work[token]
+        for id_, values in list(self._in_work.values()):
+            past.ids.add(id_)
+            for value, there in zip(values, past.lanes, strict=True):
+                if value is not None:
+                    there.add(value)
+        return past
+
+    def without_refused(self, past: Skip) -> Skip:
+        """Return `past` with the rows that were refused since."""
+        waiting = self.delays.ids()
+        return replace(past, ids=past.ids | waiting) if waiting else past
+
+
+def _none_or(column: Column[Any], condition: ColumnElement[bool]) -> ColumnElement[bool]:
+    """Accept NULL, too. A column that can't be NULL is compared alone, which suits an index better."""
+    return sa.or_(column.is_(None), condition) if column.nullable else condition
+
+
+def _meant(conn: Connection, column: Column[Any], stored: Any) -> Any:
+    """Return the payload as the user's own column type reads it, for example decrypted. Raises that type's errors."""
+    kind = column.type
+    if stored is None or not isinstance(kind, TypeDecorator) or isinstance(beneath(column), sa.JSON):
+        return stored
+    if isinstance(stored, bytes) and isinstance(beneath(column), sa.String):  # from SQLite
+        stored = stored.decode()
+    read = kind.dialect_impl(conn.dialect).result_processor(conn.dialect, None)
+    value: Any = stored if read is None else read(stored)
+    return value if isinstance(value, str | bytes | None) else msgspec.json.encode(value)
