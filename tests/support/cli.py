@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from rowlock.cli import failing, main
-from rowlock.declare import group
+from rowlock.model import group_registry
 
 
 @dataclass(frozen=True)
@@ -45,8 +45,8 @@ def commands(capsys: pytest.CaptureFixture[str], folder: Path) -> Iterator[Calla
 
     They see the groups that are declared from here on, and not those of other test modules.
     """
-    path, modules, groups = list(sys.path), set(sys.modules), group._groups
-    group._groups = weakref.WeakSet()
+    path, modules, groups = list(sys.path), set(sys.modules), group_registry._groups
+    group_registry._groups = weakref.WeakSet()
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
 
     def run(*arguments: str) -> Result:
@@ -62,7 +62,7 @@ def commands(capsys: pytest.CaptureFixture[str], folder: Path) -> Iterator[Calla
         for number, handler in handlers.items():  # `demo` has one of its own, which would outlive the command here
             signal.signal(number, handler)
         failing._Debug.on = False
-        group._groups = groups
+        group_registry._groups = groups
         sys.path[:] = path
         for name in set(sys.modules) - modules:
             file = getattr(sys.modules[name], "__file__", None)

@@ -20,17 +20,19 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from rowlock import AdvisoryLock, JobGroup, Lease, QueueTable, RowLock
+from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.sql.advisory_lock import ByKey
 from rowlock.features.queue_tables.sql.lease import ByLease
 from rowlock.features.queue_tables.sql.local_keys import Keys
+from rowlock.features.queue_tables.sql.lock_session import open_lock_session
 from rowlock.features.queue_tables.sql.row_lock import ByRowLock
 from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ByProcess
-from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.features.queue_tables.sql.table_queue import Given, TableQueue
 from rowlock.model.backoff import Backoff
-from rowlock.model.settlement import End, Returned, Settlement, decide_row
+from rowlock.model.settlement import End, Returned, Settlement
 from rowlock.store.database import Database as Store
 from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.protocols import Given, Skip
+from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, Rescued, SettleResult
 from support.live import Live
 from support.waiting import BOUND, wait_until_async
@@ -178,7 +180,7 @@ class Hand:
         else:
             self.form = (ByRowLock if queue.form == "row lock" else ByKey)(feed)
             self._handlers = Handlers(self.db, 1)
-            self._held = self._handlers.hold(self.form)
+            self._held = open_lock_session(self._handlers, self.form)
 
     def __enter__(self) -> Self:
         return self

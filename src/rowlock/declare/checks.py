@@ -10,6 +10,9 @@ from rowlock.declare.declarations import ignored_beside
 from rowlock.declare.group import JobGroup
 from rowlock.declare.source_check import direct_calls, users_modules
 from rowlock.errors import RowlockError, StartRefused
+from rowlock.features.queue_tables.checks import subscription_findings
+from rowlock.features.queue_tables.feature import subscriptions_of
+from rowlock.features.queue_tables.handler import row_lease
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.job import Job
 from rowlock.model.source_location import Site
@@ -17,9 +20,7 @@ from rowlock.model.validation import counted
 from rowlock.store.database import Database
 from rowlock.worker.application import Program
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
-from rowlock.worker.feature import features_of
 from rowlock.worker.lease_length import lease_of
-from rowlock.worker.registry import refused_form
 
 
 class Finding(NamedTuple):
@@ -44,7 +45,7 @@ def findings(app: Program, site: Site, queues: Collection[str] | None = None) ->
     found += [Finding(site.file, site.line, code, message) for code, message in _of_databases(databases)]
     found += [Finding(site.file, site.line, "pool", message) for message in _of_pools(app, databases, queues)]
     jobs = [job for name, job in app.declared_jobs.items() if name == job.name]  # not those of aliases
-    for served in (*jobs, *app.subscriptions):
+    for served in (*jobs, *subscriptions_of(app)):
         found += [Finding(served.file, served.line, *what) for what in _of_served(app, served, databases)]
     return found
 
@@ -116,31 +117,19 @@ def _of_served(
         yield "database", not_configured(served, databases)
         return
     if isinstance(served, Subscription):
-        yield from _of_subscription(app, served, db)
+        yield from subscription_findings(app, served, db)
     elif not served.has_handler:
         return
+    default = timedelta(milliseconds=app.settings.job.lease_ms)
     try:
-        lease_of(served, timedelta(milliseconds=app.settings.job.lease_ms), db)
+        if isinstance(served, Job):
+            lease_of(served, default, db)
+        else:
+            row_lease(served, default, db)
     except StartRefused as exc:
         yield "lease", str(exc)
     if served.transactional and served.is_async and (why := db.undriven(is_async=True)):
         yield "driver", f"{served.where}: {why}"
-
-
-def _of_subscription(app: Program, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:
-    if why := refused_form(subscription.table.claim, db):
-        yield "claim", f"{subscription.where}: {why}"
-    for feature in features_of(app):
-        if why := feature.check_subscription(app, subscription):
-            yield feature.name, f"{subscription.where}: {why}"
-    if subscription.workers is not None and subscription.name in app.settings.job.queues:
-        yield (
-            "queue",
-            (
-                f"{subscription.where} has workers={subscription.workers} in code and job.queues.{subscription.name} "
-                f"in the settings; give the number in one place"
-            ),
-        )
 
 
 def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:

@@ -13,6 +13,7 @@ from typing import Any
 
 from rowlock.declare.group import JobGroup
 from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.features.queue_tables.model.claim_forms import declared_lease
 from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice
 from rowlock.model.durations import show
 from rowlock.model.job import Job
@@ -20,7 +21,6 @@ from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit
 from rowlock.model.settings.settings import JobSettings
 from rowlock.model.validation import DECLARING, QUEUE_BYTES, check_int, check_text, shown
-from rowlock.worker.lease_length import declared_lease
 
 
 class Declarations:
@@ -70,7 +70,10 @@ class Declarations:
             for subscription in subscriptions:
                 refuse_twice(subscription, taken)
                 self._check_caps(
-                    subscription.where, subscription.timeout, declared_lease(subscription), subscription.overrun
+                    subscription.where,
+                    subscription.timeout,
+                    declared_lease(subscription.table.claim),
+                    subscription.overrun,
                 )
                 taken = (*taken, subscription)
             self.subscriptions = taken

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from types import EllipsisType, FrameType, FunctionType
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeAlias, TypeVar, Unpack, overload
@@ -16,6 +15,7 @@ from rowlock.features.queue_tables.model.subscription import Subscription, refus
 from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
+from rowlock.model.group_registry import register_group, registered_groups
 from rowlock.model.job import Enqueuer, In, Job, P
 from rowlock.model.job_options import (
     AttemptLimits,
@@ -58,12 +58,9 @@ class Host(Enqueuer, Protocol):
         ...
 
 
-_groups: weakref.WeakSet[JobGroup] = weakref.WeakSet()
-
-
 def groups() -> list[JobGroup]:
     """Return the groups of this process, in the order of their declaration, also those that aren't included."""
-    return sorted(_groups, key=lambda group: group.site)
+    return [group for group in registered_groups() if isinstance(group, JobGroup)]
 
 
 class JobDecorators:
@@ -206,7 +203,7 @@ class JobGroup(JobDecorators):
         self.app: Host | None = None
         """The application that has included this group."""
         self.site = site_of(caller())
-        _groups.add(self)
+        register_group(self)
 
     def __repr__(self) -> str:
         return f"<JobGroup of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"

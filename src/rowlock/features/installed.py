@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rowlock.features.batches.feature import BatchesFeature
 from rowlock.features.progress.feature import ProgressFeature
+from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.features.results.feature import ResultsFeature
 from rowlock.features.retention.feature import RetentionFeature
 from rowlock.features.schedules.feature import SchedulesFeature
@@ -15,4 +16,5 @@ FEATURES: tuple[StoreFeature, ...] = (
     SchedulesFeature(),
     BatchesFeature(),
     RetentionFeature(),
+    QueueTablesFeature(),
 )

@@ -9,7 +9,6 @@ from types import FunctionType
 from typing import Any, Literal, NamedTuple, TypedDict, cast, get_type_hints
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.features.queue_tables.model.claim_forms import LEASE_MAX, LEASE_MIN
 from rowlock.model.backoff import Backoff
 from rowlock.model.cron.cron import Cron
 from rowlock.model.cron.schedule import Schedule, read_schedule
@@ -26,6 +25,9 @@ from rowlock.model.validation import (
     shown,
 )
 
+LEASE_MIN = timedelta(milliseconds=100)
+LEASE_MAX = timedelta(days=2)
+"""Twice the longest timeout. An application allows twice its `job.timeout_max_ms`."""
 MAX_ATTEMPTS = 100
 TIMEOUT_MAX = timedelta(days=1)
 """The highest that `job.timeout_max_ms` can be."""

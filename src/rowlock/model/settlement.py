@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import Any, Literal
 
 import msgspec
 
@@ -187,34 +186,6 @@ def decide(
             )
         case GivenBack(started):
             return Settlement(id, token, State.PENDING, "interrupted", refund=True, handed_back=started)
-
-
-def decide_row(
-    end: End, *, id: Any, token: str, attempt: int, max_attempts: int, backoff: Backoff, jitter: float,
-    gives_up: bool, on_decode_error: Literal["dead_letter", "retry"],
-) -> Settlement:  # fmt: skip
-    """Return the settlement for a row of a queue table, by the rules of jobs where they fit.
-
-    If the subscription never `gives_up` a row, `Dead` is a failed attempt. If a payload can't be decoded, the
-    subscription says where the row goes. It is never deleted.
-    """
-    if isinstance(end, Blocked):
-        if on_decode_error == "dead_letter" or (gives_up and attempt >= max_attempts):
-            return Settlement(id, token, State.DEAD, "blocked", category=end.category)
-        delay_ms = whole_ms(backoff.cap)
-        return Settlement(id, token, State.PENDING, "blocked", delay_ms=delay_ms, category=end.category)
-    said = decide(end, id=id, token=token, attempt=attempt, max_attempts=max_attempts, backoff=backoff, jitter=jitter)
-    if said.state is not State.DEAD or gives_up:
-        return said
-    return Settlement(
-        id,
-        token,
-        State.PENDING,
-        "failed",
-        delay_ms=backoff.delay_ms(attempt, jitter),
-        category=ErrorCategory.FAILED,
-        summary=said.summary,
-    )
 
 
 def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:

@@ -15,6 +15,7 @@ from rowlock.admin.limits import Limits
 from rowlock.admin.records import StoredJobs
 from rowlock.app import App
 from rowlock.errors import KitError, KitTypeError, KitValueError, MissingDriver
+from rowlock.features.queue_tables.feature import TableConsumer
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.schedules import sql as schedules
 from rowlock.features.schedules.operations import Schedules
@@ -361,20 +362,20 @@ class TestApp:
         routing.make_current(self._opened())
         self._draining = True
         try:
-            worker = Worker(
-                self._program, jitter=lambda: 0.0, largest_lease=self._leases == "largest", handlers=handlers_of
-            )
+            program, largest_lease = self._program, self._leases == "largest"
+            worker = Worker(program, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
             for name, db in self.databases.items():
                 await self._begin_schedules(db)
                 registry = worker.jobs[name]
                 registry.enqueueable = [job for job in registry.jobs if with_schedules and only in (None, job)]
                 if only is not None:
                     registry.claimed_names &= set(only.names)
-                    worker.consumed[name] = []
+                    worker.consumers[name] = []
                     if self._of(only) is not db or not only.has_handler:
                         worker.served[name] = []
-                if consumed := worker.consumed[name]:
-                    worker.consumed[name] = await db.aread(rows.with_tables, consumed)
+                elif subscriptions := [each for each in self.app.subscriptions if each.database == name]:
+                    existing = await db.aread(rows.with_tables, subscriptions)
+                    worker.consumers[name] = [TableConsumer(program, db, existing, largest_lease=largest_lease)]
             claimed = await worker.drain(limit)
         finally:
             self._draining = False

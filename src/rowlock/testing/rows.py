@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import KitError, StartRefused
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.startup_check import refuse_missing
-from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.features.queue_tables.sql.table_queue import Given, TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.context import Context
 from rowlock.model.durations import whole_ms
@@ -19,14 +19,12 @@ from rowlock.model.error_text import error_class
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.records import JobRecord
 from rowlock.store.database import Database
-from rowlock.store.sessions.protocols import Given
 from rowlock.testing.databases import ConnectionDatabase
-from rowlock.worker.attempts.handler import Rows
 
 
-def with_tables(conn: Connection, db: Database, consumed: Sequence[Rows]) -> list[Rows]:
+def with_tables(conn: Connection, db: Database, subscriptions: Sequence[Subscription[Any]]) -> list[Subscription[Any]]:
     """Return those whose table exists. A test about other things needs no queue tables. Raises `KitError`."""
-    return [each for each in consumed if has_table(conn, db, each.subscription)]
+    return [each for each in subscriptions if has_table(conn, db, each)]
 
 
 def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -> bool:

@@ -66,13 +66,13 @@ class CaseHandlers(Handlers):
         self._conn = conn
 
     def _made(self, source: PooledSource) -> HandlerTransaction:
-        return CaseTransaction(self._db, source, self._conn)
+        return CaseTransaction(self.db, source, self._conn)
 
     @asynccontextmanager
     async def aopen(self, source: PooledSource, patience_s: float) -> AsyncGenerator[HandlerTransaction]:
         """Raise `KitError`: a sync connection has no transaction for an async handler."""
         raise KitError(
-            f"database {self._db.name!r} of this case is one sync connection, and the transaction of an async handler "
+            f"database {self.db.name!r} of this case is one sync connection, and the transaction of an async handler "
             f"needs an async one; give the case an engine= instead"
         )
         yield

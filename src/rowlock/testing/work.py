@@ -11,6 +11,7 @@ import threading
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple, cast
 
+from rowlock.features.queue_tables.handler import Rows
 from rowlock.features.queue_tables.sql.lease import ByLease
 from rowlock.model.context import Context, StopReason
 from rowlock.model.durations import whole_ms
@@ -18,7 +19,6 @@ from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef
 from rowlock.testing.clock import StandingClock
-from rowlock.worker.attempts.handler import Rows
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.clock import monotonic

@@ -8,7 +8,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from rowlock.features.queue_tables.model.subscription import Subscription
+    from sqlalchemy import ColumnElement
+
     from rowlock.model.job import Job
     from rowlock.model.limits import Limit
     from rowlock.model.settings.settings import Settings
@@ -16,6 +17,44 @@ if TYPE_CHECKING:
     from rowlock.store.feature import StoreFeature
     from rowlock.worker.monitoring.events import Hooks
     from rowlock.worker.monitoring.metrics import Meter
+
+
+class TableView(Protocol):
+    """The part of a subscription's table that other features read."""
+
+    @property
+    def name(self) -> str:
+        """The table's name, with its schema if it has one."""
+        ...
+
+    @property
+    def done(self) -> ColumnElement[bool] | None:
+        """The condition for processed rows. None if they are deleted."""
+        ...
+
+
+class SubscriptionView(Protocol):
+    """The part of a subscription that the engine and other features read."""
+
+    @property
+    def name(self) -> str:
+        """Its name, which is used like the name of a queue."""
+        ...
+
+    @property
+    def database(self) -> str:
+        """The name of its database."""
+        ...
+
+    @property
+    def workers(self) -> int | None:
+        """Its slots in each process. None: the settings give the number."""
+        ...
+
+    @property
+    def table(self) -> TableView:
+        """The table that it consumes."""
+        ...
 
 
 class Program(Protocol):
@@ -27,7 +66,7 @@ class Program(Protocol):
         ...
 
     @property
-    def subscriptions(self) -> Sequence[Subscription[Any]]:
+    def subscriptions(self) -> Sequence[SubscriptionView]:
         """Return the subscriptions to queue tables."""
         ...
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from rowlock.errors import StartRefused
-from rowlock.worker.registry import is_held, jobs_of, queues_of, slots_of, slots_of_subscription, subscriptions_of
+from rowlock.worker.consumer import Consumer, consumers_of
+from rowlock.worker.registry import jobs_of, queues_of, slots_of
 
 if TYPE_CHECKING:
-    from rowlock.features.queue_tables.model.subscription import Subscription
     from rowlock.store.database import Database
     from rowlock.worker.application import Program
 
@@ -40,24 +40,18 @@ def needs_of(app: Program, queues: Collection[str] | None) -> dict[str, Connecti
     """Return the need in each database of a worker that serves `queues`, None for all. Raises `StartRefused`."""
     served = queues_of(app, queues)
     return {
-        name: _need(app, db, served.get(name, ()), subscriptions_of(app, db, queues))
-        for name, db in app.databases.items()
+        name: _need(app, db, served.get(name, ()), consumers_of(app, db, queues)) for name, db in app.databases.items()
     }
 
 
-def _need(
-    app: Program, db: Database, queues: Collection[str], subscriptions: Sequence[Subscription[Any]]
-) -> ConnectionBudget:
+def _need(app: Program, db: Database, queues: Collection[str], consumers: Sequence[Consumer]) -> ConnectionBudget:
     transactional = {job.queue for job in jobs_of(app, db) if job.transactional}
     held = {f"queue {queue!r}": slots_of(app, queue) for queue in sorted(queues) if queue in transactional}
-    held |= {
-        f"subscription {each.name!r}": slots_of_subscription(app, each)
-        for each in subscriptions
-        if each.transactional or (db.holds_by_session and is_held(each.table.claim))
-    }
+    for consumer in consumers:
+        held.update(consumer.connections)
     if db.dialect.one_writer and held:  # one handler writes at a time
         held = {"the handler that writes": 1}
-    return ConnectionBudget(held, len(subscriptions))
+    return ConnectionBudget(held, sum(len(each.slots) for each in consumers))
 
 
 def refuse_small_pool(db: Database, need: ConnectionBudget) -> None:

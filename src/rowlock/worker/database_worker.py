@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
-from rowlock.features.queue_tables.sql.local_keys import Keys
-from rowlock.features.queue_tables.worker import ExhaustedRows, SubscriptionWorker
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.claim.producer import JobClaimer, Producer
 from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots
+from rowlock.worker.consumer import Consumer
 from rowlock.worker.feature import ServiceContext, features_of
 from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.job_hooks import JobHooks
-from rowlock.worker.lease_renewer import RenewedLeases
+from rowlock.worker.lease_renewer import RenewalService, RenewedLeases
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
 from rowlock.worker.maintenance.historian import Historian
@@ -34,7 +32,6 @@ if TYPE_CHECKING:
     from rowlock.store.sessions.handler_pool import Handlers
     from rowlock.worker.application import Program
     from rowlock.worker.attempts.attempt import Attempt
-    from rowlock.worker.attempts.handler import Rows
     from rowlock.worker.background_service import Service
     from rowlock.worker.claim.slots import SettlementWriter
     from rowlock.worker.registry import JobRegistry
@@ -42,14 +39,14 @@ if TYPE_CHECKING:
 
 
 class DatabaseWorker:
-    """Serves `queues` of the job table, and `consumed` queue tables. Each has its number of slots.
+    """Serves `queues` of the job table, and the queues of `consumers`. Each has its number of slots.
 
     The names of its services end with `suffix`.
     """
 
     def __init__(
         self, app: Program, resources: WorkerResources, registry: JobRegistry, queues: Mapping[str, int],
-        consumed: Sequence[tuple[Rows, int]], handlers: Handlers, suffix: str,
+        consumers: Mapping[Consumer, Mapping[str, int]], handlers: Handlers, suffix: str,
     ) -> None:  # fmt: skip
         db = self.db = registry.db
         self.registry = registry
@@ -65,9 +62,9 @@ class DatabaseWorker:
         self.outage.writes_wait = self._handling.writes_wait
         self.outage.on_sign = lambda: resources.threads.call(self.wake)
         self.producers: list[Producer] = []
-        self.kept: list[RenewedLeases | SessionMonitor] = []
+        self.kept: list[RenewalService] = []
         """What runs on the thread that renews leases."""
-        slots = {**queues, **{rows.subscription.name: size for rows, size in consumed}}
+        slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
         self._presence = Presence(db, self._guard("heartbeat"), slots)
         self._serving: list[Service] = [self._presence]
         """What attempts need for as long as one of them runs."""
@@ -81,15 +78,12 @@ class DatabaseWorker:
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
-        keys = Keys()
-        consumers = [
-            SubscriptionWorker(resources, rows, self._handling, self._guard, keys, size) for rows, size in consumed
-        ]
-        self.producers += [each.producer for each in consumers]
-        self._looking += [each.exhausted for each in consumers if each.exhausted is not None]
-        self.kept += [each.kept for each in consumers if each.kept is not None]
-        if monitored := [each.monitored for each in consumers if each.monitored is not None]:
-            self.kept.append(SessionMonitor(db, self._guard("sessions"), monitored))
+        for consumer, sizes in consumers.items():
+            services = consumer.services(sizes, resources, self._handling, self._guard)
+            self.producers += services.producers
+            self._looking += services.maintenance
+            self._feature_services += services.maintenance
+            self.kept += services.renewal
 
     def _serve_jobs(self, app: Program, queues: Mapping[str, int]) -> None:
         db, resources, registry, guard, settings = (
@@ -163,7 +157,7 @@ class DatabaseWorker:
 
     @property
     def slots(self) -> list[Slots]:
-        """The slots of each queue and queue table."""
+        """The slots of each queue."""
         return [producer.slots for producer in self.producers]
 
     @property
@@ -198,7 +192,7 @@ class DatabaseWorker:
     async def look_after(self) -> None:
         """Do one round of what a worker does beside claiming, for a drain by hand."""
         for service in self._looking:
-            if isinstance(service, Rescuer | Announcer | ExhaustedRows) or service in self._feature_services:
+            if isinstance(service, Rescuer | Announcer) or service in self._feature_services:
                 await service.catch_up()
 
     async def finish(self) -> None:

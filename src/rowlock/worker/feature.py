@@ -8,11 +8,10 @@ from typing import Any
 
 from sqlalchemy.engine import Connection
 
-from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.job import Job
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
-from rowlock.worker.application import Program
+from rowlock.worker.application import Program, SubscriptionView
 from rowlock.worker.background_service import Service
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
@@ -42,7 +41,7 @@ class Feature(StoreFeature):
         """Return whether the application needs a worker even if it has no handlers."""
         return False
 
-    def check_subscription(self, app: Program, subscription: Subscription[Any]) -> str | None:
+    def check_subscription(self, app: Program, subscription: SubscriptionView) -> str | None:
         """Return why a worker must not consume this subscription, or None."""
         return None
 

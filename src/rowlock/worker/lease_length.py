@@ -3,25 +3,43 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from rowlock.errors import StartRefused
-from rowlock.features.queue_tables.model.claim_forms import Lease
 from rowlock.model.job import Job
 from rowlock.store.database import Database
-
-if TYPE_CHECKING:
-    from rowlock.features.queue_tables.model.subscription import Subscription
 
 COVER = timedelta(seconds=10)
 """On SQLite, a derived lease is this much longer than the timeout."""
 
 
-def lease_of(served: Job[Any, Any] | Subscription[Any], default: timedelta, db: Database) -> timedelta:
-    """Return the lease of records. Raises `StartRefused` if the given one is too short."""
-    given = declared_lease(served)
-    leased = isinstance(served, Job) or isinstance(served.table.claim, Lease)
-    if not (leased and db.writes_alone):
+class Leased(Protocol):
+    """A declared handler whose records are held by leases."""
+
+    @property
+    def where(self) -> str:
+        """Its name and source location, for messages."""
+        ...
+
+    @property
+    def timeout(self) -> timedelta:
+        """The timeout of an attempt."""
+        ...
+
+    @property
+    def transactional(self) -> bool:
+        """Whether it runs in a transaction."""
+        ...
+
+
+def lease_of(job: Job[Any, Any], default: timedelta, db: Database) -> timedelta:
+    """Return the lease of a job. Raises `StartRefused` if the declared one is too short."""
+    return effective_lease(job, job.lease, default, db)
+
+
+def effective_lease(served: Leased, given: timedelta | None, default: timedelta, db: Database) -> timedelta:
+    """Return the lease for a handler that declared `given`. Raises `StartRefused` if that is too short."""
+    if not db.writes_alone:
         return given or default
     if given is None:
         return max(default, served.timeout + COVER)
@@ -36,15 +54,6 @@ def lease_of(served: Job[Any, Any] | Subscription[Any], default: timedelta, db: 
     )
 
 
-def outlives_lease(served: Job[Any, Any] | Subscription[Any], db: Database) -> bool:
-    """Return whether a handler on SQLite may run for longer than its lease, so that it depends on renewal."""
-    lease = declared_lease(served)
-    return db.writes_alone and lease is not None and lease <= served.timeout
-
-
-def declared_lease(served: Job[Any, Any] | Subscription[Any]) -> timedelta | None:
-    """Return the lease that the job or the queue table states."""
-    if isinstance(served, Job):
-        return served.lease
-    claim = served.table.claim
-    return timedelta(seconds=claim.seconds) if isinstance(claim, Lease) and claim.seconds is not None else None
+def outlives_lease(timeout: timedelta, lease: timedelta | None, db: Database) -> bool:
+    """Return whether a handler on SQLite may run for longer than its declared lease, so that it depends on renewal."""
+    return db.writes_alone and lease is not None and lease <= timeout

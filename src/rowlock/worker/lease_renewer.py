@@ -10,7 +10,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from rowlock.model.error_text import error_class
 from rowlock.store.types import LeaseRef
@@ -24,7 +24,6 @@ from rowlock.worker.monitoring.outage import DATABASE_FAILURES, ServiceHealth
 from rowlock.worker.timeouts import end_all
 
 if TYPE_CHECKING:
-    from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
     from rowlock.store.database import Database
     from rowlock.store.sessions.protocols import LeaseSource
     from rowlock.worker.attachments import AttachmentBuffer
@@ -36,6 +35,28 @@ T = TypeVar("T")
 SINGLES = 2
 SHARE = 3
 """A statement gets a third of the lease. If a connection swallows it, there is time to try another one."""
+
+
+class RenewalService(Protocol):
+    """A service that runs on the renewal thread, and watches over claimed records."""
+
+    @property
+    def held(self) -> Mapping[str, Attempt]:
+        """Its attempts, by token."""
+        ...
+
+    @property
+    def pace_s(self) -> float:
+        """The seconds between its rounds."""
+        ...
+
+    def start(self, on_stuck: Callable[[str], None], /) -> asyncio.Task[None]:
+        """Start the loop as a task."""
+        ...
+
+    async def close(self) -> None:
+        """Close its connections."""
+        ...
 
 
 class RenewedLeases(Service):
@@ -153,7 +174,7 @@ class LeaseRenewer:
     def __init__(
         self,
         resources: WorkerResources,
-        kept: Sequence[RenewedLeases | SessionMonitor],
+        kept: Sequence[RenewalService],
         *,
         on_stuck: Callable[[str], None],
     ) -> None:

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock
 from rowlock.model.backoff import Backoff
 from rowlock.model.job import Job
 from rowlock.model.job_options import MAX_ATTEMPTS
@@ -27,12 +26,9 @@ from rowlock.store.admin.release import Known
 from rowlock.store.database import Database
 from rowlock.store.types import Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import process_name
-from rowlock.worker.application import Program
-from rowlock.worker.attempts.handler import HandlerSpec, Refused, Rows
+from rowlock.worker.application import Program, SubscriptionView
+from rowlock.worker.attempts.handler import HandlerSpec, Refused
 from rowlock.worker.lease_length import lease_of
-
-if TYPE_CHECKING:
-    from rowlock.features.queue_tables.model.subscription import Subscription
 
 
 class JobHandler(HandlerSpec):
@@ -245,38 +241,7 @@ def queues_of(app: Program, only: Collection[str] | None = None) -> dict[str, li
     return {name: [queue for queue in queues if queue in only] for name, queues in served.items()}
 
 
-def subscriptions_of(app: Program, db: Database, only: Collection[str] | None = None) -> list[Subscription[Any]]:
-    """Return the subscriptions to tables of `db`. `only` narrows them to these names."""
-    return [each for each in app.subscriptions if each.database == db.name and (only is None or each.name in only)]
-
-
-def refused_form(claim: Form | None, db: Database) -> str | None:
-    """Return why records can't be held in this form in this database, or None if they can."""
-    if isinstance(claim, RowLock) and not db.dialect.row_locks:
-        return f"{db.dialect.label} has no row locks; use claim=Lease(…) or AdvisoryLock(…)"
-    if isinstance(claim, AdvisoryLock) and db.pooler_declared:
-        return (
-            f"claim={claim!r} needs a session that lasts, and database {db.name!r} is reached through a transaction "
-            f"pooler; use claim=Lease(…), or give the database's own address"
-        )
-    return None
-
-
-def rows_of(
-    app: Program, registry: JobRegistry, subscription: Subscription[Any], *, largest_lease: bool = False
-) -> Rows:
-    """Return how to run the rows of a subscription. Raises `StartRefused`."""
-    settings = app.settings.job
-    default = timedelta(milliseconds=settings.lease_ms)
-    lease = (
-        timedelta(milliseconds=settings.lease_max_ms) if largest_lease else lease_of(subscription, default, registry.db)
-    )
-    overrun = subscription.overrun or _overrun(settings.overrun_ms) or lease
-    poll = timedelta(milliseconds=settings.poll_ms)
-    return Rows(registry.db, subscription, lease=lease, backoff=registry.backoff, overrun=overrun, poll=poll)
-
-
-def slots_of_subscription(app: Program, subscription: Subscription[Any]) -> int:
+def slots_of_subscription(app: Program, subscription: SubscriptionView) -> int:
     """Return how many calls of its handler one process runs at once."""
     return subscription.workers or app.settings.workers_for(subscription.name)
 
@@ -284,8 +249,3 @@ def slots_of_subscription(app: Program, subscription: Subscription[Any]) -> int:
 def slots_of(app: Program, queue: str) -> int:
     """Return how many attempts of `queue` one process runs at once."""
     return app.declared_queues.get(queue) or app.settings.workers_for(queue)
-
-
-def is_held(claim: Form | None) -> bool:
-    """Return whether a database session holds the rows that are claimed in this form."""
-    return isinstance(claim, RowLock | AdvisoryLock)

@@ -9,13 +9,12 @@ from time import monotonic
 from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
-from rowlock.features.queue_tables.single_process import SingleProcessLock
 from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.worker.application import Program
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.connection_budget import needs_of
+from rowlock.worker.consumer import Consumer, consumers_of
 from rowlock.worker.database_worker import DatabaseWorker
 from rowlock.worker.feature import features_of
 from rowlock.worker.lease_renewer import LeaseRenewer
@@ -23,7 +22,7 @@ from rowlock.worker.lifespan import Lifespan
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
-from rowlock.worker.registry import JobRegistry, queues_of, rows_of, slots_of, slots_of_subscription, subscriptions_of
+from rowlock.worker.registry import JobRegistry, queues_of, slots_of
 from rowlock.worker.resources import WorkerResources
 from rowlock.worker.threads import Threads
 from rowlock.worker.timeouts import end_all
@@ -39,7 +38,7 @@ DRAIN_FLUSH_S = 60.0
 class Worker:
     """Serves the jobs of `app` on the running loop.
 
-    Arguments: `queues` are the queues and subscriptions to serve, None for all. `jitter` returns a random number in
+    Arguments: `queues` are the names of the queues to serve, None for all. `jitter` returns a random number in
     0..1 for each retry. `largest_lease` gives every record a lease of two hours. `handlers` makes the connections of
     transactional handlers. Raises `StartRefused` for what the program can't do.
     """
@@ -53,18 +52,12 @@ class Worker:
         self._handlers = handlers
         self.jobs = {name: JobRegistry(app, db, largest_lease=largest_lease) for name, db in app.databases.items()}
         self.served = queues_of(app, queues)
-        self.consumed = {
-            name: [
-                rows_of(app, registry, each, largest_lease=largest_lease)
-                for each in subscriptions_of(app, registry.db, queues)
-            ]
-            for name, registry in self.jobs.items()
+        self.consumers = {
+            name: consumers_of(app, db, queues, largest_lease=largest_lease) for name, db in app.databases.items()
         }
-        """The subscriptions that are served, by database."""
+        """The features' queues that are served, by database."""
         for name, need in needs_of(app, queues).items():
             app.databases[name].for_handlers = need.slots
-        self.sole = SingleProcessLock(self._keyed(), app.databases)
-        """`start` takes it first of all."""
         self.health = Health()
         self.failed_by: str | None = None
         """Why the worker can't go on, or None. If this is set, the process has to stop, with exit code 1."""
@@ -83,27 +76,39 @@ class Worker:
 
     @property
     def queues(self) -> list[str]:
-        """The names of the queues and subscriptions that are served, each once."""
-        subscriptions = {rows.subscription.name for consumed in self.consumed.values() for rows in consumed}
-        return sorted({queue for queues in self.served.values() for queue in queues} | subscriptions)
+        """The names of the queues that are served, each once."""
+        consumed = {queue for each in self._all_consumers() for queue in each.slots}
+        return sorted({queue for queues in self.served.values() for queue in queues} | consumed)
 
     @property
     def running(self) -> int:
         """Attempts whose handler has not ended."""
         return sum(pipeline.running for pipeline in self.pipelines)
 
-    def _keyed(self) -> dict[str, list[str]]:
-        """The subscriptions that are held by advisory locks, by database."""
-        return {
-            name: [
-                rows.subscription.name for rows in consumed if isinstance(rows.subscription.table.claim, AdvisoryLock)
-            ]
-            for name, consumed in self.consumed.items()
-        }
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether only one process at a time can run this worker."""
+        return any(each.is_exclusive for each in self._all_consumers())
+
+    def acquire_locks(self) -> None:
+        """Lock out other processes if `is_exclusive`, in all databases or in none. Raises `StartRefused`."""
+        try:
+            for each in self._all_consumers():
+                each.acquire()
+        except StartRefused:
+            self._release_locks()
+            raise
+
+    def _release_locks(self) -> None:
+        for each in self._all_consumers():
+            each.release()
+
+    def _all_consumers(self) -> list[Consumer]:
+        return [each for consumers in self.consumers.values() for each in consumers]
 
     async def start(self) -> None:
         """Begin to claim. The tables must exist. Raises `StartRefused` if another worker runs where only one may."""
-        self.sole.take()
+        self.acquire_locks()
         await self._build()
         assert self._resources is not None
         self._resources.max_memory_mb = self.max_memory_mb
@@ -146,7 +151,7 @@ class Worker:
         handler calls this, it waits for itself, so it is cancelled when the time is over.
         """
         if self._resources is None:
-            self.sole.give_back()
+            self._release_locks()
             return True
         if self._stopping is None:
             self._stopping = asyncio.Task(self._stop(grace), loop=self._resources.loop, name="rowlock stop")
@@ -179,14 +184,16 @@ class Worker:
         """Make the pipelines. `slots` is the number for every queue, None for the declared numbers."""
         state = await self._lifespan.start(self._stuck)
         loop, app = asyncio.get_running_loop(), self._app
-        names = [name for name in self.jobs if self.served.get(name) or self.consumed[name]]
+        names = [
+            name for name in self.jobs if self.served.get(name) or any(each.slots for each in self.consumers[name])
+        ]
         queues = {name: {queue: slots or slots_of(app, queue) for queue in self.served.get(name, ())} for name in names}
         consumed = {
-            name: [(rows, slots or slots_of_subscription(app, rows.subscription)) for rows in self.consumed[name]]
+            name: {each: {queue: slots or size for queue, size in each.slots.items()} for each in self.consumers[name]}
             for name in names
         }
         most = sum(number for each in queues.values() for number in each.values())
-        most += sum(number for each in consumed.values() for _, number in each)
+        most += sum(sum(sizes.values()) for each in consumed.values() for sizes in each.values())
         # One more than there are handlers: a connection for the next record is looked for meanwhile.
         threads = Threads(loop, most + 1)
         events = Events(self._app._hooks)
@@ -252,7 +259,7 @@ class Worker:
                 )  # fmt: skip
         finally:
             await self._close(join_s=0.0 if self.running else 1.0)
-            self.sole.give_back()
+            self._release_locks()
             self.health.status = "stopped"
         return drained
 

@@ -1,24 +1,26 @@
-"""Refuses locks that wouldn't keep workers apart: behind a pooler, or where several servers accept writes."""
+"""Find subscriptions that can't work with their database or their settings."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from typing import Any
+
 from rowlock.errors import StartRefused
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, is_held
+from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import where
 from rowlock.store.own_thread import on_a_thread
 from rowlock.worker.application import Program
-from rowlock.worker.registry import is_held
+from rowlock.worker.feature import features_of
 from rowlock.worker.timeouts import bounded
-from rowlock.worker.worker import Worker
 
 TRY_S = 30.0
 
 
-async def refuse_useless_locks(app: Program, db: Database, worker: Worker) -> None:
+async def refuse_useless_locks(app: Program, db: Database, subscriptions: Sequence[Subscription[Any]]) -> None:
     """Raise `StartRefused` for a subscription whose locks another worker wouldn't notice."""
-    subscriptions = [rows.subscription for rows in worker.consumed[db.name]]
     locked = [each.name for each in subscriptions if is_held(each.table.claim)]
     keyed = [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
     if db.pooler and keyed and await bounded(db, on_a_thread(lambda: changes_sessions(db)), TRY_S):
@@ -36,3 +38,32 @@ async def refuse_useless_locks(app: Program, db: Database, worker: Worker) -> No
             f"{cluster}, where a lock on one server doesn't stop workers on the others; use claim=Lease(…). Or let all "
             f'programs write to one server, and say so in the settings: database.{db.name}.writers = "one"'
         )
+
+
+def subscription_findings(app: Program, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:
+    """Yield a code and a message for each problem that can be found without a query."""
+    if why := _refused_form(subscription.table.claim, db):
+        yield "claim", f"{subscription.where}: {why}"
+    for feature in features_of(app):
+        if why := feature.check_subscription(app, subscription):
+            yield feature.name, f"{subscription.where}: {why}"
+    if subscription.workers is not None and subscription.name in app.settings.job.queues:
+        yield (
+            "queue",
+            (
+                f"{subscription.where} has workers={subscription.workers} in code and job.queues.{subscription.name} "
+                f"in the settings; give the number in one place"
+            ),
+        )
+
+
+def _refused_form(claim: Form | None, db: Database) -> str | None:
+    """Return why records can't be held in this form in this database, or None if they can."""
+    if isinstance(claim, RowLock) and not db.dialect.row_locks:
+        return f"{db.dialect.label} has no row locks; use claim=Lease(…) or AdvisoryLock(…)"
+    if isinstance(claim, AdvisoryLock) and db.pooler_declared:
+        return (
+            f"claim={claim!r} needs a session that lasts, and database {db.name!r} is reached through a transaction "
+            f"pooler; use claim=Lease(…), or give the database's own address"
+        )
+    return None

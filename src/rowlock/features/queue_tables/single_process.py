@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from rowlock.errors import StartRefused
 from rowlock.store.database import Database
@@ -11,38 +11,32 @@ from rowlock.store.sessions.file_lock import FileLock
 
 
 class SingleProcessLock:
-    """The right to serve subscriptions with advisory locks. `names` has these subscriptions by database.
+    """The right to serve the subscriptions of `db` that use advisory locks. `names` are their names.
 
-    Only SQLite needs this, because it can't lock keys. Elsewhere, `take` does nothing.
+    Only SQLite needs this, because it has no advisory locks. Elsewhere, `acquire` does nothing.
     """
 
-    def __init__(self, names: Mapping[str, Sequence[str]], databases: Mapping[str, Database]) -> None:
-        self._places = [
-            (databases[name], FileLock(path), keyed)
-            for name, keyed in names.items()
-            if keyed and (path := databases[name].dialect.place_of_keys(databases[name])) is not None
-        ]
-        self._taken = False
-        self.is_needed = bool(self._places)
-        """Whether only one process can run this program's worker."""
+    def __init__(self, db: Database, names: Sequence[str]) -> None:
+        path = db.dialect.place_of_keys(db) if names else None
+        self._db = db
+        self._names = names
+        self._lock = None if path is None else FileLock(path)
+        self._acquired = False
+        self.is_needed = path is not None
 
-    def take(self) -> None:
-        """Take the right until `give_back` or the end of the process. Raises `StartRefused` if another worker has
-        it."""
-        if self._taken:
+    def acquire(self) -> None:
+        """Hold the lock until `release` or the end of the process. Raises `StartRefused` if another worker has it."""
+        if self._lock is None or self._acquired:
             return
-        self._taken = True
-        for db, place, keyed in self._places:
-            if not place.take(f"{os.getpid()}"):
-                holder = place.read()
-                self.give_back()
-                raise StartRefused(_refusal(db, holder, keyed))
+        if not self._lock.take(f"{os.getpid()}"):
+            raise StartRefused(_refusal(self._db, self._lock.read(), self._names))
+        self._acquired = True
 
-    def give_back(self) -> None:
-        """Let another process have the right."""
-        for _, place, _ in self._places:
-            place.give_back()
-        self._taken = False
+    def release(self) -> None:
+        """Release the lock, if it is held."""
+        if self._lock is not None:
+            self._lock.give_back()
+        self._acquired = False
 
 
 def _refusal(db: Database, holder: str, keyed: Sequence[str]) -> str:

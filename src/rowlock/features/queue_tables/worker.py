@@ -26,10 +26,10 @@ from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.settler import Settler
 
 if TYPE_CHECKING:
+    from rowlock.features.queue_tables.handler import Rows
     from rowlock.features.queue_tables.sql.local_keys import Keys
     from rowlock.store.types import Rescued
     from rowlock.worker.attempts.attempt import Attempt
-    from rowlock.worker.attempts.handler import Rows
     from rowlock.worker.claim.transaction_slots import TransactionSlots
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.resources import WorkerResources

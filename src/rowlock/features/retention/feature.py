@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 from typing_extensions import override
 
-from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.sweeper import sweepers
 from rowlock.store import schema
-from rowlock.worker.application import Program
+from rowlock.worker.application import Program, SubscriptionView
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature
 from rowlock.worker.monitoring.outage import Outage
@@ -29,7 +27,7 @@ class RetentionFeature(Feature):
         return bool(lifecycles_of(app))
 
     @override
-    def check_subscription(self, app: Program, subscription: Subscription[Any]) -> str | None:
+    def check_subscription(self, app: Program, subscription: SubscriptionView) -> str | None:
         return lifecycles_of(app).endangers(subscription)
 
     @override

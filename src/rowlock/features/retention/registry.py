@@ -27,8 +27,8 @@ from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import Program
 
 if TYPE_CHECKING:
-    from rowlock.features.queue_tables.model.subscription import Subscription
     from rowlock.store.db import Db
+    from rowlock.worker.application import SubscriptionView
 
 TELEMETRY_CLASSES = frozenset({"telemetry", "event", "audit"})
 
@@ -156,7 +156,7 @@ class Lifecycles:
     # --- what runs ----------------------------------------------------------------------------------------
 
     def subjects(
-        self, db: Db, overrides: Mapping[str, str], subscriptions: Iterable[Subscription[Any]]
+        self, db: Db, overrides: Mapping[str, str], subscriptions: Iterable[SubscriptionView]
     ) -> list[SweptTable]:
         """Return all declared tables of this database, also those kept for ever, with the windows that apply.
 
@@ -176,7 +176,7 @@ class Lifecycles:
                 found.append(_kept(subject))
         return [self._running(subject, overrides) for subject in found]
 
-    def endangers(self, subscription: Subscription[Any]) -> str | None:
+    def endangers(self, subscription: SubscriptionView) -> str | None:
         """Say why a subscription can't have a table whose rows are deleted by age. None if it can."""
         declared = self._declared.get((subscription.database, subscription.table.name))
         if declared is None or declared.window is None or subscription.table.done is not None:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
 from rowlock.store.db import Db
-from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult
+from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, SettleResult
 
 
 class RecordSource(Protocol):
@@ -62,31 +62,6 @@ class LeaseSource(PooledSource, Protocol):
         ...
 
 
-class LockSource(RecordSource, Protocol):
-    """A table whose records are held by one connection's locks, which also has to settle them."""
-
-    @property
-    def counted(self) -> int:
-        """By how much a claim raises the row's attempt. It is 0 with row locks, because there the settlement counts."""
-        ...
-
-    def regain(self, conn: Connection, db: Db, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
-        """Lock records again that this worker let go. Return the ids of those that nobody has had since."""
-        ...
-
-    def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> Mapping[Any, int]:
-        """Return how many earlier attempts of each had no end, if claims count them."""
-        ...
-
-    def refuse(self, id_: Any, seconds: float) -> None:
-        """Skip a row for a while, because its table refuses to have it changed."""
-        ...
-
-    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
-        """Move records without attempts left to the dead letter."""
-        ...
-
-
 Values = tuple[Any, ...]
 """The values of some columns of a row."""
 
@@ -106,14 +81,6 @@ class Skip:
         """Return a copy that one claim can add to."""
         there = [set(values) for values in self.lanes]
         return Skip(set(self.ids), there + [set[Values]() for _ in range(lanes - len(there))], self.suspects)
-
-
-class Given(NamedTuple):
-    """Settings for each record of a subscription, in milliseconds."""
-
-    lease_ms: int
-    timeout_ms: int
-    poll_ms: int = 250
 
 
 NO_CAP = 2**31 - 1

@@ -25,9 +25,9 @@ from rowlock.model.settlement import (
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts.attempt import Attempt
-from rowlock.worker.attempts.batch import Batch, Member
 from rowlock.worker.attempts.deadlines import DeadlineTimer
 from rowlock.worker.attempts.handler import Refused, decode
+from rowlock.worker.attempts.multi_row import MultiRowAttempt, RowAttempt
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import JobHooks
@@ -121,7 +121,7 @@ class Slots:
 
         If starting them fails, the rest goes back at once, and the result is 0.
         """
-        kind = Attempt if self.batch is None else Member
+        kind = Attempt if self.batch is None else RowAttempt
         attempts = [kind(self, record, sent) for record in records]
         for attempt in attempts:
             self.held[attempt.token] = attempt
@@ -140,10 +140,10 @@ class Slots:
                     members = [
                         each
                         for each in attempts[first : first + size]
-                        if isinstance(each, Member) and self._prepare(each, unseen_s)
+                        if isinstance(each, RowAttempt) and self._prepare(each, unseen_s)
                     ]
                     if members:
-                        self._run(Batch(members, sent), [member.input for member in members])
+                        self._run(MultiRowAttempt(members, sent), [member.input for member in members])
                     started += size
         except BaseException as error:  # noqa: BLE001 - whatever it is, these records must not wait for their leases
             log.error("queue %r: %d claimed jobs could not be started, and go back (%s)",

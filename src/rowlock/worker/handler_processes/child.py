@@ -22,11 +22,11 @@ from logging.handlers import QueueHandler
 from types import SimpleNamespace
 from typing import Any, cast
 
-from rowlock.declare.group import groups
 from rowlock.errors import SafeError
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import Context, Middleware, ProcessContext
 from rowlock.model.error_text import class_paths, full_summary, place
+from rowlock.model.group_registry import registered_groups
 from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.worker import process_name
@@ -177,7 +177,7 @@ def _middleware_of(app: Program, in_worker: list[str]) -> list[Middleware]:
 
 def _job(name: str) -> tuple[Job[Any, Any], Program]:
     """Return the job and its application."""
-    for group in groups():
+    for group in registered_groups():
         for job in group.jobs:
             if job.name == name and job.has_handler and group.app is not None:
                 return job, cast("Program", group.app)

@@ -93,7 +93,7 @@ async def _serve(app: Program, live: _Live, worker: Worker | None) -> bool:
     """Listen and claim until told to stop. Return whether everything came to its end."""
     ready: list[str] = []
     if worker is not None:
-        worker.sole.take()
+        worker.acquire_locks()
     try:
         if live.http is not None:
             await live.unless_stopped(live.http.listen())
@@ -280,7 +280,7 @@ class _Live:
         if self._reporter is not None:
             self._reporter.is_ready = True
         if self.supervisor is not None:
-            self.supervisor.tell_ready(what, is_alone=self.worker is not None and self.worker.sole.is_needed)
+            self.supervisor.tell_ready(what, is_alone=self.worker is not None and self.worker.is_exclusive)
             return
         sys.stderr.write(f"ready: {what}\n")
         sys.stderr.flush()

@@ -7,12 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from sqlalchemy.engine import Connection
-
 from rowlock.errors import DatabaseUnavailable, StartRefused
-from rowlock.features.queue_tables.checks import refuse_useless_locks
-from rowlock.features.queue_tables.sql.startup_check import prepare as prepare_table
-from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
 from rowlock.store.database import Database
@@ -23,7 +18,6 @@ from rowlock.store.own_thread import on_a_thread
 from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
-from rowlock.worker.attempts.handler import Rows
 from rowlock.worker.feature import features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
@@ -72,11 +66,10 @@ async def prepare(
 
 async def _look_at(app: Program, db: Database, worker: Worker, dead: Collection[str] = ()) -> Collection[str]:
     """Refuse what can't work with the tables of this database. Free records of `dead` workers. Return paused queues."""
-    await refuse_useless_locks(app, db, worker)
     if refusals := await bounded(db, db.aread(start_refusals, app), TRY_S):
         raise StartRefused("\n".join(refusals))
-    for rows in worker.consumed[db.name]:
-        await bounded(db, db.arun(_prepared, rows), TRY_S)
+    for consumer in worker.consumers[db.name]:
+        await consumer.prepare()
     if dead:
         await bounded(db, db.arun(free, dead), TRY_S)
     return await bounded(db, db.aread(paused), TRY_S)
@@ -91,17 +84,14 @@ def refuse_green_threads() -> None:
         )
 
 
-def _prepared(conn: Connection, db: Database, rows: Rows) -> None:
-    prepare_table(conn, db, TableQueue(db, rows.subscription, rows.given))
-
-
 def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
     """Log what is allowed, but may surprise."""
-    subscriptions = [rows.subscription for rows in worker.consumed[db.name]]
-    for doubt in (doubt for each in subscriptions for doubt in each.doubts()):
-        log.warning("%s", doubt)
-    # On SQLite, a long transaction can prevent the renewal of a lease.
-    if short := [each.name for each in (*worker.jobs[db.name].jobs, *subscriptions) if outlives_lease(each, db)]:
+    short = [job.name for job in worker.jobs[db.name].jobs if outlives_lease(job.timeout, job.lease, db)]
+    for consumer in worker.consumers[db.name]:
+        short += consumer.short_leases
+        for warning in consumer.warnings:
+            log.warning("%s", warning)
+    if short:  # on SQLite, a long transaction can prevent the renewal of a lease
         log.warning(
             "database %r is one SQLite file, and its writers take turns; the leases of %s are shorter than their "
             "timeouts, so a write transaction that is open for longer than such a lease makes the job run again",

@@ -18,9 +18,9 @@ from rowlock.worker.timeouts import end_all
 
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.sql.lock_session import LockSession
+    from rowlock.features.queue_tables.sql.lock_source import LockSource
     from rowlock.model.settlement import Settlement
     from rowlock.store.database import Database
-    from rowlock.store.sessions.protocols import LockSource
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.claim.transaction_slots import TransactionSlots

@@ -16,7 +16,7 @@ from rowlock.worker.clock import monotonic
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
     from rowlock.features.queue_tables.lock_sessions.suspects import Suspects
-    from rowlock.store.sessions.protocols import LockSource
+    from rowlock.features.queue_tables.sql.lock_source import LockSource
     from rowlock.worker.claim.slots import Slots
 
 

@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, TypeVar
 
 from sqlalchemy.exc import SQLAlchemyError
 
+from rowlock.features.queue_tables.sql.lock_session import aopen_lock_session, open_lock_session
 from rowlock.store import engines
 from rowlock.worker.threads import ThreadCall, Threads
 
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.sql.lock_session import LockSession
+    from rowlock.features.queue_tables.sql.lock_source import LockSource
     from rowlock.model.settlement import Settlement
     from rowlock.store.sessions.handler_pool import Handlers
-    from rowlock.store.sessions.protocols import LockSource
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.attempt import Attempt
 
@@ -76,8 +77,10 @@ async def opened(
 ) -> Session:
     """Return a connection that holds nothing yet. Raise TimeoutError after `patience_s`, or what databases raise."""
     if is_async:
-        return Session(threads, await handlers.ahold(form, patience_s))
-    return Session(threads, await ThreadCall(threads, lambda: handlers.hold(form), unwanted=_discard_sync))
+        return Session(threads, await aopen_lock_session(handlers, form, patience_s))
+    return Session(
+        threads, await ThreadCall(threads, lambda: open_lock_session(handlers, form), unwanted=_discard_sync)
+    )
 
 
 @contextmanager

@@ -16,7 +16,8 @@ from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 if TYPE_CHECKING:
     from rowlock.features.queue_tables.lock_sessions.connections import LockConnections
     from rowlock.features.queue_tables.lock_sessions.session import Session
-    from rowlock.store.sessions.protocols import LockSource, Skip
+    from rowlock.features.queue_tables.sql.lock_source import LockSource
+    from rowlock.store.sessions.protocols import Skip
     from rowlock.store.types import Claimed
     from rowlock.worker.claim.slots import Slots
     from rowlock.worker.monitoring.outage import ServiceHealth

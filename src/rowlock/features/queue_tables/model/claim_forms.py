@@ -12,11 +12,9 @@ from typing import TypeAlias
 
 from rowlock.errors import DeclarationError
 from rowlock.model.durations import Duration
+from rowlock.model.job_options import LEASE_MAX, LEASE_MIN
 from rowlock.model.validation import check_span, check_text, shown
 
-LEASE_MIN = timedelta(milliseconds=100)
-LEASE_MAX = timedelta(days=2)
-"""Twice the longest timeout. An application allows twice its `job.timeout_max_ms`."""
 TEMPLATE_BYTES = 1024
 
 
@@ -130,3 +128,13 @@ def _text(value: object) -> str:
             return str(value.astimezone(UTC))
         case _:
             return str(value)
+
+
+def is_held(claim: Form | None) -> bool:
+    """Return whether a database session holds the rows that are claimed in this form."""
+    return isinstance(claim, RowLock | AdvisoryLock)
+
+
+def declared_lease(claim: Form) -> timedelta | None:
+    """Return the length of the lease, if the claim form states one."""
+    return timedelta(seconds=claim.seconds) if isinstance(claim, Lease) and claim.seconds is not None else None

@@ -10,7 +10,6 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from rowlock.errors import DeclarationError, DirectCall
-from rowlock.features.queue_tables.model.claim_forms import LEASE_MAX
 from rowlock.features.queue_tables.model.dead_letter import DeadLetter, read_dead_letter
 from rowlock.features.queue_tables.model.insertion import execute, insertion, new_id
 from rowlock.features.queue_tables.model.options import (
@@ -29,7 +28,7 @@ from rowlock.features.queue_tables.model.rows import Codec, codec_of, one_of
 from rowlock.features.queue_tables.model.values import text_of
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import MILLISECOND
-from rowlock.model.job_options import MAX_ATTEMPTS, TIMEOUT_MAX, backoff_of, database_name
+from rowlock.model.job_options import LEASE_MAX, MAX_ATTEMPTS, TIMEOUT_MAX, backoff_of, database_name
 from rowlock.model.signature import Signature, names_around, plain_type, read_signature, require_function
 from rowlock.model.source_location import local_names, site_of, site_of_function
 from rowlock.model.validation import Options, check_int, check_span

@@ -17,11 +17,14 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_keys import let_go
+from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
+from rowlock.store import engines
 from rowlock.store.db import Db
-from rowlock.store.driver_errors import is_outage
+from rowlock.store.driver_errors import is_outage, translated
+from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sessions.handler_transaction import JOINED, HandlerTransaction
-from rowlock.store.sessions.protocols import LockSource, Skip
+from rowlock.store.sessions.protocols import Skip
 from rowlock.store.sockets import is_cut, shut
 from rowlock.store.types import Claimed, Rescued, SettleResult
 
@@ -314,3 +317,32 @@ class LockSession(HandlerTransaction):
             self.sync, self.source, [each.id for each in settlements if each.state is not State.PENDING]
         )
         start_log.undo_starts(self.sync, self.source, [each.id for each in settlements if each.state is State.PENDING])
+
+
+def open_lock_session(pool: Handlers, form: LockSource) -> LockSession:
+    """Return a session that can hold records, for sync handlers. Call it on a thread that may wait."""
+    with translated(pool.db):
+        held = LockSession(pool.db, form, pool.sync_engine().connect())
+        try:
+            held.greet()
+        except BaseException:
+            held.abandon()
+            held.close()
+            raise
+    return held
+
+
+async def aopen_lock_session(pool: Handlers, form: LockSource, patience_s: float) -> LockSession:
+    """Return a session that can hold records, for async handlers. Raises TimeoutError after `patience_s`."""
+    async with pool.within(patience_s):
+        with translated(pool.db):
+            conn = await pool.async_engine().connect()
+            assert conn.sync_connection is not None
+            held = LockSession(pool.db, form, conn.sync_connection, conn)
+            try:
+                await conn.run_sync(lambda _: held.greet())
+            except BaseException:
+                await engines.drop(conn)
+                await conn.close()
+                raise
+    return held

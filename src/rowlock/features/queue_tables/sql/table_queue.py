@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import sqlalchemy as sa
@@ -27,7 +27,15 @@ from rowlock.model.columns import beneath
 from rowlock.store import schema
 from rowlock.store.db import Db
 from rowlock.store.dialects.time_columns import accepted, is_native
-from rowlock.store.sessions.protocols import Given, Skip, Values
+from rowlock.store.sessions.protocols import Skip, Values
+
+
+class Given(NamedTuple):
+    """Settings for each record of a subscription, in milliseconds."""
+
+    lease_ms: int
+    timeout_ms: int
+    poll_ms: int = 250
 
 
 class TableQueue:

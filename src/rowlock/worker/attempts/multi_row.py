@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
 
 
-class Member(Attempt):
+class RowAttempt(Attempt):
     """One record of a batch."""
 
-    batch: Batch
+    batch: MultiRowAttempt
 
     def ask_to_stop(self, reason: StopReason) -> None:
         """Stop the handler if none of its records is left. Else it goes on with the others."""
@@ -31,10 +31,10 @@ class Member(Attempt):
             batch.ask_to_stop(reason)
 
 
-class Batch(Attempt):
+class MultiRowAttempt(Attempt):
     """The run of the handler. Log lines and the context show its first record."""
 
-    def __init__(self, members: Sequence[Member], claimed_at: float) -> None:
+    def __init__(self, members: Sequence[RowAttempt], claimed_at: float) -> None:
         first = members[0]
         super().__init__(first.owner, first.record._replace(token=f"{first.token} batch"), claimed_at)
         self.plan = first.plan

@@ -1,0 +1,141 @@
+"""Connect queue tables to the worker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, cast
+
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks
+from rowlock.features.queue_tables.handler import Rows
+from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, declared_lease, is_held
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.single_process import SingleProcessLock
+from rowlock.features.queue_tables.sql import startup_check
+from rowlock.features.queue_tables.sql.local_keys import Keys
+from rowlock.features.queue_tables.sql.table_queue import TableQueue
+from rowlock.features.queue_tables.worker import SubscriptionWorker
+from rowlock.store.database import Database
+from rowlock.worker.application import Program
+from rowlock.worker.claim.transaction_slots import TransactionSlots
+from rowlock.worker.consumer import Consumer, ConsumerFeature, ConsumerServices
+from rowlock.worker.lease_length import outlives_lease
+from rowlock.worker.lease_renewer import RenewalService
+from rowlock.worker.monitoring.outage import ServiceHealth
+from rowlock.worker.registry import slots_of_subscription
+from rowlock.worker.resources import WorkerResources
+from rowlock.worker.timeouts import bounded
+
+
+class QueueTablesFeature(ConsumerFeature):
+    """Serves each subscription like a queue."""
+
+    name = "queue_tables"
+
+    @override
+    def consumer(self, app: Program, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
+        served = [
+            each
+            for each in subscriptions_of(app)
+            if each.database == db.name and (queues is None or each.name in queues)
+        ]
+        return TableConsumer(app, db, served, largest_lease=largest_lease)
+
+
+def subscriptions_of(app: Program) -> Sequence[Subscription[Any]]:
+    """Return the application's subscriptions with their full type, which the engine doesn't know."""
+    return cast("Sequence[Subscription[Any]]", app.subscriptions)
+
+
+class TableConsumer(Consumer):
+    """The subscriptions that one worker serves in one database."""
+
+    def __init__(
+        self, app: Program, db: Database, subscriptions: Sequence[Subscription[Any]], *, largest_lease: bool
+    ) -> None:
+        self._app = app
+        self._db = db
+        self._subscriptions = subscriptions
+        self._largest_lease = largest_lease
+        self._lock = SingleProcessLock(
+            db, [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
+        )
+
+    @property
+    @override
+    def slots(self) -> Mapping[str, int]:
+        return {each.name: slots_of_subscription(self._app, each) for each in self._subscriptions}
+
+    @property
+    @override
+    def connections(self) -> Mapping[str, int]:
+        return {
+            f"subscription {each.name!r}": slots_of_subscription(self._app, each)
+            for each in self._subscriptions
+            if each.transactional or (self._db.holds_by_session and is_held(each.table.claim))
+        }
+
+    @property
+    @override
+    def short_leases(self) -> Sequence[str]:
+        return [
+            each.name
+            for each in self._subscriptions
+            if outlives_lease(each.timeout, declared_lease(each.table.claim), self._db)
+        ]
+
+    @property
+    @override
+    def warnings(self) -> Sequence[str]:
+        return [warning for each in self._subscriptions for warning in each.doubts()]
+
+    @property
+    @override
+    def is_exclusive(self) -> bool:
+        return self._lock.is_needed
+
+    @override
+    async def prepare(self) -> None:
+        await refuse_useless_locks(self._app, self._db, self._subscriptions)
+        for each in self._subscriptions:
+            await bounded(self._db, self._db.arun(_prepare_table, self._rows(each)), TRY_S)
+
+    @override
+    def acquire(self) -> None:
+        self._lock.acquire()
+
+    @override
+    def release(self) -> None:
+        self._lock.release()
+
+    @override
+    def services(
+        self,
+        slots: Mapping[str, int],
+        resources: WorkerResources,
+        transactions: TransactionSlots,
+        health: Callable[[str], ServiceHealth],
+    ) -> ConsumerServices:
+        keys = Keys()
+        workers = [
+            SubscriptionWorker(resources, self._rows(each), transactions, health, keys, slots[each.name])
+            for each in self._subscriptions
+        ]
+        renewal: list[RenewalService] = [each.kept for each in workers if each.kept is not None]
+        if monitored := [each.monitored for each in workers if each.monitored is not None]:
+            renewal.append(SessionMonitor(self._db, health("sessions"), monitored))
+        return ConsumerServices(
+            producers=[each.producer for each in workers],
+            maintenance=[each.exhausted for each in workers if each.exhausted is not None],
+            renewal=renewal,
+        )
+
+    def _rows(self, subscription: Subscription[Any]) -> Rows:
+        return Rows(self._db, subscription, self._app.settings.job, largest_lease=self._largest_lease)
+
+
+def _prepare_table(conn: Connection, db: Database, rows: Rows) -> None:
+    startup_check.prepare(conn, db, TableQueue(db, rows.subscription, rows.given))

@@ -1,0 +1,126 @@
+"""Run a row: decode it for the subscription's handler, and decide what the handler's outcome means."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from rowlock.errors import CorruptPayload
+from rowlock.features.queue_tables.model.claim_forms import Lease, declared_lease
+from rowlock.features.queue_tables.model.settlement import decide_row
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.candidates import UNREADABLE
+from rowlock.features.queue_tables.sql.table_queue import Given
+from rowlock.model.backoff import Backoff
+from rowlock.model.outcomes import Dead, Retry
+from rowlock.model.settings.settings import JobSettings
+from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State
+from rowlock.store.database import Database
+from rowlock.store.types import Claimed
+from rowlock.worker.attempts.handler import HandlerSpec
+from rowlock.worker.lease_length import effective_lease
+from rowlock.worker.monitoring.error_log import log
+
+
+class RowHandler(HandlerSpec):
+    """How the rows of a subscription are run."""
+
+    __slots__ = ()
+
+    def __init__(self, subscription: Subscription[Any], overrun_s: float) -> None:
+        self.name = subscription.name
+        self.handler = lambda row, context: subscription.handler(*subscription.arguments(row, context))
+        self.is_async = subscription.is_async
+        self.wants = subscription.wants_context
+        self.transactional = subscription.transactional
+        self.in_process = False
+        self.leased = isinstance(subscription.table.claim, Lease)
+        self.overrun_s = overrun_s
+        self.decode = _reader(subscription)
+
+
+def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
+    def read(payload: Any) -> Any:
+        if payload is UNREADABLE:
+            raise CorruptPayload("a column of the row has a value that its type can't read")
+        return subscription.read(payload)
+
+    return read
+
+
+class Rows:
+    """The handler of a subscription, and the rules for its rows."""
+
+    def __init__(
+        self, db: Database, subscription: Subscription[Any], settings: JobSettings, *, largest_lease: bool
+    ) -> None:
+        self.db = db
+        self.subscription = subscription
+        self.batch = subscription.batch_size
+        self.backoff = subscription.backoff or Backoff(
+            timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
+        )
+        if largest_lease:
+            lease = timedelta(milliseconds=settings.lease_max_ms)
+        else:
+            lease = row_lease(subscription, timedelta(milliseconds=settings.lease_ms), db)
+        overrun = subscription.overrun or timedelta(milliseconds=settings.overrun_ms or 0) or lease
+        poll = subscription.poll or timedelta(milliseconds=settings.poll_ms)
+        self.given = Given(_ms(lease), _ms(subscription.timeout), _ms(poll))
+        self._plan = RowHandler(subscription, overrun.total_seconds())
+        self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
+
+    def plan_of(self, record: Claimed) -> HandlerSpec:
+        """Return how to run a row."""
+        return self._plan
+
+    def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
+        """Return what `end` means for the row."""
+        subscription = self.subscription
+        settlement = decide_row(
+            end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=record.max_attempts,
+            backoff=self.backoff, jitter=jitter, gives_up=subscription.gives_up,
+            on_decode_error=subscription.on_decode_error,
+        )  # fmt: skip
+        if isinstance(end, Blocked):
+            goes = self._end if settlement.state is State.DEAD else "it is looked at again later"
+            log.warning("subscription %r, row %s: %s; %s",
+                        subscription.name, record.id, self._why(record.payload), goes)  # fmt: skip
+        elif said := self._given_up(end, settlement):
+            log.warning("subscription %r, row %s: %s", subscription.name, record.id, said)
+        return settlement
+
+    def _why(self, payload: Any) -> str:
+        """Say what is wrong with the payload, without any of its values. The table has no place for that."""
+        try:
+            self._plan.decode(payload)
+        except CorruptPayload as error:
+            return str(error).partition("; ")[0]
+        except RecursionError:
+            pass
+        return "its payload can't be read"
+
+    def _given_up(self, end: End, settlement: Settlement) -> str | None:
+        """Say that a handler gave up a row, because the table has no place for the reason. None for any other end.
+
+        Exceptions and timeouts are logged already.
+        """
+        answer = end.value if isinstance(end, Returned) else end.error if isinstance(end, Raised) else None
+        dies = settlement.state is State.DEAD
+        if issubclass(type(answer), Dead):
+            goes = self._end if dies else "that is a failed attempt, since there is no dead letter"
+            return f"its handler gave it up: {settlement.summary or 'without a reason'}; {goes}"
+        if dies and issubclass(type(answer), Retry):
+            return f"its handler asked for another attempt after the last one; {self._end}"
+        return None
+
+
+def _ms(span: timedelta) -> int:
+    return round(span.total_seconds() * 1000)
+
+
+def row_lease(subscription: Subscription[Any], default: timedelta, db: Database) -> timedelta:
+    """Return the lease of a subscription's rows. Raises `StartRefused` if the declared one is too short."""
+    claim = subscription.table.claim
+    return effective_lease(subscription, declared_lease(claim), default, db) if isinstance(claim, Lease) else default

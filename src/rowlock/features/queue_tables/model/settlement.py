@@ -1,0 +1,45 @@
+"""Decide what the end of an attempt means for a row."""
+
+from __future__ import annotations
+
+from typing import Any, Literal
+
+from rowlock.model.backoff import Backoff
+from rowlock.model.durations import whole_ms
+from rowlock.model.settlement import Blocked, End, ErrorCategory, Settlement, State, decide
+
+
+def decide_row(
+    end: End,
+    *,
+    id: Any,
+    token: str,
+    attempt: int,
+    max_attempts: int,
+    backoff: Backoff,
+    jitter: float,
+    gives_up: bool,
+    on_decode_error: Literal["dead_letter", "retry"],
+) -> Settlement:
+    """Return the settlement for a row of a queue table, by the rules of jobs where they fit.
+
+    If the subscription never `gives_up` a row, `Dead` is a failed attempt. If a payload can't be decoded, the
+    subscription says where the row goes. It is never deleted.
+    """
+    if isinstance(end, Blocked):
+        if on_decode_error == "dead_letter" or (gives_up and attempt >= max_attempts):
+            return Settlement(id, token, State.DEAD, "blocked", category=end.category)
+        delay_ms = whole_ms(backoff.cap)
+        return Settlement(id, token, State.PENDING, "blocked", delay_ms=delay_ms, category=end.category)
+    said = decide(end, id=id, token=token, attempt=attempt, max_attempts=max_attempts, backoff=backoff, jitter=jitter)
+    if said.state is not State.DEAD or gives_up:
+        return said
+    return Settlement(
+        id,
+        token,
+        State.PENDING,
+        "failed",
+        delay_ms=backoff.delay_ms(attempt, jitter),
+        category=ErrorCategory.FAILED,
+        summary=said.summary,
+    )
