@@ -137,7 +137,7 @@ def _attrs(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
 
 
 def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
-    if not hasattr(cls, "__pydantic_fields__"):
+    if not hasattr(cls, "__pydantic_root_model__"):
         raise place.kind("this is a model of pydantic 1; use pydantic 2")
     if cls.__pydantic_root_model__:
         raise place.kind("a RootModel has no fields; give the model a field with a name")
@@ -153,16 +153,37 @@ def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     hints = {
         # pydantic keeps the extras of Annotated separately, and the marker of an Id is among them
         name: Annotated[info.annotation, *info.metadata] if info.metadata else info.annotation
-        for name, info in cls.__pydantic_fields__.items()
+        for name, info in cls.model_fields.items()
     }
+    validate = _validator_by_name(cls)
 
     def build(values: dict[str, Any]) -> Any:
-        model = cls.model_validate(values, by_name=True, by_alias=False)
+        model = validate(values)
         model.__dict__.update(values)  # restore the values as `_builder` does, also in a frozen model
         return model
 
-    defaults = frozenset(name for name, info in cls.__pydantic_fields__.items() if not info.is_required())
+    defaults = frozenset(name for name, info in cls.model_fields.items() if not info.is_required())
     return Layout(cls, hints, build, runs_code=True, defaults=defaults)
+
+
+def _validator_by_name(cls: Any) -> Callable[[dict[str, Any]], Any]:
+    """Return a function that makes a pydantic model from values by field name, whatever the fields' aliases."""
+    if "by_name" in inspect.signature(sys.modules["pydantic"].BaseModel.model_validate).parameters:
+        return lambda values: cls.model_validate(values, by_name=True, by_alias=False)
+
+    def validate(values: dict[str, Any]) -> Any:  # before pydantic 2.11, each value must stand under its alias
+        data: dict[Any, Any] = {}
+        for name, value in values.items():
+            alias = cls.model_fields[name].validation_alias or name
+            alias = getattr(alias, "choices", [alias])[0]
+            *parents, key = getattr(alias, "path", [alias])
+            target = data
+            for parent in parents:
+                target = target.setdefault(parent, {})
+            target[key] = value
+        return cls.model_validate(data)
+
+    return validate
 
 
 def _require_decorated(cls: type, mark: str, decorator: str, place: Place) -> None:
