@@ -14,7 +14,7 @@ from rowlock.app import App
 from rowlock.databases import Databases, Target, configured
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.model.context import Context
-from rowlock.model.outcomes import Outcome
+from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
 from rowlock.model.settings.settings import Settings
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
@@ -131,8 +131,11 @@ def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
     session.join_transaction_mode = "create_savepoint"
     try:
         yield
-    except Outcome:  # the same as returning it: the worker decides whether the transaction commits
-        session.commit()
+    except (Retry, Snooze):  # the worker rolls back, and after a database error, a commit would hide the outcome
+        raise
+    except Outcome as outcome:
+        if session.is_active or not isinstance(outcome, Dead):  # a failed flush has left nothing to commit
+            session.commit()
         raise
     session.commit()
 

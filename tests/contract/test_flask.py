@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 
-from rowlock import Context, Drop
+from rowlock import Context, Dead, Drop, Retry
 from rowlock.errors import DeclarationError, UnsupportedDatabase
 from rowlock.flask import Rowlock
 from support.databases import Database
@@ -96,6 +96,24 @@ def test_the_session_of_a_transactional_job_commits_with_it(
         wait_until(lambda: site.jobs.jobs.get(id).state == "succeeded")
     with app.app_context():
         assert sorted(db.session.scalars(sa.select(Note.id))) == [2, 12]
+
+
+def test_an_outcome_after_a_failed_flush_counts(site: Site, database: Database) -> None:
+    @site.jobs.job(transactional=True, max_attempts=3, retry_on=(ConnectionError,))
+    def write(ctx: Context) -> None:
+        db.session.execute(sa.insert(Note).values(id=1))
+        db.session.add(Note(id=1))
+        try:
+            db.session.commit()
+        except sa.exc.IntegrityError:
+            raise (Retry(after=0.01) if ctx.attempt == 1 else Dead("duplicate")) from None
+
+    site.create_app(database.sync_url)
+    id = write.enqueue().id
+    with site.jobs.worker_thread():
+        wait_until(lambda: site.jobs.jobs.get(id).state == "dead")
+    found = site.jobs.jobs.get(id)
+    assert (found.attempt, found.error_category) == (2, "rejected")
 
 
 @pytest.mark.databases("sqlite", reason="no database is reached")
