@@ -13,7 +13,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NotRequired, TypedDict, Unpack
 from uuid import UUID
 
 import pydantic
@@ -24,7 +24,14 @@ from hypothesis import strategies as st
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from rowlock import App, BatchEnded, Context, JobGroup, Retry, Secret, State
-from rowlock.errors import EncodeError, EnqueueBusy, EnqueueTypeError, EnqueueValueError, WrongDatabase
+from rowlock.errors import (
+    DeclarationError,
+    EncodeError,
+    EnqueueBusy,
+    EnqueueTypeError,
+    EnqueueValueError,
+    WrongDatabase,
+)
 from rowlock.store import schema
 from rowlock.testing import TestApp
 
@@ -37,9 +44,22 @@ class User(Base):
     __tablename__ = "users"
     id: Mapped[int] = mapped_column(primary_key=True)
 
+    def __iter__(self) -> Iterator[Any]:  # as SQLModel's classes have
+        yield "id", self.id
+
 
 class Colour(enum.Enum):
     RED = "red"
+
+
+class Size(enum.Enum):
+    SMALL = 1
+    LARGE = 2
+
+
+class Scope(TypedDict):
+    shop: UUID
+    order: NotRequired[int]
 
 
 @dataclass(frozen=True)
@@ -61,7 +81,7 @@ class Contact(pydantic.BaseModel):
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
 ID = UUID(int=7)
 UNSET = object()
-IN_STRINGS = (Iterable, Mapping, Sequence, date, Decimal, IPv4Address, Path, Literal, Secret)
+IN_STRINGS = (Iterable, Mapping, Sequence, date, Decimal, IPv4Address, Path, Literal, Secret, Unpack)
 
 
 @pytest.fixture
@@ -101,6 +121,10 @@ CALLS = [
     ("size: int = None, marker=UNSET", "None"),
     ("a: Sequence[int], b: Mapping[int, date], c: Iterable[str]", "[1], {-1: NOW.date()}, ['a']"),
     ("a: set[int], b: frozenset[Colour], c: dict[UUID, Colour]", "{1, 2}, frozenset(Colour), {ID: Colour.RED}"),
+    ("a=1, _input=2", "_input=5"),
+    ("a, **scope: Unpack[Scope]", "1, shop=ID"),
+    ("**scope: Unpack[Scope]", "shop=ID, order=2"),
+    ("a: Literal[Size.SMALL], b: Literal[Size.LARGE] | None", "Size.SMALL, Size.LARGE"),
     ("a: Path, b: IPv4Address", "Path('a/b'), IPv4Address('10.0.0.1')"),
     ("*a: float | int | str | bool | None", "1, 1.0, '1', True, None"),
     ("*a: str | UUID | date | datetime | bytes", "str(ID), ID, NOW.date(), NOW, b'a'"),
@@ -164,6 +188,83 @@ def test_wrapped_functions_run_with_their_wrappers(case: TestApp, jobs: JobGroup
     assert list(inspect.signature(injected).parameters) == ["order"]
 
 
+def test_a_decorator_can_pass_arguments_of_its_own(case: TestApp, jobs: JobGroup) -> None:
+    # contract: J3
+    got: list[Any] = []
+
+    def with_user(inner: Any) -> Any:
+        return functools.wraps(inner)(lambda *args, **kwargs: inner("ann", *args, **kwargs))
+
+    def arguments(ctx: Context, order: UUID) -> None: ...
+
+    @with_user
+    def typed(user: User, ctx: Context, order: UUID) -> None:
+        got.append((user, ctx.attempt, order))
+
+    with pytest.raises(DeclarationError, match=r"parameter user.*signature="):
+        jobs.job(typed)
+    with pytest.raises(EnqueueTypeError, match=r"'order' is missing.*signature="):
+        jobs.job(with_user(function("user, order", []))).enqueue(7)
+    with pytest.raises(DeclarationError, match="signature doesn't fit the function"):
+        jobs.job(function("a", []), name="other", signature=arguments)
+    job = jobs.job(typed, signature=arguments)
+    job.enqueue(ID)
+    case.drain()
+    assert got == [("ann", 1, ID)]
+    assert list(inspect.signature(job).parameters) == ["ctx", "order"]
+
+
+def test_a_wrapper_gets_the_keywords_that_it_names(case: TestApp, jobs: JobGroup) -> None:
+    # contract: J3
+    got: list[Any] = []
+    inner = function("order: UUID, copies=1", got)
+
+    @functools.wraps(inner)
+    def own_keyword(*args: Any, tenant: str = "public", **kwargs: Any) -> None:
+        got.append(tenant)
+        inner(*args, **kwargs)
+
+    @functools.wraps(inner)
+    def shared_keyword(*args: Any, copies: int = 1) -> None:
+        inner(*args, copies=copies)
+
+    @functools.wraps(inner)
+    def only_keywords(**kwargs: Any) -> None:
+        inner(**kwargs)
+
+    jobs.job(own_keyword, name="own").enqueue(ID, 2, tenant="acme")
+    case.drain()
+    jobs.job(shared_keyword, name="shared").enqueue(ID, copies=2)
+    jobs.job(only_keywords, name="only").enqueue(order=ID, copies=2)
+    case.drain()
+    assert got == ["acme", *[{"order": ID, "copies": 2}] * 3]
+
+
+def test_a_union_loses_no_item_of_an_iterator(case: TestApp, jobs: JobGroup) -> None:
+    # contract: W3
+    got: list[Any] = []
+    jobs.job(function("ids: Iterable[int] | Iterable[str]", got)).enqueue(iter("abc"))
+    case.drain()
+    assert got == [{"ids": ["a", "b", "c"]}]
+
+
+def test_a_pydantic_model_can_have_any_kind_of_alias(case: TestApp, jobs: JobGroup) -> None:
+    # contract: W3
+    class Aliased(pydantic.BaseModel):
+        a: int = pydantic.Field(alias="b")
+        b: str = pydantic.Field(validation_alias=pydantic.AliasChoices("x", "y"))
+        c: int = pydantic.Field(validation_alias=pydantic.AliasPath("list", 1, "c"))
+
+    @jobs.job(keep_result="1h")
+    def echo(value: Aliased) -> Aliased:
+        return value
+
+    value = Aliased.model_validate({"b": 1, "y": "two", "list": [0, {"c": 3}]})
+    made = echo.enqueue(value)
+    case.drain()
+    assert echo.result(made.id) == value
+
+
 INTS = st.integers(-(2**63), 2**63 - 1)
 JSON = st.recursive(
     st.none() | st.booleans() | INTS | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -210,6 +311,10 @@ REFUSED = [
     ("body: dict", "{'S3CR3T': [Secret('S3CR3T')]}", "parameter body.* is a secret"),
     ("*more", "pydantic.SecretStr('S3CR3T')", r"parameter more\[0\]: .* is a secret"),
     ("user", "User(id=1)", r"parameter user: User is an ORM-mapped class.*Id\[User\]"),
+    ("users: Iterable", "User(id=1)", "parameter users: User is an ORM-mapped class"),
+    ("user: int | str", "User(id=1)", "parameter user: User is an ORM-mapped class"),
+    ("**scope: Unpack[Scope]", "", "parameter 'shop' is missing"),
+    ("size: Literal[Size.SMALL]", "Size.LARGE", "parameter size: is none of the declared literals"),
     ("x", "float('nan')", "parameter x: JSON has no NaN"),
     ("x", "CYCLE", "parameter x.* contains itself"),
     ("a, text", "1, 'x' * 2**20", "parameter text: .*job.payload_max"),

@@ -110,6 +110,40 @@ def test_a_keyword_finds_its_new_parameter(make_app: Any) -> None:
     assert new.got == {good.id: {"size": 2, "more": {"other": 3}}}
 
 
+def test_a_keyword_replaces_no_argument_and_changes_no_type(make_app: Any) -> None:
+    # contract: J10
+    old = Version(make_app, "a, /, **more", "a, more: dict = {}", "**more: Id[A]", "more: dict = {}", "**more")
+    new = Version(make_app, "a, **more", "a, **more", "b: Id[B] = 0, **more: Id[A]", "**more", "a: Two = None, **more")
+    by_position, in_dict, other_id, context, untyped = old.jobs
+    bad = [
+        by_position.enqueue(1, a=2),
+        in_dict.enqueue(1, {"a": 2}),
+        other_id.enqueue(b=7),
+        context.enqueue({"ctx": 1}),
+    ]
+    good = untyped.enqueue(a="b")
+    with new.app.worker_thread():
+        new.wait(bad, State.BLOCKED)
+        new.wait([good])
+    assert new.got == {good.id: {"a": NAMES["Two"].b, "more": {}}}
+
+
+def test_of_several_signatures_that_fit_the_closest_reads_the_job(make_app: Any) -> None:
+    # contract: J10
+    def from_cents(amount: int, memo: str = "") -> Any:
+        return new.jobs[0].prepare(amount / 100, memo)
+
+    def from_text(amount, memo: str = "") -> Any:
+        return new.jobs[0].prepare(float(amount.removesuffix(" EUR")), memo)
+
+    new = Version(make_app, "amount: float, memo: str = ''", accepts=[from_text, from_cents])
+    earlier = {"amount: int": 250, "amount: float": 2.5, "amount": "2.50 EUR"}
+    made = [Version(make_app, signature).jobs[0].enqueue(amount) for signature, amount in earlier.items()]
+    with new.app.worker_thread():
+        new.wait(made)
+    assert [new.got[each.id]["amount"] for each in made] == [2.5] * 3
+
+
 def test_a_function_in_accepts_converts_every_signature_that_fits_it(make_app: Any) -> None:
     # contract: J10
     def upgrade(first: str, last: str = "?") -> Any:

@@ -29,7 +29,14 @@ from rowlock.model.queue_table.options import SubscribeOptions
 from rowlock.model.queue_table.queue_table import QueueTable
 from rowlock.model.queue_table.subscription import Subscription, refuse_twice, subscription
 from rowlock.model.results import KeptResult
-from rowlock.model.signature import names_around, read_parameters, read_result_type, require_function
+from rowlock.model.signature import (
+    decorator_hint,
+    names_around,
+    read_parameters,
+    read_result_type,
+    require_callable_as,
+    require_function,
+)
 from rowlock.model.source_location import Site, caller, local_names, site_of, site_of_function
 from rowlock.model.validation import shown
 
@@ -253,9 +260,18 @@ class JobGroup(JobDecorators):
         where = f"job {shown(given) if isinstance(given, str) else repr(default)} ({site})"
         name = job_name(default if given is None else given, what=f"{where}: name")
         names = names_around(handler, local_names(frame))
-        parameters = Parameters(read_parameters(handler, job=where, names=names), where=where, names=names)
-        rest = {option: value for option, value in options.items() if option != "name"}
-        return self._add_job(where, name, parameters, rest, names, handler, site)
+        signature: Any = handler if options.get("signature") is None else options["signature"]
+        if signature is not handler:
+            require_callable_as(handler, signature, job=where)
+        try:
+            parameters = Parameters(read_parameters(signature, job=where, names=names), where=where, names=names)
+        except DeclarationError as error:
+            error.args = (f"{error}{decorator_hint(signature)}",)
+            raise
+        rest = {option: value for option, value in options.items() if option not in ("name", "signature")}
+        job = self._add_job(where, name, parameters, rest, names, handler, site)
+        job._describe_as(function, signature)
+        return job
 
     def _subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
         """Return the decorator of `subscribe`. `frame` is the place in the user's code that called it."""

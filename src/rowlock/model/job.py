@@ -43,7 +43,7 @@ from rowlock.model.payload.parameters import Arguments
 from rowlock.model.payload.versions import Versions
 from rowlock.model.results import KeptResult, ignore_result
 from rowlock.model.settings.settings import Settings
-from rowlock.model.signature import signature_of
+from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
 from rowlock.model.validation import ENQUEUEING, KEY_BYTES, check_text, did_you_mean, shown
 
@@ -311,7 +311,7 @@ class ConfiguredJob(Generic[P]):
             if job.lock is not None or job.limit is not None:
                 request.lock, request.limit = job._limits_of(payload)
         except (EncodeError, EnqueueValueError) as error:
-            hint = using_hint(name for name in kwargs if name not in parameters.keywords)
+            hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {error}{hint}",)
             raise
         if self._fields:
@@ -368,10 +368,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self._owner = owner
         self._handler = handler
         self.__name__: str = name.rpartition(".")[2]
-        if callable(handler):
-            for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
-                setattr(self, attribute, getattr(inspect.unwrap(handler), attribute))
-            self.__signature__ = signature_of(handler)
+        self._decorator_hint = ""
         self.is_async: bool = inspect.iscoroutinefunction(handler)
         self.name = name
         self.module, self.file, self.line = site
@@ -437,6 +434,13 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     def timeout_ms(self) -> int:
         """`timeout` in whole milliseconds."""
         return whole_ms(self.timeout)
+
+    def _describe_as(self, function: Callable[..., Any], signature: Callable[..., Any]) -> None:
+        """Take the name and docstring of `function`, and the parameters of `signature`, for `help` and `inspect`."""
+        for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
+            setattr(self, attribute, getattr(function, attribute))
+        self.__signature__ = signature_of(signature)
+        self._decorator_hint = decorator_hint(signature)
 
     def _inherit(self, defaults: AttemptLimits) -> None:
         """Take the limits that aren't stated yet from the group or the application."""

@@ -80,6 +80,8 @@ class JobOptions(DeclareOptions, total=False):
 
     name: str | None
     """The job's stable name, 1..1,024 bytes. If not given, the module and the qualified name of the function."""
+    signature: Callable[..., Any] | None
+    """A function with the parameters that `enqueue` takes, if a decorator passes or converts some. It isn't called."""
     schedule: str | Cron | None
     """Five cron fields in UTC, for example "0 9 * * 1-5", or `Cron("0 9 * * 1-5", timezone="Europe/Berlin")`.
 
@@ -95,7 +97,7 @@ class JobOptions(DeclareOptions, total=False):
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a text such as "1h"."""
 
 
-_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name"}
+_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature"}
 
 
 class AttemptLimits(NamedTuple):

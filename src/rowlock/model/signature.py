@@ -19,6 +19,7 @@ from rowlock.model.validation import shown
 
 _SHAPE = "a handler takes nothing, one input, a Context, or both"
 _RETURNS = "a handler returns None or an outcome (Ack, Retry, Snooze, Dead, Drop)"
+_VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 _KINDS = {
     inspect.Parameter.VAR_POSITIONAL: "takes any number of arguments",
     inspect.Parameter.VAR_KEYWORD: "takes any keyword arguments",
@@ -98,18 +99,53 @@ def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str
 
 
 def signature_of(handler: Callable[..., Any]) -> inspect.Signature:
-    """Return the signature of the wrapped function, or of a wrapper that visibly takes other arguments."""
-    inner = inspect.signature(handler)
+    """Return what a caller can pass: the wrapped function's signature, with what its wrappers visibly change."""
+    wrapped = getattr(handler, "__wrapped__", None)
+    if wrapped is None or getattr(handler, "__signature__", None) is not None:
+        return inspect.signature(handler)
+    inner = signature_of(wrapped)
+    if not isinstance(handler, types.FunctionType):
+        return inner
+    own = inspect.signature(handler, follow_wrapped=False)
+    if any(each.kind in _VARIADIC for each in own.parameters.values()):
+        return _with_keywords_of(own, inner)
+    return inner if len(own.parameters) == len(inner.parameters) else own
 
-    def differs(wrapper: Callable[..., Any]) -> bool:
-        if not isinstance(wrapper, types.FunctionType):
-            return False
-        own = inspect.signature(wrapper, follow_wrapped=False).parameters.values()
-        passes_on = any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in own)
-        return not passes_on and len(own) != len(inner.parameters)
 
-    found = inspect.unwrap(handler, stop=differs)
-    return inspect.signature(found, follow_wrapped=False) if hasattr(found, "__wrapped__") else inner
+def _with_keywords_of(wrapper: inspect.Signature, inner: inspect.Signature) -> inspect.Signature:
+    """Add the keyword-only parameters of a wrapper. What it can't take by position becomes keyword-only, too."""
+    keywords = {name: each for name, each in wrapper.parameters.items() if each.kind is each.KEYWORD_ONLY}
+    by_name = all(each.kind >= each.KEYWORD_ONLY for each in wrapper.parameters.values())
+    parameters: list[inspect.Parameter] = []
+    for name, each in inner.parameters.items():
+        default = keywords[name].default if name in keywords else each.default
+        by_name = by_name or name in keywords
+        is_keyword = by_name and each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+        parameters.append(each.replace(kind=each.KEYWORD_ONLY, default=default) if is_keyword else each)
+    parameters += [each for name, each in keywords.items() if name not in inner.parameters]
+    return inner.replace(parameters=sorted(parameters, key=lambda each: each.kind))
+
+
+def require_callable_as(handler: Callable[..., Any], signature: Callable[..., Any], *, job: str) -> None:
+    """Raise `DeclarationError` if the handler visibly can't take the parameters of `signature`."""
+    if not isinstance(signature, types.FunctionType) or signature.__name__ == "<lambda>":
+        raise DeclarationTypeError(f"{job}: signature takes a function, such as `def arguments(order: int): ...`")
+    if not isinstance(handler, types.FunctionType):
+        return
+    parameters = signature_of(signature).parameters.values()
+    args = [None for each in parameters if each.kind < each.VAR_POSITIONAL]
+    kwargs = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+    try:
+        inspect.signature(handler, follow_wrapped=False).bind(*args, **kwargs)
+    except TypeError as error:
+        raise DeclarationError(f"{job}: signature doesn't fit the function: {error}") from None
+
+
+def decorator_hint(function: object) -> str:
+    """Return advice for an error about the parameters of a decorated function, and "" for other functions."""
+    if not hasattr(function, "__wrapped__"):
+        return ""
+    return ". If a decorator passes or converts arguments, state what enqueue takes with the job's option signature="
 
 
 def is_annotated_as(cls: type, annotation: Any) -> bool:
@@ -153,7 +189,10 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
     elif any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (handler, function)):
         what, instead = "a generator", "nothing would iterate it, so write a function without yield"
     elif inspect.iscoroutinefunction(function) and not inspect.iscoroutinefunction(handler):
-        what, instead = "a sync wrapper around an async function", "make the decorator's wrapper async"
+        what = "a sync wrapper around an async function"
+        instead = (
+            "make the decorator's wrapper async, or remove it if it only runs the coroutine, as async_to_sync does"
+        )
     else:
         return function
     raise DeclarationTypeError(f"{job}: {what} can't be a handler; {instead}")

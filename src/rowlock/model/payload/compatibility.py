@@ -26,6 +26,16 @@ def fits(stored: Any, wanted: Any) -> bool:
     return _Comparison().fits(stored, wanted, (), ())
 
 
+def unchanged_fields(stored: Any, wanted: Any) -> int:
+    """Return how many fields of two records have exactly the same type, with those of nested records."""
+    if _kind(stored) == _kind(wanted) == "record":
+        shared = stored[1].keys() & wanted[1].keys()
+        return sum(unchanged_fields(_unmarked(stored[1][name]), _unmarked(wanted[1][name])) for name in shared)
+    if _kind(stored) == _kind(wanted) and _kind(stored) in (*_ARRAYS, "dict", "optional"):
+        return unchanged_fields(stored[1], wanted[1])
+    return int(stored == wanted)
+
+
 def is_plain_json(schema: Any) -> bool:
     """Return whether the values of a schema are the same in Python as in JSON."""
     kind = _kind(schema)

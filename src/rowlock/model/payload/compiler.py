@@ -84,7 +84,7 @@ class Compiler:
         if isinstance(tp, TypeVar):
             raise place.kind(f"{tp} is open; close the generic, as in Box[int]")
         if origin is Literal:
-            return literal_shape([_constant(value, "a literal", place) for value in get_args(tp)])
+            return _literal(get_args(tp), place)
         if origin in (Union, types.UnionType):
             return self._union(tp, place, module)
         cls: Any = tp if origin is None else origin
@@ -149,7 +149,7 @@ class Compiler:
         if why := why_forbidden(cls):
             raise place.kind(why)
         if issubclass(cls, enum.Enum):
-            return _enum(cls, place)
+            return _enum(cls, list(cls), place)
         if tuple in cls.__mro__:
             raise place.kind(f"{cls.__name__} is a NamedTuple; use a frozen dataclass")
         if reader_of(cls) is None and is_pydantic_type(cls):
@@ -219,14 +219,20 @@ def _unwrapped(tp: Any, origin: Any) -> Any:
     return tp
 
 
-def _enum(cls: type[enum.Enum], place: Place) -> Shape:
+def _literal(values: tuple[Any, ...], place: Place) -> Shape:
+    if values and isinstance(first := values[0], enum.Enum) and all(type(value) is type(first) for value in values):
+        return _enum(type(first), values, place)
+    return literal_shape([_constant(value, "a literal", place) for value in values])
+
+
+def _enum(cls: type[enum.Enum], members: abc.Sequence[enum.Enum], place: Place) -> Shape:
     if issubclass(cls, enum.Flag):
         raise place.kind(f"{cls.__name__} is a Flag, and its values combine; use a list of a plain Enum, or an int")
     if not len(cls):
         raise place.kind(f"{cls.__name__} has no members; give it some")
-    for member in cls:
+    for member in members:
         _constant(member.value, f"{cls.__name__}.{member.name}", place)
-    return enum_shape(cls)
+    return enum_shape(cls, members)
 
 
 def _constant(value: Any, what: str, place: Place) -> Any:

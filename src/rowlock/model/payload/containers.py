@@ -15,6 +15,7 @@ from collections.abc import Set as AbstractSet
 from typing import Any, cast
 
 from rowlock.model.payload.fingerprint import Schema
+from rowlock.model.payload.model_id import why_forbidden
 from rowlock.model.payload.scalars import SCALARS
 from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
 
@@ -24,6 +25,12 @@ NESTING_LIMIT = 100
 
 _Convert = Callable[[Any], Any]
 _NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable, but a mistake where items are expected
+
+
+def refuse_forbidden(value: object) -> None:
+    """Raise `Misfit` for a secret or an ORM object. Some of them are iterable, and would pass for a collection."""
+    if type(value) not in (dict, list, tuple) and (why := why_forbidden(type(value))):
+        raise Misfit(why, kind=True)
 
 
 def optional_shape(inner: Shape) -> Shape:
@@ -47,8 +54,10 @@ def sequence_shape(kind: type[Any], item: Shape, takes: tuple[type, ...] = (list
     name = kind.__name__
 
     def encode(value: Any) -> Any:
-        if type(value) is not kind and (not isinstance(value, takes) or isinstance(value, _NO_SEQUENCES)):
-            raise wrong_kind(f"a {name}", value)
+        if type(value) is not kind:
+            refuse_forbidden(value)
+            if not isinstance(value, takes) or isinstance(value, _NO_SEQUENCES):
+                raise wrong_kind(f"a {name}", value)
         return each_item(encode_item, cast("Iterable[Any]", value))
 
     def decode(raw: Any) -> Any:
@@ -123,8 +132,10 @@ def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
     encode_item, decode_item = item.encode, item.decode
 
     def encode(value: Any) -> Any:
-        if type(value) is not dict and not isinstance(value, Mapping):
-            raise wrong_kind("a dict", value)
+        if type(value) is not dict:
+            refuse_forbidden(value)
+            if not isinstance(value, Mapping):
+                raise wrong_kind("a dict", value)
         return each_entry(key.encode, encode_item, value)
 
     def decode(raw: Any) -> Any:
@@ -165,15 +176,17 @@ def each_entry(key: _Convert, item: _Convert, values: Mapping[Any, Any]) -> dict
     return done
 
 
-def enum_shape(cls: type[enum.Enum]) -> Shape:
-    """An `Enum` whose members are all str or int. The payload has their values."""
+def enum_shape(cls: type[enum.Enum], allowed: Sequence[enum.Enum]) -> Shape:
+    """The `allowed` members of an `Enum`: all, or those in a `Literal`. The payload has their str or int values."""
     # The key has the type, too, because 1 == True == 1.0.
-    members: dict[tuple[type, Any], enum.Enum] = {(type(member.value), member.value): member for member in cls}
+    members: dict[tuple[type, Any], enum.Enum] = {(type(member.value), member.value): member for member in allowed}
 
     def encode(value: Any) -> Any:
-        if isinstance(value, cls):
-            return value.value
-        raise wrong_kind(f"a member of {cls.__qualname__}", value)
+        if not isinstance(value, cls):
+            raise wrong_kind(f"a member of {cls.__qualname__}", value)
+        if (type(value.value), value.value) not in members:
+            raise Misfit("is none of the declared literals or members")
+        return value.value
 
     def decode(raw: Any) -> Any:
         member = members.get((type(raw), raw)) if isinstance(raw, str | int) else None
@@ -181,7 +194,7 @@ def enum_shape(cls: type[enum.Enum]) -> Shape:
             raise Misfit(f"needs the value of a member of {cls.__qualname__}")
         return member
 
-    names: dict[str, Schema] = {member.name: member.value for member in cls}
+    names: dict[str, Schema] = {member.name: member.value for member in allowed}
     return Shape("enum", encode, decode, lambda _outer: ["enum", names])
 
 

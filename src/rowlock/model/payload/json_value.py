@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from rowlock.model.payload.class_layouts import reader_of
-from rowlock.model.payload.containers import NESTING_LIMIT, each_entry, each_item
+from rowlock.model.payload.containers import NESTING_LIMIT, each_entry, each_item, refuse_forbidden
 from rowlock.model.payload.model_id import why_forbidden
 from rowlock.model.payload.pydantic_types import is_pydantic_type
 from rowlock.model.payload.scalars import SCALARS, encode_str
@@ -41,8 +41,7 @@ def _plain(depth: int, value: Any) -> Any:
     if depth >= NESTING_LIMIT:
         raise Misfit(f"contains itself, or is nested more than {NESTING_LIMIT} levels deep; flatten it")
     cls = type(value)
-    if cls not in (dict, list, tuple) and (why := why_forbidden(cls)):
-        raise Misfit(why, kind=True)
+    refuse_forbidden(value)
     if issubclass(cls, dict):
         return each_entry(_key, partial(_plain, depth + 1), value)
     if issubclass(cls, list) or cls is tuple:

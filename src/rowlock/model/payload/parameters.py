@@ -9,9 +9,10 @@ Only arguments that were given are stored. A default belongs to the function, an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from inspect import Parameter
-from typing import Any
+from keyword import iskeyword
+from typing import Any, get_args, get_origin
 
 import msgspec
 
@@ -19,8 +20,9 @@ from rowlock.errors import EnqueueTypeError
 from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
 from rowlock.model.payload.annotations import Place
+from rowlock.model.payload.class_layouts import layout_of
 from rowlock.model.payload.codec import WireType
-from rowlock.model.payload.compatibility import fits
+from rowlock.model.payload.compatibility import fits, unchanged_fields
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import dict_shape, optional_shape, sequence_shape
 from rowlock.model.payload.fingerprint import ABSENT, Schema, canonical, fingerprint
@@ -47,6 +49,7 @@ class Parameters(WireType[Arguments]):
     def __init__(
         self, parameters: Sequence[Parameter], *, where: str, names: Mapping[str, Any], any_name: bool = False
     ) -> None:
+        parameters = [each for parameter in parameters for each in _unpacked(parameter, where, names)]
         self._any_name = any_name
         self.context = _annotated_as(Context, parameters, where)
         """The name of the parameter that gets the Context."""
@@ -171,8 +174,13 @@ class Parameters(WireType[Arguments]):
         """Return whether payloads with the stored schema fit these parameters."""
         return fits([stored[0], self._renamed(stored[1])], self._schema((MARK_DEFAULTS,)))
 
+    def similarity(self, stored: Any) -> int:
+        """Return how many parameters and fields of the stored schema have the same type here."""
+        return unchanged_fields([stored[0], self._renamed(stored[1])], self._schema(()))
+
     def _renamed(self, stored: Arguments) -> Arguments:
-        if self.first and len(stored) == 1 and (self._any_name or UNNAMED in stored):
+        is_unnamed = UNNAMED in stored and UNNAMED not in self._shapes
+        if self.first and len(stored) == 1 and (self._any_name or is_unnamed):
             return {self.first: next(iter(stored.values()))}
         return stored
 
@@ -204,19 +212,30 @@ class Parameters(WireType[Arguments]):
                 raise Misfit("is missing").under(self._missing(raw))
             if unknown := len(raw.keys() - shapes.keys()):  # the names are data, so only their number is told
                 raise Misfit(f"the job has no parameter for {counted(unknown, 'stored value')}")
+            if self._var_kwargs and type(raw.get(self._var_kwargs)) is dict:
+                raw = self._with_promoted_keywords(raw, self._var_kwargs)
         arguments: Arguments = {}
         name = ""
         try:
             for name, value in raw.items():
                 arguments[name] = shapes[name].decode(value)
-            if self._var_kwargs in arguments:
-                # A keyword that went to **kwargs at the enqueue may have a parameter of its own by now.
-                for name in self.keywords & arguments[self._var_kwargs].keys():
-                    arguments[name] = shapes[name].decode(shapes[name].encode(arguments[self._var_kwargs].pop(name)))
         except Misfit as misfit:
             misfit.under(name)
             raise
         return arguments
+
+    def _with_promoted_keywords(self, raw: Arguments, var_kwargs: str) -> Arguments:
+        """Move keywords that went to `**kwargs` at the enqueue to the parameters that they have by now."""
+        rest: Arguments = dict(raw[var_kwargs])
+        if self.context in rest:
+            raise Misfit(f"has the keyword {self.context!r}, which is now the Context").under(var_kwargs)
+        promoted = {name: rest.pop(name) for name in self.keywords & rest.keys()}
+        for name in promoted:
+            if name in raw:
+                raise Misfit(f"has a second value in **{var_kwargs}").under(name)
+            if not fits(self._shapes[var_kwargs].schema(()), ["dict", self._shapes[name].schema((MARK_DEFAULTS,))]):
+                raise Misfit(f"was stored in **{var_kwargs}, which has another type").under(name)
+        return {**raw, **promoted, var_kwargs: rest}
 
     def _path(self, misfit: Misfit) -> str:
         path = misfit.path("")
@@ -225,6 +244,26 @@ class Parameters(WireType[Arguments]):
     def _largest(self, plain: Any) -> str:
         largest = max(plain, key=lambda name: len(msgspec.json.encode(plain[name])), default=None)
         return self.name if largest is None else f"parameter {largest}"
+
+
+def _unpacked(parameter: Parameter, where: str, names: Mapping[str, Any]) -> Iterator[Parameter]:
+    """Yield the parameter, or for `**kwargs: Unpack[SomeTypedDict]` a keyword-only one for each key (PEP 692)."""
+    is_unpack = str(get_origin(parameter.annotation)).endswith(".Unpack")  # of typing or typing_extensions
+    if parameter.kind is not Parameter.VAR_KEYWORD or not is_unpack:
+        yield parameter
+        return
+    [tp] = get_args(parameter.annotation)
+    cls, place = get_origin(tp) or tp, Place(where, f"parameter {parameter.name}")
+    layout = layout_of(tp, cls, place, names) if isinstance(cls, type) else None
+    if (
+        layout is None
+        or not layout.is_dict
+        or not all(key.isidentifier() and not iskeyword(key) for key in layout.hints)
+    ):
+        raise place.kind("Unpack needs a TypedDict whose keys are valid names of parameters")
+    for key, hint in layout.hints.items():
+        default = ... if key in layout.optional else Parameter.empty
+        yield Parameter(key, Parameter.KEYWORD_ONLY, annotation=hint, default=default)
 
 
 def _annotated_as(cls: type, parameters: Sequence[Parameter], where: str) -> str | None:

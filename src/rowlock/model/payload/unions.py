@@ -9,12 +9,13 @@ dataclasses) it also names the member, as in `{"UUID": "…"}`, so that the hand
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import combinations
 from typing import Any, NamedTuple
 
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.compatibility import is_plain_json, json_types
+from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.fingerprint import canonical
 from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
 
@@ -34,8 +35,8 @@ def union_shape(members: Sequence[Member], place: Place) -> Shape:
     if not any(_are_ambiguous(*pair) for pair in combinations(schemas, 2)):
         return Shape(
             "union",
-            lambda value: _first_match(members, value, lambda member: member.shape.encode(value), wanted),
-            lambda raw: _first_match(members, raw, lambda member: member.shape.decode(raw), wanted),
+            lambda value: _first_match(members, value, lambda member, each: member.shape.encode(each), wanted),
+            lambda raw: _first_match(members, raw, lambda member, each: member.shape.decode(each), wanted),
             lambda outer: ["union", sorted((member.shape.schema(outer) for member in members), key=canonical)],
         )
     by_name = {member.name: member.shape for member in members}
@@ -43,7 +44,7 @@ def union_shape(members: Sequence[Member], place: Place) -> Shape:
         raise place.kind(f"two members of {wanted} have the same name; rename one of them")
 
     def encode(value: Any) -> Any:
-        return _first_match(members, value, lambda member: {member.name: member.shape.encode(value)}, wanted)
+        return _first_match(members, value, lambda member, each: {member.name: member.shape.encode(each)}, wanted)
 
     def decode(raw: Any) -> Any:
         if type(raw) is not dict or len(raw) != 1 or (name := next(iter(raw))) not in by_name:
@@ -59,13 +60,16 @@ def _are_ambiguous(one: Any, other: Any) -> bool:
     return bool(json_types(one) & json_types(other)) and not (is_plain_json(one) and is_plain_json(other))
 
 
-def _first_match(members: Sequence[Member], value: Any, convert: Callable[[Member], Any], wanted: str) -> Any:
+def _first_match(members: Sequence[Member], value: Any, convert: Callable[[Member, Any], Any], wanted: str) -> Any:
     """Convert with the first member that accepts the value. Its own class goes first, since `float` accepts an int."""
+    if isinstance(value, Iterator) and any(member.cls is Iterable for member in members):
+        value = list(value)  # a member that refuses an item must not take it from the next one
     closest = None
     for member in sorted(members, key=lambda member: member.cls is not type(value)):
         try:
-            return convert(member)
+            return convert(member, value)
         except Misfit as misfit:
             if member.cls is type(value):
                 closest = misfit
+    refuse_forbidden(value)
     raise closest or wrong_kind(wanted, value)

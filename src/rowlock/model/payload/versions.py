@@ -66,7 +66,11 @@ class Versions:
         if fingerprint not in self._readers and fingerprint in schemas:
             stored = json.loads(schemas[fingerprint])
             fitting = (each for each, parameters in self.declared.items() if parameters.can_read(stored))
-            self._readers[fingerprint] = next(fitting, None)
+            # A job from before an int of cents became a float of euros fits both, and needs the upgrade. In a
+            # tie, the present signature wins, because it is the first.
+            self._readers[fingerprint] = max(
+                fitting, key=lambda each: self.declared[each].similarity(stored), default=None
+            )
         return self._readers.get(fingerprint) is not None
 
     def decode(self, fingerprint: str, payload: bytes | str, encode_upgraded: Callable[[Any], str]) -> Arguments:
