@@ -296,6 +296,33 @@ def test_a_parked_job_keeps_its_fingerprint_and_no_plain_claim_takes_it(table: J
     assert table.row(second).wait_key == LIMITED
 
 
+def test_a_held_lock_hides_nobody_who_waits_for_the_same_limit(table: JobTable) -> None:
+    # contract: F1, F2, C2
+    table.db.run(lambda conn, _: conn.execute(schema.limit.insert().values(name="x", concurrency=2)))
+    a, b = with_locks(table, "a", "b", limit_name="x")
+    behind_a = table.add(50, wait_key=LIMITED, lock_name="a", limit_name="x")
+    [c] = with_locks(table, "c", limit_name="x")
+    assert take(table, 5) == [a, b]
+    with_locks(table, "newcomer", limit_name="x")
+    table.change(b, state="succeeded")
+    assert [id_ for _ in range(4) for id_ in poll(table, "default")] == [c]
+    table.change(a, state="succeeded")
+    assert take(table, 5) == behind_a[:1]
+
+
+def test_empty_wait_lists_of_unknown_jobs_are_deleted(case: TestApp, jobs: JobGroup, table: JobTable) -> None:
+    # contract: F1, S5
+    @jobs.job(**POLICY)
+    def work() -> None: ...
+
+    ids = with_locks(table, "a", "b", "a", "b")
+    assert take(table, 9) + take(table, 9) == ids[:2]
+    table.change(ids[2], state="cancelled")
+    table.change(ids[3], run_at=table.now() + timedelta(days=36_500))  # so that it isn't blocked as unknown
+    case.drain()
+    assert table.db.run(lambda conn, _: conn.scalars(sa.select(schema.wait_list.c.lock_name)).all()) == ["b"]
+
+
 # --- queues that share a lock or a limit ------------------------------------------------------------------------------
 
 
@@ -428,6 +455,20 @@ def test_only_one_claim_waits_for_a_worker_that_stands_still(table: JobTable, da
             assert locked not in [record.id for record in patient.run(source.claim, 1, Skip(limited=True))]
             waited.append(monotonic() - begun)
     assert [one > 0.9 for one in waited] == [False, True, False, False]
+
+
+@pytest.mark.databases("postgresql", reason="F5: only PostgreSQL has transaction poolers")
+def test_through_a_pooler_a_held_limit_lock_stops_no_plain_job(table: JobTable, database: Database) -> None:
+    # contract: F5
+    with_locks(table, "a")
+    plain = table.add()
+    source, other = leases.JobLeases(table.source()), table.another()
+    pooled = Store("default", database.url, clock=table.db.clock, wait_ms=50, pooler=True)
+    with closing(pooled), other.engine().connect() as connection, other.transaction(connection):
+        other.take_limit_lock(connection)
+        with pytest.raises(sa.exc.OperationalError):  # the timeout aborts the transaction around the whole claim
+            pooled.run(source.claim, 2, Skip(limited=True))
+        assert [record.id for record in pooled.run(source.claim, 2, Skip(limited=True))] == plain
 
 
 def test_no_line_waits_for_ever_behind_others(table: JobTable) -> None:

@@ -91,6 +91,16 @@ def test_a_migration_runs_once(app: App, database: Database, engine: sa.Engine, 
     assert db.run(migrations.check) == []
 
 
+def test_an_upgrade_can_skip_the_version_that_added_a_table(app: App, engine: sa.Engine, release: Any) -> None:
+    # contract: S1
+    table = "rowlock_history"
+    run(engine, f"DROP TABLE {table}")
+    steps = [AddColumn(table, sa.Column("failed", sa.BigInteger)), Backfill(table, "failed = 0", "failed IS NULL")]
+    release(Migration("failures", steps))
+    assert app.migrate()["default"][:2] == ["migration failures", table]
+    assert app.databases["default"].run(migrations.check) == []
+
+
 def test_a_migration_survives_a_kill_after_each_statement(
     app: App, database: Database, engine: sa.Engine, release: Any
 ) -> None:

@@ -127,3 +127,24 @@ async def test_a_given_engine_with_a_small_pool_has_room_for_every_slot(
             await wait_until_async(lambda: all(app.jobs.get(each.id).state == "succeeded" for each in records))
     await app.aclose()
     engine.dispose()
+
+
+@pytest.mark.rest
+@pytest.mark.databases("sqlite", reason="C2: only here are transactional jobs claimed apart from the others")
+async def test_a_backlog_does_not_starve_transactional_jobs(
+    app_factory: Callable[..., App], database: Database
+) -> None:
+    # contract: C2
+    live = Live(app_factory, database, workers=1)
+
+    @live.jobs.job(max_attempts=1, timeout=30)
+    async def endless() -> None:
+        await endless.aenqueue()
+
+    @live.jobs.job(max_attempts=1, timeout=30, transactional=True)
+    def urgent() -> None: ...
+
+    made = urgent.using(priority=0).enqueue()
+    endless.enqueue()
+    async with live.worker():
+        assert (await live.ended(made)).state == "succeeded"

@@ -9,11 +9,12 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
+from rowlock.store import schema
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import LIMITED
 from support.databases import Database
-from support.jobtable import NOON, JobTable
+from support.jobtable import NOON, JobTable, statements
 from support.plans import Read, measure
 
 NAMES = [f"job{n}" for n in range(200)]
@@ -73,3 +74,48 @@ def test_the_cost_does_not_depend_on_the_declared_jobs(jobs: JobTable, in_front:
         assert with_all.rows <= min(allowed, with_one.rows + 20), (with_one, with_all)
         assert size_with_all <= 1.05 * size_with_one
     assert not any(row.attempt for row in jobs.rows() if row.job == "unknown")
+
+
+def with_priorities(jobs: JobTable, priorities: range, **columns: Any) -> list[int]:
+    [first] = jobs.add(priority=priorities[0], **columns)
+    row = {name: value for name, value in jobs.row(first)._asdict().items() if name != "id"}
+    return [first, *jobs.add_rows([row | {"priority": priority} for priority in priorities[1:]])]
+
+
+def test_priorities_behind_the_due_jobs_cost_nothing(jobs: JobTable) -> None:
+    # contract: S5, C2
+    source = JobLeases(jobs.source())
+    jobs.db.run(source.peek)
+    jobs.add(5, priority=0, run_at=NOON + timedelta(days=1))
+    ids = with_priorities(jobs, range(1, 300))
+    poll, claim = cost(jobs, source.peek)[0], cost(jobs, source.claim, 2, Skip())[0]
+    assert poll.answer.due
+    assert [record.id for record in claim.answer] == ids[:2]
+    assert max(poll.rows, claim.rows) <= 100, (poll, claim)
+
+
+def test_priorities_of_future_jobs_share_round_trips(jobs: JobTable) -> None:
+    # contract: S5, C2
+    jobs.peek()
+    ids = with_priorities(jobs, range(100), run_at=NOON + timedelta(days=1))
+    jobs.change(ids[50], run_at=NOON + timedelta(seconds=7))
+    with statements(jobs.db.engine()) as sent:
+        assert jobs.peek()[:2] == (False, 7)
+    assert len(sent) <= 8
+    jobs.clock.move(seconds=7)
+    assert [record.id for record in jobs.claim(2)] == [ids[50]]
+
+
+def test_many_locks_behind_a_full_limit_cost_nothing(jobs: JobTable) -> None:
+    # contract: S5, F1, F2
+    jobs.db.run(lambda conn, _: conn.execute(schema.limit.insert().values(name="partner", concurrency=1)))
+    [first] = jobs.add(wait_key=LIMITED, limit_name="partner")
+    row = {name: value for name, value in jobs.row(first)._asdict().items() if name != "id"}
+    ids = jobs.add_rows([row | {"lock_name": f"customer:{n}"} for n in range(200)])
+    source = JobLeases(jobs.source())
+    while jobs.db.run(source.peek).due:
+        jobs.db.run(source.claim, 4, Skip(limited=True))
+    assert len({row.wait_key for row in jobs.rows(ids)}) == 1
+    assert cost(jobs, source.peek)[0].rows <= 80
+    jobs.change(first, state="succeeded")
+    assert [record.id for record in jobs.db.run(source.claim, 4, Skip(limited=True))] == ids[:1]

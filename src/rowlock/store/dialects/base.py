@@ -179,10 +179,15 @@ class Dialect(ABC):
 
     # --- records ------------------------------------------------------------------------------------------
 
-    def levels(self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str]) -> Iterator[Level]:
-        """Yield the first job of each wait key and priority, better priorities first. Nothing for a paused queue."""
+    def levels(
+        self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str], after: int
+    ) -> Iterator[Level]:
+        """Yield the first job of each wait key and priority behind `after`, up to the key's first that is due.
+
+        Better priorities come first. A paused queue has none.
+        """
         statement = claim_queries.levels(len(wait_keys), self.scan_now(db))
-        for row in fetch(conn, statement, claim_queries.parameters(db, source, wait_keys)):
+        for row in fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
             if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
                 yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
 

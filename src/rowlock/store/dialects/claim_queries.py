@@ -17,6 +17,9 @@ LEASE_MS = """(SELECT v.lease_ms FROM rowlock_version_set v
               WHERE v.set_id = :set_id AND v.job = t.job AND v.fingerprint = t.fingerprint)"""
 """The lease that this worker gives the job. NULL if it doesn't know the job's version."""
 
+BEFORE_ALL = -(2**31) - 1
+"""Smaller than every priority."""
+
 NOT_PAUSED = "NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = :queue)"
 
 
@@ -47,22 +50,27 @@ def runnable_or_future(now: str, *, skip_suspects: bool = False) -> str:
 
 @lru_cache(maxsize=8)
 def levels(wait_keys: int, now: str) -> TextClause:
-    """Find the first job of each wait key and priority. The recursion takes one index probe for each priority."""
+    """Find the first job of each wait key and priority behind `after`, up to the first that is due.
+
+    The recursion takes two index probes for each priority. The first row's CASE is a NULL of the type of `run_at`.
+    """
     keys = ", ".join(f"(CAST(:key{n} AS text))" for n in range(wait_keys))
     return text(f"""
 WITH RECURSIVE wanted(wait_key) AS (VALUES {keys}),
-level(wait_key, priority) AS (
-  SELECT w.wait_key, (SELECT t.priority FROM rowlock_job t WHERE {pending("w.wait_key")} ORDER BY t.priority LIMIT 1)
+level(wait_key, priority, run_at, next_priority) AS (
+  SELECT w.wait_key, 0, CASE WHEN 1 = 0 THEN {now} END,
+         (SELECT t.priority FROM rowlock_job t WHERE {pending("w.wait_key")} AND t.priority > CAST(:after AS bigint)
+           ORDER BY t.priority LIMIT 1)
     FROM wanted w WHERE {NOT_PAUSED}
   UNION ALL
-  SELECT l.wait_key, (SELECT t.priority FROM rowlock_job t WHERE {pending("l.wait_key")} AND t.priority > l.priority
-                       ORDER BY t.priority LIMIT 1)
-    FROM level l WHERE l.priority IS NOT NULL)
-SELECT l.wait_key, l.priority, {now} AS now,
-       (SELECT t.run_at FROM rowlock_job t
-         WHERE {pending("l.wait_key")} AND t.priority = l.priority AND {runnable_or_future(now)}
-         ORDER BY t.run_at LIMIT 1) AS run_at
-  FROM level l WHERE l.priority IS NOT NULL""")
+  SELECT l.wait_key, l.next_priority,
+         (SELECT t.run_at FROM rowlock_job t
+           WHERE {pending("l.wait_key")} AND t.priority = l.next_priority AND {runnable_or_future(now)}
+           ORDER BY t.run_at LIMIT 1),
+         (SELECT t.priority FROM rowlock_job t WHERE {pending("l.wait_key")} AND t.priority > l.next_priority
+           ORDER BY t.priority LIMIT 1)
+    FROM level l WHERE l.next_priority IS NOT NULL AND (l.run_at IS NULL OR l.run_at > {now}))
+SELECT wait_key, priority, run_at, {now} AS now FROM level WHERE run_at IS NOT NULL""")
 
 
 @lru_cache(maxsize=256)

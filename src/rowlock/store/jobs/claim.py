@@ -24,7 +24,7 @@ def peek(conn: Connection, db: Db, source: Source) -> Peek:
     if not source.versions:
         return Peek(due=False, wait=None)
     ensure_stored(conn, db, source.versions)
-    levels = list(db.dialect.levels(conn, db, source, (READY, LIMITED)))
+    levels = list(db.dialect.levels(conn, db, source, (READY, LIMITED), sql.BEFORE_ALL))
     due = {level.wait_key for level in levels if level.wait <= 0}
     wait = min((level.wait for level in levels if level.wait > 0), default=None)
     return Peek(due=bool(due), wait=wait, limited=LIMITED in due)
@@ -104,10 +104,12 @@ def _read_by_priority(
     statement = sql.candidates(
         1, dialect.due_hint, dialect.scan_now(db), skip_suspects=skip_suspects, one_priority=True
     )
-    for level in dialect.levels(conn, db, source, [wait_key]):
-        if level.wait <= 0:
-            params = sql.parameters(db, source, [wait_key]) | {"priority": level.priority, "limit0": limit - len(due)}
-            due += fetch(conn, statement, params)
-            if len(due) == limit:
-                break
+    priority = sql.BEFORE_ALL
+    while len(due) < limit:
+        levels = list(dialect.levels(conn, db, source, [wait_key], priority))
+        if not levels or levels[-1].wait > 0:
+            break
+        priority = levels[-1].priority
+        params = sql.parameters(db, source, [wait_key]) | {"priority": priority, "limit0": limit - len(due)}
+        due += fetch(conn, statement, params)
     return due

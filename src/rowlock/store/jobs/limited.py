@@ -6,9 +6,10 @@ that can't start are parked (`wait_lists.py`), so that they don't crowd the fron
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from sqlalchemy import select
 from sqlalchemy.engine import Connection
@@ -20,7 +21,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.jobs.claim import read_front
 from rowlock.store.jobs.version_sets import ensure_stored
-from rowlock.store.jobs.wait_lists import WaitLists
+from rowlock.store.jobs.wait_lists import WaitLists, delete_if_empty
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Peek, Source, claim_order
 
 if TYPE_CHECKING:
@@ -64,11 +65,23 @@ def claim(conn: Connection, db: Db, source: Source, limit: int, suspects: int | 
             return sorted(_Claim(conn, db, source, suspects).run(limit), key=claim_order)
     except DBAPIError as error:
         timeout = db.dialect.is_lock_timeout(error)
-        if db.in_transaction(conn) or not (timeout or db.dialect.is_conflict(error)):
-            raise
         if timeout:  # a worker is frozen while it holds the lock, and plain jobs must not wait for it each time
             db.skip_limit_lock_until = monotonic() + SKIP_LOCK_S
+        if db.in_transaction(conn) or not (timeout or db.dialect.is_conflict(error)):
+            raise
         return []
+
+
+class _Choice(NamedTuple):
+    """The front of a queue, sorted by what happens to each job."""
+
+    chosen: list[Candidate]
+    blocked: list[Candidate]
+    """Unparked jobs that can't start."""
+    misplaced: list[Candidate]
+    """Jobs that were parked for their limit, and now wait for their lock."""
+    plain: int
+    """The number of slots to leave for jobs without a lock or a limit."""
 
 
 class _Claim:
@@ -79,42 +92,47 @@ class _Claim:
         self._capacity = Capacity(conn, db)
         self._lists = WaitLists(conn, db, source, self._capacity)
         self._locked = set[int]()
-        """Jobs that could start, but somebody has locked their rows."""
+        """Jobs that are skipped because somebody has locked their rows."""
 
     def run(self, limit: int) -> list[Claimed]:
         claimed: list[Claimed] = []
         lists = self._lists.take_turn()
         window, until = limit + 2 * MAX_BLOCKED, monotonic() + MAX_CLAIM_S
+        read_ahead = Counter[str]()
         while True:
             wanted = limit - len(claimed)
             parked = {
-                each.wait_key: min(left, wanted) + len(self._locked)
+                each.wait_key: min(left, wanted) + len(self._locked) + read_ahead[each.wait_key]
                 for each in lists
                 if (left := self._capacity.left(each.lock_name, each.limit_name))
             }
             limits = {READY: wanted, LIMITED: window, **parked}
             front = read_front(self._conn, self._db, self._source, limits, skip_suspects=self._suspects == 0)
             for wait_key in parked.keys() - {each.wait_key for each in front}:
-                self._lists.delete_if_empty(wait_key)
+                delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
             unparked = [each for each in front if each.wait_key == LIMITED]
             if crowded := len(unparked) == window:  # jobs that weren't read may come before the rest
                 front = front[: front.index(unparked[-1]) + 1]
-            chosen, blocked, plain = self._choose(front, wanted)
+            chosen, blocked, misplaced, plain = self._choose(front, wanted)
             taken = self._take(chosen)
             claimed += taken
             if chosen and len(blocked) <= MAX_BLOCKED:  # to read a few again costs less than to park them
                 blocked = [each for each in blocked if self._lists.needs_reservation(each)]
-            self._lists.park(blocked)
+            skipped = self._lists.park(blocked + misplaced)
+            for each in misplaced:  # more jobs with this lock may follow
+                read_ahead[each.wait_key] = min(read_ahead[each.wait_key] + 8, CROWDED_WINDOW)
+                if each.id in skipped:
+                    self._locked.add(each.id)
             if len(claimed) >= limit or monotonic() > until:
                 return claimed
-            if len(taken) < len(chosen):
+            if misplaced or len(taken) < len(chosen):
                 continue  # others can start instead
             if not crowded or plain:
                 return claimed
             window = CROWDED_WINDOW
 
-    def _choose(self, front: Sequence[Candidate], limit: int) -> tuple[list[Candidate], list[Candidate], int]:
-        """Return the jobs to claim, the unparked ones that can't start, and the number of plain jobs between them."""
+    def _choose(self, front: Sequence[Candidate], limit: int) -> _Choice:
+        """Fill `limit` slots in claim order. Stop at a misplaced job, since the next in order may not be read yet."""
         self._capacity.look_up({each.limit_name for each in front})
         chosen, blocked, plain = list[Candidate](), list[Candidate](), 0
         for each in front:
@@ -127,13 +145,16 @@ class _Claim:
             elif self._capacity.left(each.lock_name, each.limit_name):
                 self._capacity.take(each.lock_name, each.limit_name)
                 chosen.append(each)
+            elif self._lists.is_misplaced(each):
+                rest = front[front.index(each) :]
+                return _Choice(chosen, blocked, list(filter(self._lists.is_misplaced, rest)), plain)
             else:
                 if each.wait_key == LIMITED:
                     blocked.append(each)
                 continue
             if each.suspect and self._suspects:
                 self._suspects -= 1
-        return chosen, blocked, plain
+        return _Choice(chosen, blocked, [], plain)
 
     def _take(self, chosen: Sequence[Candidate]) -> list[Claimed]:
         """Claim these jobs, except for those that somebody has locked."""

@@ -37,16 +37,14 @@ def ensure_stored(conn: Connection, db: Db, versions: VersionSet) -> None:
 
 
 def _store(conn: Connection, db: Db, versions: VersionSet) -> None:
-    now = max(database_now(conn, db), db.clock.host_now())
-    shared = {"set_id": versions.id, "stored_at": db.dialect.to_db(now)}
-    rows = [
-        {"job": job, "fingerprint": fingerprint, "lease_ms": lease}
-        for (job, fingerprint), lease in sorted(versions.lease_ms.items())  # one order, so workers can't deadlock
-    ]
+    """Write without a transaction. All workers of a program write the same rows, and would wait for a frozen one."""
+    stored_at = db.dialect.to_db(max(database_now(conn, db), db.clock.host_now()))
+    insert = "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"
     refresh = db.dialect.or_update("set_id, job, fingerprint", "stored_at")
-    statement = text(
-        "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"
-        f" VALUES (:set_id, :job, :fingerprint, :lease_ms, :stored_at) {refresh}"
-    )
-    with db.transaction(conn):
-        conn.execute(statement, [row | shared for row in rows])
+    ordered = sorted(versions.lease_ms.items())  # one order, so workers can't deadlock
+    for start in range(0, len(ordered), db.dialect.max_batch):
+        rows, params = list[str](), {"set_id": versions.id, "stored_at": stored_at}
+        for n, ((job, fingerprint), lease_ms) in enumerate(ordered[start : start + db.dialect.max_batch]):
+            rows.append(f"(:set_id, :job{n}, :fingerprint{n}, {lease_ms}, :stored_at)")
+            params |= {f"job{n}": job, f"fingerprint{n}": fingerprint}
+        conn.execute(text(f"{insert} VALUES {', '.join(rows)} {refresh}"), params)

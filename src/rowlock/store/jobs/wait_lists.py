@@ -1,7 +1,8 @@
 """Wait lists: where jobs are parked while their lock or limit is full.
 
 A parked job has the list's key in `wait_key`, so it is in another range of the claim's index. Nobody reads that range
-until there is capacity, however long it is.
+until there is capacity, however long it is. Jobs behind a full limit share one list, whatever their locks. With
+a list for each lock, every poll would read as many lists as there are customers.
 
 Wait lists also keep queues from starving each other. The worker that frees a lock knows it first, and would always take
 it again. So a worker that waits for another queue, or for a rate, makes a reservation: it sets `waiting_since`, and
@@ -23,7 +24,7 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.base import digest, fetch
 from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending
 from rowlock.store.jobs.capacity import Capacity
-from rowlock.store.types import Candidate, Source
+from rowlock.store.types import LIMITED, READY, Candidate, JobVersion, Source
 
 if TYPE_CHECKING:
     from rowlock.store.db import Db
@@ -99,8 +100,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
  WHERE w.opens_at > {dialect.plus_ms(now, f"-{RESERVATION_MS}")} AND w.opens_at <= {now}
    AND w.waiting_since <= {dialect.plus_ms(now, f"-{TURN_MS}")} AND w.queue <> :queue
    AND NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = w.queue)
-   AND (SELECT t.id FROM rowlock_job t {dialect.due_hint}
-         WHERE t.state = 'pending' AND t.queue = w.queue AND t.wait_key = w.wait_key LIMIT 1) IS NOT NULL""")
+   AND {_has_jobs(self._db)}""")
         others = fetch(self._conn, statement, {"queue": queue} | self._db.now_params())
         capacity.look_up(other.limit_name for other in others)
         reserved = [row for row in own if row.waiting_since and capacity.left(row.lock_name, row.limit_name)]
@@ -137,13 +137,22 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         self._update(self._reserved.intersection(lists), waiting_since=None)
         return lists
 
-    def park(self, blocked: Sequence[Candidate]) -> None:
-        """Move jobs that can't start to their wait lists. Skip those that somebody has locked."""
-        conn, dialect, queue = self._conn, self._db.dialect, self._source.queue
-        lists = {
-            each.id: wait_list_of(queue, each.job, each.fingerprint, each.lock_name, each.limit_name)
-            for each in blocked
-        }
+    def is_misplaced(self, job: Candidate) -> bool:
+        """Return whether a job is on its limit's list, but only its lock keeps it from starting."""
+        left = self._capacity.left
+        if job.wait_key in {READY, LIMITED} or left(job.lock_name, None) or not left(None, job.limit_name):
+            return False
+        return job.wait_key != self._list_for(job).wait_key
+
+    def _list_for(self, job: Candidate) -> WaitList:
+        lock = job.lock_name if self._capacity.left(None, job.limit_name) else None
+        return wait_list_of(self._source.queue, job.job, job.fingerprint, lock, job.limit_name)
+
+    def park(self, blocked: Sequence[Candidate]) -> set[int]:
+        """Move jobs that can't start to their wait lists. Skip those that somebody has locked, and return their ids."""
+        conn, dialect = self._conn, self._db.dialect
+        lists = {each.id: self._list_for(each) for each in blocked}
+        skipped = set(lists)
         self._save(set(lists.values()))
         ids, table = list(lists), f"rowlock_job {dialect.looking.by_id}"
         for start in range(0, len(ids), dialect.max_batch):
@@ -152,12 +161,8 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
             if held := [row.id for row in fetch(conn, text(lock))]:
                 keys = " ".join(f"WHEN {id_} THEN '{lists[id_].wait_key}'" for id_ in held)
                 conn.execute(text(f"UPDATE {table} SET wait_key = CASE id {keys} END WHERE id {dialect.in_ids(held)}"))
-
-    def delete_if_empty(self, wait_key: str) -> None:
-        """Delete a list that has no pending job."""
-        any_job = text(f"SELECT 1 FROM rowlock_job t {self._db.dialect.due_hint} WHERE {pending(':key')} LIMIT 1")
-        if not fetch(self._conn, any_job, {"queue": self._source.queue, "key": wait_key}):
-            self._conn.execute(schema.wait_list.delete().where(schema.wait_list.c.wait_key == wait_key))
+                skipped.difference_update(held)
+        return skipped
 
     def _save(self, full: Collection[WaitList]) -> None:
         """Create these lists if they are new, and write when to check them again."""
@@ -184,6 +189,28 @@ VALUES (:wait_key, :queue, :job, :fingerprint, :lock_name, :limit_name, :opens_a
         for start in range(0, len(keys), size):
             named = schema.wait_list.c.wait_key.in_(keys[start : start + size])
             self._conn.execute(schema.wait_list.update().where(named).values(values))
+
+
+def delete_if_empty(conn: Connection, db: Db, queue: str, wait_key: str) -> None:
+    """Delete a list that has no pending job. Call this under the limit lock."""
+    any_job = text(f"SELECT 1 FROM rowlock_job t {db.dialect.due_hint} WHERE {pending(':key')} LIMIT 1")
+    if not fetch(conn, any_job, {"queue": queue, "key": wait_key}):
+        conn.execute(schema.wait_list.delete().where(schema.wait_list.c.wait_key == wait_key))
+
+
+def delete_abandoned(conn: Connection, db: Db, known: Collection[JobVersion]) -> None:
+    """Delete some empty lists of versions that aren't `known`. Claims never delete those, but every poll reads them."""
+    empty = text(f"SELECT w.wait_key, w.queue, w.job, w.fingerprint FROM rowlock_wait_list w WHERE NOT {_has_jobs(db)}")
+    if abandoned := [row for row in fetch(conn, empty) if JobVersion(row.job, row.fingerprint) not in known]:
+        with db.limit_lock(conn):
+            for row in abandoned[:MAX_LISTS]:
+                delete_if_empty(conn, db, row.queue, row.wait_key)
+
+
+def _has_jobs(db: Db) -> str:
+    """Return the condition that a job is parked on the wait list `w`."""
+    return f"""((SELECT t.id FROM rowlock_job t {db.dialect.due_hint}
+         WHERE t.state = 'pending' AND t.queue = w.queue AND t.wait_key = w.wait_key LIMIT 1) IS NOT NULL)"""
 
 
 def _compete(one: Any, other: Any) -> bool:

@@ -6,10 +6,11 @@ Progress is recorded after each step. A process can die between the two, so ever
 from __future__ import annotations
 
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Column, Connection, inspect, text
 from sqlalchemy.exc import DBAPIError
@@ -23,12 +24,15 @@ if TYPE_CHECKING:
     from rowlock.store.db import Db
 
 
-class Step(Protocol):
-    """One change in a migration."""
+@dataclass
+class Step(ABC):
+    """One change to a table."""
 
+    table: str
+
+    @abstractmethod
     def run(self, conn: Connection, db: Db, position: int, /) -> int | None:
         """Do the work after `position`, 0 at first, or a part of it. Return the next position, or None at the end."""
-        ...
 
 
 @dataclass(frozen=True)
@@ -73,15 +77,16 @@ class Migration:
         step, position = map(int, progress.split())
         if step == len(self.steps):
             return meta.DONE
-        reached = self.steps[step].run(conn, db, position)
+        # An upgrade can skip the version that added a table. It is created after the migrations, in its final form.
+        exists = db.dialect.has_table(conn, db, self.steps[step].table)
+        reached = self.steps[step].run(conn, db, position) if exists else None
         return f"{step + 1} 0" if reached is None else f"{step} {reached}"
 
 
-@dataclass(frozen=True)
+@dataclass
 class AddColumn(Step):
     """Adds a column that is nullable or has a constant default."""
 
-    table: str
     column: Column[Any]
 
     @override
@@ -90,11 +95,10 @@ class AddColumn(Step):
             _alter(conn, db, self.table, f"ADD COLUMN {db.dialect.definitions.column(self.column)}")
 
 
-@dataclass(frozen=True)
+@dataclass
 class DropColumn(Step):
     """Drops a column that no index uses."""
 
-    table: str
     name: str
 
     @override
@@ -103,23 +107,19 @@ class DropColumn(Step):
             _alter(conn, db, self.table, f"DROP COLUMN {db.dialect.quoted(self.name)}")
 
 
-@dataclass(frozen=True)
+@dataclass
 class DropTable(Step):
     """Drops a table. New tables need no step: they are created from `schema.py`, after the migrations."""
 
-    table: str
-
     @override
     def run(self, conn: Connection, db: Db, _position: int) -> None:
-        if db.dialect.has_table(conn, db, self.table):
-            conn.exec_driver_sql(f"DROP TABLE {db.dialect.in_schema(db, self.table)}")
+        conn.exec_driver_sql(f"DROP TABLE {db.dialect.in_schema(db, self.table)}")
 
 
-@dataclass(frozen=True)
+@dataclass
 class Backfill(Step):
     """Updates the rows that match `where`, a range of ids at a time. An updated row must no longer match."""
 
-    table: str
     assignments: str
     where: str
     batch_size: int = 1_000
@@ -135,11 +135,15 @@ class Backfill(Step):
         return ids[-1] if len(ids) == self.batch_size else None
 
 
-@dataclass(frozen=True)
+@dataclass
 class CreateIndex(Step):
     """Builds an index."""
 
+    table: str = field(init=False)
     index: Index
+
+    def __post_init__(self) -> None:
+        self.table = self.index.table
 
     @override
     def run(self, conn: Connection, db: Db, _position: int) -> None:
@@ -149,11 +153,10 @@ class CreateIndex(Step):
             db.dialect.online_ddl.create_index(conn, db.dialect.definitions.index(self.index))
 
 
-@dataclass(frozen=True)
+@dataclass
 class DropIndex(Step):
     """Drops an index."""
 
-    table: str
     name: str
 
     @override

@@ -52,7 +52,7 @@ OWN: Mapping[str, Lifecycle] = {
     "rowlock_batch_job": _RECORD,  # deleted with its record or its batch
     "rowlock_limit": _RECORD,
     "rowlock_rate": _RECORD,  # deleted by the next claim that writes one
-    "rowlock_wait_list": _RECORD,  # deleted by the claim that finds it empty
+    "rowlock_wait_list": _RECORD,  # deleted by the worker that finds it empty
     "rowlock_schedule": _RECORD,
     "rowlock_payload_schema": _RECORD,  # one row for each signature; a dead job may need it years later
     "rowlock_meta": _RECORD,

@@ -144,10 +144,17 @@ class LeaseClaimer:
         writer, size = self._slots.writer, self._slots.batch or 1
         if writer is None:
             return await self._start(self._source, limit * size)
+        if (began := monotonic()) >= writer.goes_first_at and writer.take():
+            started = await self._start(writer.source, size, writer)
+            writer.went_first(monotonic() - began)
+            if started:
+                return started
         started, began = 0, monotonic()
         if writer.others is not None and began >= writer.skip_others_until:
             started = await self._start(writer.others, limit * size)
-            if not started:
+            if started:
+                writer.others_started()
+            else:
                 writer.found_no_others(monotonic() - began)
         if started < limit and writer.take():
             started += await self._start(writer.source, size, writer)

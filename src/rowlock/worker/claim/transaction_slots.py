@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from time import monotonic
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 LONGEST_GAP_S = 0.11
 """The longest gap between two handlers, in which others can write. A waiting writer tries again within 0.1 s."""
 SHORTEST_GAP_S = 0.002
+FIRST_EVERY_S = 0.1
+"""How long other jobs can keep transactional ones from being claimed."""
 MAX_SKIP_S = 0.25
 
 
@@ -82,6 +85,9 @@ class WriterSlot:
         """Called when the turn is over."""
         self.skip_others_until = 0.0
         """Claims leave out `others` until then (monotonic)."""
+        self.goes_first_at = math.inf
+        """From then on (monotonic), `source` is claimed before `others`, so that their backlog can't starve it."""
+        self._first_every_s = FIRST_EVERY_S
         self._place = place
         self._since = 0.0
         self._gap: asyncio.TimerHandle | None = None
@@ -96,6 +102,14 @@ class WriterSlot:
     def found_no_others(self, took_s: float) -> None:
         """Pause the claims of `others`. Each reads past the whole backlog of `source`, which would slow that down."""
         self.skip_others_until = monotonic() + min(10 * took_s, MAX_SKIP_S)
+
+    def others_started(self) -> None:
+        """Note that `others` took slots, and perhaps locks, that `source` could have used."""
+        self.goes_first_at = min(self.goes_first_at, monotonic() + self._first_every_s)
+
+    def went_first(self, took_s: float) -> None:
+        """Let `others` go first again, and for longer if it was slow to read past their backlog."""
+        self.goes_first_at, self._first_every_s = math.inf, max(FIRST_EVERY_S, 20 * took_s)
 
     def hold(self, token: str | None) -> None:
         """Keep the turn for this record until `leave`. Without one, give it back."""
@@ -112,7 +126,7 @@ class WriterSlot:
 
     def skip_gap(self) -> None:
         """End the turn now. In a drain by hand, nobody else writes."""
-        self.skip_others_until = 0.0
+        self.skip_others_until, self.goes_first_at = 0.0, math.inf
         if self._gap is not None:
             self._gap.cancel()
             self._free()

@@ -13,6 +13,7 @@ from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
 from rowlock.store.jobs.known_jobs import announce, block_unknown, left_behind, runnable_blocked, strangers
+from rowlock.store.jobs.wait_lists import delete_abandoned
 from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -70,6 +71,7 @@ class Announcer(Service):
                     )  # fmt: skip
             await self._warn_of_removed_limits()
             self._announced_at = monotonic() - 0.001  # the next round may come early by the timer's resolution
+            await self.ask(db.arun_if_due(delete_abandoned, registry.pairs))
         if not self._listed:
             await self._first_round()
             self._listed = True

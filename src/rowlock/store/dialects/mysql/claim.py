@@ -23,19 +23,29 @@ from rowlock.store.types import Candidate, Claimed, Level, Source
 if TYPE_CHECKING:
     from rowlock.store.types import DbLike
 
-BEFORE_ALL = -(2**31) - 1
+MAX_PAGE = 256
+"""The most jobs of one wait key that `levels` reads with one statement."""
 
 
 class ClaimHooks(Dialect):
     """The hooks that `store/jobs/claim.py` calls."""
 
-    def levels(self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str]) -> Iterator[Level]:
-        after = dict.fromkeys(wait_keys, BEFORE_ALL)
-        while after:
-            params = parameters(db, source, after) | {f"after{n}": each for n, each in enumerate(after.values())}
-            rows = fetch(conn, sql.next_levels(len(after), self.scan_now(db)), params)
-            yield from (Level(row.wait_key, row.priority, row.wait_us / 1e6) for row in rows)
-            after = {row.wait_key: row.priority for row in rows if row.priority != row.last_priority}
+    def levels(
+        self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str], after: int
+    ) -> Iterator[Level]:
+        behind, page = dict.fromkeys(wait_keys, after), 1
+        while behind:
+            params = parameters(db, source, behind) | {f"after{n}": each for n, each in enumerate(behind.values())}
+            rows = fetch(conn, sql.next_levels(len(behind), self.scan_now(db)), params | {"page": page})
+            behind = {row.wait_key: behind[row.wait_key] for row in rows}
+            for row in sorted(rows, key=lambda row: (row.priority, row.wait_us)):
+                if row.wait_key in behind and row.priority > behind[row.wait_key]:
+                    yield Level(row.wait_key, row.priority, row.wait_us / 1e6)
+                    behind[row.wait_key] = row.priority
+                    if row.wait_us <= 0 or row.priority == row.last_priority:
+                        del behind[row.wait_key]
+            # Where each priority has few jobs, a longer page saves round trips.
+            page = min(4 * len({row.priority for row in rows}), MAX_PAGE)
 
     def take(
         self, conn: Connection, db: DbLike, source: Source, candidates: Sequence[Candidate], limit: int

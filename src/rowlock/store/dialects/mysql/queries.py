@@ -22,7 +22,7 @@ this state as well, and then waits for, and locks, those that others have locked
 
 @lru_cache(maxsize=8)
 def next_levels(wait_keys: int, now: str) -> Any:
-    """Find each wait key's first job behind a priority, and the microseconds until it is due.
+    """Find each wait key's first jobs behind a priority, and the microseconds until they are due.
 
     A recursive statement would read every pending row here: a range whose bound comes from another row isn't used.
     """
@@ -32,7 +32,7 @@ def next_levels(wait_keys: int, now: str) -> Any:
         (SELECT MAX(t.priority) FROM rowlock_job t WHERE {pending(f":key{n}")}) AS last_priority
    FROM rowlock_job t FORCE INDEX (rowlock_job_due)
   WHERE {pending(f":key{n}")} AND t.priority > :after{n} AND {runnable_or_future(now)} AND {NOT_PAUSED}
-  ORDER BY t.priority, t.run_at LIMIT 1)"""
+  ORDER BY t.priority, t.run_at LIMIT :page)"""
         for n in range(wait_keys)
     )
     return text("\nUNION ALL".join(probes))
