@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -490,7 +491,7 @@ async def test_what_it_enqueues_joins_it_unless_it_is_detached(
     async with live.worker():
         await live.ended(job.enqueue(Charge("one")))
         await wait_until_async(lambda: [row.state for row in live.rows() if row.job == "mail"] == ["succeeded"] * kept)
-    found = sorted(row.payload[9:-2] for row in live.rows() if row.job == "mail")
+    found = sorted(json.loads(row.payload)["input"]["what"] for row in live.rows() if row.job == "mail")
     if dialect == "sqlite":
         assert found == ["joined 2"]
         assert all("leave detached out" in str(error).lower() for error in refused)

@@ -225,7 +225,7 @@ MUTANTS: list[Mutant] = [
         EVERY, ENQUEUE,
         (
             Change(f"{STORE}/schema.py", 'mysql="active_key", unique=True', 'mysql="active_key"'),
-            Change(PG, "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING\n", "    ON CONFLICT DO NOTHING\n"),  # noqa: E501
+            Change(PG, "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING", "    ON CONFLICT DO NOTHING"),  # noqa: E501
             Change(LITE, "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING", "    ON CONFLICT DO NOTHING"),  # noqa: E501
         ),
     ),
