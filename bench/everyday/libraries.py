@@ -63,7 +63,9 @@ def _celery(url: str, _slots: int, jobs: list[Function]) -> Program:
     app = Celery("bench", broker=url)
     # With `acks_late` a job survives its worker, as in the other libraries.
     return Program(
-        app, [app.task(job, name=job.__name__, acks_late=True, shared=False).delay for job in jobs], app.close
+        app,
+        [app.task(job, name=job.__name__, acks_late=True, shared=False, lazy=False).delay for job in jobs],
+        app.close,
     )
 
 
@@ -80,7 +82,8 @@ def _procrastinate(url: str, _slots: int, jobs: list[Function]) -> Program:
     from procrastinate import App, PsycopgConnector
 
     app = App(connector=PsycopgConnector(conninfo=url))
-    enqueuers = [app.task(name=job.__name__)(job).defer for job in jobs]
+    tasks = [app.task(name=job.__name__)(job) for job in jobs]
+    enqueuers = [lambda sent, task=task: task.defer(sent=sent) for task in tasks]
 
     def setup() -> None:
         app.open()

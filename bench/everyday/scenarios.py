@@ -116,7 +116,7 @@ def _enqueue(program: Program, jobs: int, per_second: int = 0) -> float:
     for number in range(jobs):
         if per_second:
             time.sleep(max(0, began + number / per_second - time.monotonic()))
-        program.enqueuers[number % len(program.enqueuers)](sent=time.time())
+        program.enqueuers[number % len(program.enqueuers)](time.time())
     return time.monotonic() - began
 
 
