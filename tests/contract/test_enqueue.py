@@ -334,3 +334,20 @@ def test_nothing_of_the_library_unpickles_or_evaluates() -> None:
     found = [f"{file.name}: {line.strip()}" for file in files for line in file.read_text().splitlines()
              if re.search(called, line)]  # fmt: skip
     assert found == []
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="only their drivers send a ROLLBACK outside a transaction")
+async def test_an_enqueue_is_one_statement(app: App, send: Any, engine: sa.Engine) -> None:
+    if not hasattr(engine.dialect, "skip_autocommit_rollback"):
+        pytest.skip("needs SQLAlchemy 2.0.43")
+
+    def statements(conn: sa.Connection, _db: object) -> int:
+        return int(conn.exec_driver_sql("SHOW SESSION STATUS LIKE 'Questions'").one()[1])
+
+    db = app.databases["default"]
+    send.enqueue(Text())  # stores the payload's schema
+    await send.aenqueue(Text())
+    before = db.run(statements), await db.arun(statements)
+    send.enqueue(Text())
+    await send.aenqueue(Text())
+    assert (db.run(statements), await db.arun(statements)) == (before[0] + 2, before[1] + 2)  # SHOW counts itself

@@ -122,6 +122,9 @@ def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_han
 
     options = sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT"}
     template = given or _from_url(db, is_async=is_async, **options) or plain_engine(db, target, **options)
+    if given is None and not for_handlers and db.dialect.driver_always_sends_rollback:
+        # Saves a round trip at each use. As an argument, SQLAlchemy before 2.0.43 would refuse the option.
+        template.dialect.skip_autocommit_rollback = True
     if template.dialect.is_async == is_async:
         engine = direct(template, roomy=for_handlers)
     else:

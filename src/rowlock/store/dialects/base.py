@@ -125,6 +125,9 @@ class Dialect(ABC):
     def add_functions(self, cursor: Any) -> None:  # noqa: B027 - most need none
         """Add the SQL functions that statements use and the database lacks, also to a caller's connection."""
 
+    driver_always_sends_rollback: ClassVar[bool] = False
+    """Whether the drivers' `rollback()` costs a round trip even if no transaction is open."""
+
     has_transaction_poolers: ClassVar[bool] = False
     """Whether such poolers exist for this kind of database."""
     handler_session: ClassVar[str | None] = None
