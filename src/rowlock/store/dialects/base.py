@@ -125,6 +125,9 @@ class Dialect(ABC):
     def add_functions(self, cursor: Any) -> None:  # noqa: B027 - most need none
         """Add the SQL functions that statements use and the database lacks, also to a caller's connection."""
 
+    driver_always_sends_rollback: ClassVar[bool] = False
+    """Whether the drivers' `rollback()` costs a round trip even if no transaction is open."""
+
     has_transaction_poolers: ClassVar[bool] = False
     """Whether such poolers exist for this kind of database."""
     handler_session: ClassVar[str | None] = None
@@ -179,10 +182,15 @@ class Dialect(ABC):
 
     # --- records ------------------------------------------------------------------------------------------
 
-    def levels(self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str]) -> Iterator[Level]:
-        """Yield the first job of each wait key and priority, better priorities first. Nothing for a paused queue."""
+    def levels(
+        self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str], after: int
+    ) -> Iterator[Level]:
+        """Yield the first job of each wait key and priority behind `after`, up to the key's first that is due.
+
+        Better priorities come first. A paused queue has none.
+        """
         statement = claim_queries.levels(len(wait_keys), self.scan_now(db))
-        for row in fetch(conn, statement, claim_queries.parameters(db, source, wait_keys)):
+        for row in fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
             if (run_at := self.from_db(row.run_at)) and (now := self.from_db(row.now)):
                 yield Level(row.wait_key, row.priority, (run_at - now).total_seconds())
 
