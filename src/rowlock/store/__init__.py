@@ -1,1 +1,1 @@
-"""The layer that has all SQL: plain sync functions that take a SQLAlchemy `Connection`."""
+"""The engine's SQL: plain sync functions that take a SQLAlchemy `Connection`."""
