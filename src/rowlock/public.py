@@ -20,7 +20,7 @@ from rowlock.model.batches import Batch as Batch
 from rowlock.model.batches import BatchEnded as BatchEnded
 from rowlock.model.context import Context as Context
 from rowlock.model.context import StopReason as StopReason
-from rowlock.model.cron.cron import Cron as Cron
+from rowlock.features.schedules.cron import Cron as Cron
 from rowlock.model.enqueue_options import Enqueued as Enqueued
 from rowlock.model.job import Call as Call
 from rowlock.model.job import Job as Job

@@ -24,7 +24,7 @@ from rowlock.errors import (
 from rowlock.features.results import poller as waits
 from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import stored
-from rowlock.model.results import result_attachment
+from rowlock.features.results.codec import result_attachment
 from rowlock.model.settlement import Settlement, State
 from rowlock.store import schema
 from rowlock.store.admin import explain as explaining

@@ -13,7 +13,7 @@ from cronsim import CronSim
 
 from rowlock import Cron, RowlockError
 from rowlock.errors import CronError, CronTypeError
-from rowlock.model.cron.parser import FIELDS
+from rowlock.features.schedules.cron_parser import FIELDS
 
 MINUTE = timedelta(minutes=1)
 

@@ -10,7 +10,7 @@ import pytest
 from rowlock import App, Context, Cron, JobGroup
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.features.schedules.catch_up import Plan, plan
-from rowlock.model.cron.schedule import Schedule, read_schedule
+from rowlock.features.schedules.schedule import Schedule, read_schedule
 
 POLICY: dict[str, Any] = {"max_attempts": 3, "timeout": 30}
 MINUTE = timedelta(minutes=1)

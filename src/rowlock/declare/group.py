@@ -28,7 +28,7 @@ from rowlock.model.job_options import (
 )
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.payload.versions import Versions
-from rowlock.model.results import KeptResult
+from rowlock.features.results.codec import KeptResult
 from rowlock.model.signature import (
     decorator_hint,
     names_around,

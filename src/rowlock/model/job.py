@@ -33,7 +33,7 @@ from rowlock.errors import (
 )
 from rowlock.model.backoff import Backoff
 from rowlock.model.batches import Batch, BatchEnded
-from rowlock.model.cron.schedule import Schedule
+from rowlock.features.schedules.schedule import Schedule
 from rowlock.model.durations import Duration, whole_ms
 from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
 from rowlock.model.job_options import AttemptLimits, Policy
@@ -41,7 +41,7 @@ from rowlock.model.limits import Limit, Template, fill
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
 from rowlock.model.payload.parameters import Arguments
 from rowlock.model.payload.versions import Versions
-from rowlock.model.results import KeptResult, ignore_result
+from rowlock.features.results.codec import KeptResult, ignore_result
 from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site

@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple, TypedDict, cast, get_type_hints
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.features.queue_tables.model.claim_forms import LEASE_MAX, LEASE_MIN
 from rowlock.model.backoff import Backoff
-from rowlock.model.cron.cron import Cron
-from rowlock.model.cron.schedule import Schedule, read_schedule
+from rowlock.features.schedules.cron import Cron
+from rowlock.features.schedules.schedule import Schedule, read_schedule
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration
 from rowlock.model.limits import NAME_MAX, Template
 from rowlock.model.validation import (

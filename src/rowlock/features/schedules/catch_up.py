@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from rowlock.model.cron.cron import MINUTE
-from rowlock.model.cron.schedule import Schedule, floor_minute
+from rowlock.features.schedules.cron import MINUTE
+from rowlock.features.schedules.schedule import Schedule, floor_minute
 
 WINDOW = 256
 """One pass looks at no more than this many minutes."""

@@ -151,7 +151,7 @@ def explain(
       rowlock schedules explain "30 2 * * *" --timezone Europe/Berlin
       rowlock schedules explain "0 0 29 2 *" --from 2027-01-01 --count 3 --json
     """
-    from rowlock.model.cron.cron import Cron
+    from rowlock.features.schedules.cron import Cron
 
     cron = Cron(expr, timezone=timezone)
     words, minutes = cron.describe(), cron.next(_moment(start, timezone), count)

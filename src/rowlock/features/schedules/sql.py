@@ -18,7 +18,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState, NotFound
 from rowlock.features.schedules.catch_up import plan
-from rowlock.model.cron.schedule import Schedule, floor_minute
+from rowlock.features.schedules.schedule import Schedule, floor_minute
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State

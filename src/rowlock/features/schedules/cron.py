@@ -12,8 +12,8 @@ from typing import overload
 from zoneinfo import ZoneInfo, available_timezones
 
 from rowlock.errors import CronError, CronTypeError
-from rowlock.model.cron.describe import describe
-from rowlock.model.cron.parser import FIELDS, read_fields
+from rowlock.features.schedules.cron_describe import describe
+from rowlock.features.schedules.cron_parser import FIELDS, read_fields
 from rowlock.model.validation import Refusals, check_int, shown
 
 MINUTE = timedelta(minutes=1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import product
 
-from rowlock.model.cron.parser import FIELDS, Field
+from rowlock.features.schedules.cron_parser import FIELDS, Field
 
 MOST_TIMES = 6
 """The most times of day that are listed one by one."""

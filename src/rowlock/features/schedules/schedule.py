@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from rowlock.errors import CronError, CronTypeError, DeclarationError, DeclarationTypeError
-from rowlock.model.cron.cron import MINUTE, Cron
+from rowlock.features.schedules.cron import MINUTE, Cron
 from rowlock.model.validation import check_span, shown
 
 CATCH_UP_MAX = timedelta(days=7)

@@ -1,1 +1,0 @@
-"""Cron texts: parsing, describing, and the next and last times."""
