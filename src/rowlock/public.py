@@ -15,12 +15,12 @@ from rowlock.features.retention.lifecycle import Archive as Archive
 from rowlock.features.retention.lifecycle import Lifecycle as Lifecycle
 from rowlock.features.retention.lifecycle import Retention as Retention
 from rowlock.features.retention.lifecycle import Ttl as Ttl
+from rowlock.features.schedules.cron import Cron as Cron
 from rowlock.model.backoff import Backoff as Backoff
 from rowlock.model.batches import Batch as Batch
 from rowlock.model.batches import BatchEnded as BatchEnded
 from rowlock.model.context import Context as Context
 from rowlock.model.context import StopReason as StopReason
-from rowlock.features.schedules.cron import Cron as Cron
 from rowlock.model.enqueue_options import Enqueued as Enqueued
 from rowlock.model.job import Call as Call
 from rowlock.model.job import Job as Job

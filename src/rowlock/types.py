@@ -7,6 +7,7 @@ from rowlock.admin.queues import QueueInfo, Queues
 from rowlock.admin.records import StoredJobs
 from rowlock.admin.workers import Workers
 from rowlock.declare.checks import Finding
+from rowlock.declare.group import JobOptions
 from rowlock.features.batches.operations import Batches
 from rowlock.features.batches.sql import BatchStatus
 from rowlock.features.queue_tables.model.options import SubscribeOptions
@@ -16,7 +17,7 @@ from rowlock.features.retention.reports import RetentionPlan, SweepReport, Table
 from rowlock.features.schedules.operations import ScheduleInfo, Schedules, ScheduleState
 from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import ConfiguredJob
-from rowlock.model.job_options import DeclareOptions, JobOptions
+from rowlock.model.job_options import DeclareOptions
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import ErrorCategory
 from rowlock.store.admin.audit import Action, AuditEntry, AuditPage

@@ -6,13 +6,28 @@ import inspect
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from types import EllipsisType, FrameType, FunctionType
-from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeAlias, TypeVar, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    NoReturn,
+    Protocol,
+    TypeAlias,
+    TypeVar,
+    Unpack,
+    get_type_hints,
+    overload,
+)
 
-from rowlock.errors import DeclarationError, DeclarationTypeError, EnqueueTypeError
+from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.features.queue_tables.model.decorators import BatchSubscriber, Subscriber
 from rowlock.features.queue_tables.model.options import SubscribeOptions
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice, subscription
+from rowlock.features.results.codec import read_kept_result
+from rowlock.features.schedules.cron import Cron
+from rowlock.features.schedules.schedule import check_schedulable, read_schedule
 from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
@@ -20,7 +35,6 @@ from rowlock.model.job import Enqueuer, In, Job, P
 from rowlock.model.job_options import (
     AttemptLimits,
     DeclareOptions,
-    JobOptions,
     Policy,
     database_name,
     job_name,
@@ -28,12 +42,10 @@ from rowlock.model.job_options import (
 )
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.payload.versions import Versions
-from rowlock.features.results.codec import KeptResult
 from rowlock.model.signature import (
     decorator_hint,
     names_around,
     read_parameters,
-    read_result_type,
     require_callable_as,
     require_function,
 )
@@ -44,6 +56,31 @@ R = TypeVar("R")
 _Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concatenate[BatchEnded, ...], R]
 """Functions that earlier overloads take. In the last overload, this keeps mypy from matching them a second time: it
 would call a function with an `Any` in its signature ambiguous, and check none of its enqueues."""
+
+
+class JobOptions(DeclareOptions, total=False):
+    """The options of a job with a handler."""
+
+    name: str | None
+    """The job's stable name, 1..1,024 bytes. If not given, the module and the qualified name of the function."""
+    signature: Callable[..., Any] | None
+    """A function with the parameters that `enqueue` takes, if a decorator passes or converts some. It isn't called."""
+    schedule: str | Cron | None
+    """Five cron fields in UTC, for example "0 9 * * 1-5", or `Cron("0 9 * * 1-5", timezone="Europe/Berlin")`.
+
+    Each matching minute enqueues the job. All its parameters need defaults.
+    """
+    catch_up: Literal["all", "latest", "none"] | None
+    """Which minutes get a job late if no worker ran at the time: all (if not given), the latest or none."""
+    catch_up_max: Duration | None
+    """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
+    overlap: Literal["allow", "skip"] | None
+    """With "skip", no job is made while the previous one is pending or running. "allow" if not given."""
+    keep_result: Duration | None
+    """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a text such as "1h"."""
+
+
+_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature"}
 
 
 class _Untyped:
@@ -303,12 +340,15 @@ class JobGroup(JobDecorators):
         handler: Callable[..., Any] | None,
         site: Site,
     ) -> Job[Any, Any]:
-        policy = read_policy(options, job=where, name=name, database=self.database)
-        _refuse_schedule(policy, where, parameters, handler)
+        policy = read_policy(options, _OPTIONS, job=where, name=name, database=self.database)
+        if schedule := read_schedule(options, job=where):
+            check_schedulable(schedule, where, parameters, handler)
         _refuse_process(policy, where, handler)
         versions = Versions(parameters, policy.accepts, job=where, names=names)
-        result = _kept_result(policy, where, handler, names)
-        job: Job[Any, Any] = Job(self, name, policy, versions, handler=handler, site=site, result=result)
+        result = read_kept_result(options, where, handler, names)
+        job: Job[Any, Any] = Job(
+            self, name, policy, versions, handler=handler, site=site, result=result, schedule=schedule
+        )
         if policy.lock is not None and (why := policy.lock.unknown_field(job._template_fields)):
             raise DeclarationError(why)
         job._inherit(self._defaults)
@@ -324,41 +364,6 @@ def refuse_declaration(function: object) -> NoReturn:
     if isinstance(function, FunctionType):
         where = f"function {function.__qualname__.rpartition('.')[2]!r} ({site_of_function(function)}): "
     raise DeclarationTypeError(f"{where}declare a job with @app.job, or @app.job(max_attempts=5, timeout=30)")
-
-
-def _kept_result(
-    policy: Policy, where: str, handler: Callable[..., Any] | None, names: Mapping[str, Any]
-) -> KeptResult | None:
-    if policy.keep_result is None:
-        return None
-    if handler is None:
-        raise DeclarationError(
-            f"{where}: keep_result can't be given to a job whose handler lives in another program; declare it there"
-        )
-    result_type = read_result_type(handler, job=where, names=names)
-    if result_type is None:
-        raise DeclarationError(
-            f"{where}: keep_result is given, but the return annotation names no result; annotate the handler with the "
-            f"type that it returns, or leave keep_result out"
-        )
-    return KeptResult(result_type, policy.keep_result, job=where, names=names)
-
-
-def _refuse_schedule(policy: Policy, where: str, parameters: Parameters, handler: Callable[..., Any] | None) -> None:
-    if policy.schedule is None:
-        return
-    try:
-        parameters.bind((), {})
-    except EnqueueTypeError as error:
-        raise DeclarationError(
-            f"{where}: schedule={policy.schedule.cron.text!r} calls the job without arguments, so {error}; give it a "
-            f"default"
-        ) from None
-    if handler is None:
-        raise DeclarationError(
-            f"{where}: schedule={policy.schedule.cron.text!r} can't be given to a job whose handler lives in another "
-            f"program; declare the schedule there"
-        )
 
 
 def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | None) -> None:

@@ -33,15 +33,13 @@ from rowlock.errors import (
 )
 from rowlock.model.backoff import Backoff
 from rowlock.model.batches import Batch, BatchEnded
-from rowlock.features.schedules.schedule import Schedule
 from rowlock.model.durations import Duration, whole_ms
 from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
 from rowlock.model.job_options import AttemptLimits, Policy
 from rowlock.model.limits import Limit, Template, fill
-from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
+from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze, ignore_result
 from rowlock.model.payload.parameters import Arguments
 from rowlock.model.payload.versions import Versions
-from rowlock.features.results.codec import KeptResult, ignore_result
 from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
@@ -64,6 +62,18 @@ AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
 
 _NOT_ENDED = BatchEnded(0, 0, 0, 0, 0)
 """The placeholder in a prepared batch callback."""
+
+
+class ResultCodec(Protocol):
+    """Encodes and decodes the return values of one job."""
+
+    def outcome_of(self, value: Any, max_bytes: int) -> Any:
+        """Return what the handler returned as an outcome."""
+        ...
+
+    def decode(self, text: bytes | str) -> Any:
+        """Return a stored value with its declared type."""
+        ...
 
 
 class Results(Protocol):
@@ -362,7 +372,8 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         *,
         handler: H | None,
         site: Site,
-        result: KeptResult | None = None,
+        result: ResultCodec | None = None,
+        schedule: object = None,
     ) -> None:
         super().__init__(self, {}, {})
         self._owner = owner
@@ -387,7 +398,8 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.aliases: tuple[str, ...] = policy.aliases
         self.names: tuple[str, ...] = (name, *policy.aliases)
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
-        self.schedule: Schedule | None = policy.schedule
+        self.schedule: Any = schedule
+        """The checked `cron`, `catch_up`, `catch_up_max` and `overlap` of a scheduled job, else None."""
         self._parameters = versions.present
         self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock

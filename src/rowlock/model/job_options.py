@@ -6,14 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from types import FunctionType
-from typing import Any, Literal, NamedTuple, TypedDict, cast, get_type_hints
+from typing import Any, Literal, NamedTuple, TypedDict, cast
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
 from rowlock.features.queue_tables.model.claim_forms import LEASE_MAX, LEASE_MIN
 from rowlock.model.backoff import Backoff
-from rowlock.features.schedules.cron import Cron
-from rowlock.features.schedules.schedule import Schedule, read_schedule
-from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration
+from rowlock.model.durations import MILLISECOND, Duration
 from rowlock.model.limits import NAME_MAX, Template
 from rowlock.model.validation import (
     NAME_BYTES,
@@ -75,31 +73,6 @@ class DeclareOptions(TypedDict, total=False):
     """Where a sync handler runs. "process" can kill it at its deadline, with all that it has started."""
 
 
-class JobOptions(DeclareOptions, total=False):
-    """The options of a job with a handler."""
-
-    name: str | None
-    """The job's stable name, 1..1,024 bytes. If not given, the module and the qualified name of the function."""
-    signature: Callable[..., Any] | None
-    """A function with the parameters that `enqueue` takes, if a decorator passes or converts some. It isn't called."""
-    schedule: str | Cron | None
-    """Five cron fields in UTC, for example "0 9 * * 1-5", or `Cron("0 9 * * 1-5", timezone="Europe/Berlin")`.
-
-    Each matching minute enqueues the job. All its parameters need defaults.
-    """
-    catch_up: Literal["all", "latest", "none"] | None
-    """Which minutes get a job late if no worker ran at the time: all (if not given), the latest or none."""
-    catch_up_max: Duration | None
-    """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
-    overlap: Literal["allow", "skip"] | None
-    """With "skip", no job is made while the previous one is pending or running. "allow" if not given."""
-    keep_result: Duration | None
-    """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a text such as "1h"."""
-
-
-_OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature"}
-
-
 class AttemptLimits(NamedTuple):
     """`max_attempts` and `timeout` as a job, a group or an application states them. None where it doesn't."""
 
@@ -138,19 +111,19 @@ class Policy:
     overrun: timedelta | None
     transactional: bool
     in_process: bool
-    schedule: Schedule | None
     dedupe_for: timedelta
-    keep_result: timedelta | None
     lock: Template | None
     limit: str | None
 
 
-def read_policy(options: Mapping[str, object], *, job: str, name: str, database: str) -> Policy:
-    """Check `options`. `job` begins each message, and `database` is the group's.
+def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: str, name: str, database: str) -> Policy:
+    """Check the engine's `options`, and refuse names that aren't `known`.
+
+    `job` begins each message, and `database` is the group's.
 
     Raises `DeclarationError`, `DeclarationTypeError` for a value of a wrong type.
     """
-    given = Options(options, _OPTIONS, where=job)
+    given = Options(options, known, where=job)
     return Policy(
         attempt_limits=AttemptLimits.read(options, job),
         retry_on=given.read("retry_on", _exception_classes, None),
@@ -164,9 +137,7 @@ def read_policy(options: Mapping[str, object], *, job: str, name: str, database:
         overrun=given.read("overrun", check_span, None, low=MILLISECOND, high=LEASE_MAX),
         transactional=given.flag("transactional"),
         in_process=_in_process(given.get("executor"), job),
-        schedule=read_schedule(options, job=job),
         dedupe_for=given.read("dedupe_for", check_span, timedelta(0), low=timedelta(0), high=DEDUPE_MAX),
-        keep_result=given.read("keep_result", check_span, None, low=timedelta(seconds=1), high=MAX_DELAY),
         lock=given.read("lock", Template, None),
         limit=given.read("limit", check_text, None, high=NAME_MAX),
     )

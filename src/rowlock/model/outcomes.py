@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import cast
 
 from rowlock.errors import OutcomeError, OutcomeTypeError
 from rowlock.model.attachments import Attachment
@@ -132,3 +134,13 @@ def _instant(value: datetime) -> datetime:
         return value.astimezone(UTC)
     except OverflowError:
         raise OutcomeError("Retry: at is later than 9999-12-31 in UTC; give an earlier instant") from None
+
+
+def ignore_result(value: object, _max_bytes: int) -> object:
+    """Return the outcome of a handler whose result nobody keeps: None, which is success, for an ordinary value.
+
+    Two mistakes are passed on, and fail the attempt: a coroutine or generator that never ran, and `return Retry`.
+    """
+    if value is None or issubclass(type(value), (Outcome, CoroutineType, GeneratorType, AsyncGeneratorType)):
+        return value
+    return value if issubclass(type(value), type) and issubclass(cast("type", value), Outcome) else None

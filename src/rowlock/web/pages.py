@@ -16,8 +16,8 @@ from rowlock.admin.filters import JobFilter, checked_filter
 from rowlock.admin.queues import QueueInfo
 from rowlock.errors import InvalidState, KeyTaken, NotFound
 from rowlock.features.batches import sql as batch_store
-from rowlock.features.schedules.operations import ScheduleInfo, ScheduleState
 from rowlock.features.schedules.cron import Cron
+from rowlock.features.schedules.operations import ScheduleInfo, ScheduleState
 from rowlock.model.settlement import State
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.failures import Failure

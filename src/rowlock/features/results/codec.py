@@ -2,27 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import timedelta
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any, cast
+from typing import Any
 
-from rowlock.errors import CorruptPayload, EncodeError, ResultError
+from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, ResultError
 from rowlock.model.attachments import Attachment
-from rowlock.model.durations import whole_ms
-from rowlock.model.outcomes import AckWith, Outcome
+from rowlock.model.durations import MAX_DELAY, whole_ms
+from rowlock.model.outcomes import AckWith
 from rowlock.model.payload.codec import WireType, wire_type
 from rowlock.model.settlement import is_outcome
-
-
-def ignore_result(value: object, _max_bytes: int) -> object:
-    """Return the outcome of a handler whose result nobody keeps: None, which is success, for an ordinary value.
-
-    Two mistakes are passed on, and fail the attempt: a coroutine or generator that never ran, and `return Retry`.
-    """
-    if value is None or issubclass(type(value), (Outcome, CoroutineType, GeneratorType, AsyncGeneratorType)):
-        return value
-    return value if issubclass(type(value), type) and issubclass(cast("type", value), Outcome) else None
+from rowlock.model.signature import read_result_type
+from rowlock.model.validation import check_span
 
 
 def result_attachment(json: str, keep_ms: int) -> Attachment:
@@ -56,3 +47,23 @@ class KeptResult:
         except CorruptPayload as error:
             why = str(error).partition("; ")[0].replace("stored payload", "stored result", 1)
             raise CorruptPayload(f"{why}; the job returned another type then, so run it again") from None
+
+
+def read_kept_result(
+    options: Mapping[str, object], where: str, handler: Callable[..., Any] | None, names: Mapping[str, Any]
+) -> KeptResult | None:
+    """Check the option `keep_result`, and return None if it isn't given. Raises `DeclarationError`."""
+    if (given := options.get("keep_result")) is None:
+        return None
+    keep = check_span(given, what=f"{where}: keep_result", low=timedelta(seconds=1), high=MAX_DELAY)
+    if handler is None:
+        raise DeclarationError(
+            f"{where}: keep_result can't be given to a job whose handler lives in another program; declare it there"
+        )
+    result_type = read_result_type(handler, job=where, names=names)
+    if result_type is None:
+        raise DeclarationError(
+            f"{where}: keep_result is given, but the return annotation names no result; annotate the handler with the "
+            f"type that it returns, or leave keep_result out"
+        )
+    return KeptResult(result_type, keep, job=where, names=names)

@@ -13,8 +13,8 @@ from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
 from rowlock.errors import InvalidState, NotFound
 from rowlock.features.schedules import sql as schedules
-from rowlock.features.schedules.sql import Cursor, Look
 from rowlock.features.schedules.schedule import due_at
+from rowlock.features.schedules.sql import Cursor, Look
 from rowlock.model.job import Job
 from rowlock.model.job_options import job_name
 from rowlock.model.validation import did_you_mean, shown

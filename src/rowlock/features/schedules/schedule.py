@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
-from rowlock.errors import CronError, CronTypeError, DeclarationError, DeclarationTypeError
+from rowlock.errors import CronError, CronTypeError, DeclarationError, DeclarationTypeError, EnqueueTypeError
 from rowlock.features.schedules.cron import MINUTE, Cron
+from rowlock.model.payload.parameters import Parameters
 from rowlock.model.validation import check_span, shown
 
 CATCH_UP_MAX = timedelta(days=7)
@@ -80,3 +82,20 @@ def floor_minute(moment: datetime) -> datetime:
 def due_at(schedule: Schedule, last: datetime) -> datetime | None:
     """Return the first minute after the cursor `last`; None if the calendar has no other."""
     return next(schedule.cron.between(last), None)
+
+
+def check_schedulable(
+    schedule: Schedule, where: str, parameters: Parameters, handler: Callable[..., Any] | None
+) -> None:
+    """Raise `DeclarationError` unless this program can call the job without arguments."""
+    try:
+        parameters.bind((), {})
+    except EnqueueTypeError as error:
+        raise DeclarationError(
+            f"{where}: schedule={schedule.cron.text!r} calls the job without arguments, so {error}; give it a default"
+        ) from None
+    if handler is None:
+        raise DeclarationError(
+            f"{where}: schedule={schedule.cron.text!r} can't be given to a job whose handler lives in another "
+            f"program; declare the schedule there"
+        )

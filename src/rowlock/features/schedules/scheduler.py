@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.schedules import sql as schedules
-from rowlock.features.schedules.sql import Look, Made
 from rowlock.features.schedules.schedule import due_at, floor_minute
+from rowlock.features.schedules.sql import Look, Made
 from rowlock.model.job import Job
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
