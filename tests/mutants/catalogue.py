@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 STORE = "src/rowlock/store"
+FEATURES = "src/rowlock/features"
 PG = f"{STORE}/dialects/postgresql/queries.py"
 MY = f"{STORE}/dialects/mysql/queries.py"
 MYSQL = f"{STORE}/dialects/mysql/dialect.py"
@@ -16,7 +17,7 @@ MARIADB = f"{STORE}/dialects/mysql/mariadb.py"
 LITE = f"{STORE}/dialects/sqlite/queries.py"
 SQLITE = f"{STORE}/dialects/sqlite/dialect.py"
 SHARED = f"{STORE}/dialects/claim_queries.py"
-BATCHES = f"{STORE}/batches.py"
+BATCHES = f"{FEATURES}/batches/sql.py"
 EVERY = ("sqlite", "postgresql", "mariadb")
 
 LEASE = ("tests/contract/test_lease.py", "tests/races/test_lease_races.py")
@@ -271,6 +272,6 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "batch: a deleted record isn't remembered",
-        EVERY, BATCH, (Change(f"{STORE}/retention/sweep.py", "if subject.table is schema.job:\n            batches", "if False:\n            batches"),),  # noqa: E501
+        EVERY, BATCH, (Change(f"{FEATURES}/retention/sql.py", "if subject.table is schema.job:\n            batches", "if False:\n            batches"),),  # noqa: E501
     ),
 ]  # fmt: skip
