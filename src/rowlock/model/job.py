@@ -33,17 +33,15 @@ from rowlock.errors import (
 )
 from rowlock.model.backoff import Backoff
 from rowlock.model.batches import Batch, BatchEnded
-from rowlock.model.cron.schedule import Schedule
 from rowlock.model.durations import Duration, whole_ms
 from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
 from rowlock.model.job_options import AttemptLimits, Policy
 from rowlock.model.limits import Limit, Template, fill
-from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze
+from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze, ignore_result
 from rowlock.model.payload.parameters import Arguments
 from rowlock.model.payload.versions import Versions
-from rowlock.model.results import KeptResult, ignore_result
 from rowlock.model.settings.settings import Settings
-from rowlock.model.signature import signature_of
+from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
 from rowlock.model.validation import ENQUEUEING, KEY_BYTES, check_text, did_you_mean, shown
 
@@ -64,6 +62,18 @@ AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
 
 _NOT_ENDED = BatchEnded(0, 0, 0, 0, 0)
 """The placeholder in a prepared batch callback."""
+
+
+class ResultCodec(Protocol):
+    """Encodes and decodes the return values of one job."""
+
+    def outcome_of(self, value: Any, max_bytes: int) -> Any:
+        """Return what the handler returned as an outcome."""
+        ...
+
+    def decode(self, text: bytes | str) -> Any:
+        """Return a stored value with its declared type."""
+        ...
 
 
 class Results(Protocol):
@@ -311,7 +321,7 @@ class ConfiguredJob(Generic[P]):
             if job.lock is not None or job.limit is not None:
                 request.lock, request.limit = job._limits_of(payload)
         except (EncodeError, EnqueueValueError) as error:
-            hint = using_hint(name for name in kwargs if name not in parameters.keywords)
+            hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {error}{hint}",)
             raise
         if self._fields:
@@ -362,16 +372,14 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         *,
         handler: H | None,
         site: Site,
-        result: KeptResult | None = None,
+        result: ResultCodec | None = None,
+        schedule: object = None,
     ) -> None:
         super().__init__(self, {}, {})
         self._owner = owner
         self._handler = handler
         self.__name__: str = name.rpartition(".")[2]
-        if callable(handler):
-            for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
-                setattr(self, attribute, getattr(inspect.unwrap(handler), attribute))
-            self.__signature__ = signature_of(handler)
+        self._decorator_hint = ""
         self.is_async: bool = inspect.iscoroutinefunction(handler)
         self.name = name
         self.module, self.file, self.line = site
@@ -390,7 +398,8 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.aliases: tuple[str, ...] = policy.aliases
         self.names: tuple[str, ...] = (name, *policy.aliases)
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
-        self.schedule: Schedule | None = policy.schedule
+        self.schedule: Any = schedule
+        """The checked `cron`, `catch_up`, `catch_up_max` and `overlap` of a scheduled job, else None."""
         self._parameters = versions.present
         self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock
@@ -437,6 +446,13 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     def timeout_ms(self) -> int:
         """`timeout` in whole milliseconds."""
         return whole_ms(self.timeout)
+
+    def _describe_as(self, function: Callable[..., Any], signature: Callable[..., Any]) -> None:
+        """Take the name and docstring of `function`, and the parameters of `signature`, for `help` and `inspect`."""
+        for attribute in ("__name__", "__qualname__", "__module__", "__doc__"):
+            setattr(self, attribute, getattr(function, attribute))
+        self.__signature__ = signature_of(signature)
+        self._decorator_hint = decorator_hint(signature)
 
     def _inherit(self, defaults: AttemptLimits) -> None:
         """Take the limits that aren't stated yet from the group or the application."""
