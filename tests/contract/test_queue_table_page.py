@@ -118,9 +118,9 @@ def test_a_row_moves_with_the_columns_that_nobody_described(
         connection.execute(sa.update(whole).values(Note="precious"))
     with Hand(mail, **options) as hand:
         with pytest.raises(StartRefused, match=r"'failed_mail' has no column 'Note' of 'mail', but whole rows"):
-            hand.db.run(prepare, hand.feed)
+            hand.db.run(prepare, hand.table_queue)
         mail.execute(f"ALTER TABLE failed_mail ADD COLUMN {name} varchar(20)")
-        hand.db.run(prepare, hand.feed)
+        hand.db.run(prepare, hand.table_queue)
         hand.end(hand.take(), Returned(Dead("no")))
     letters = sa.Table("failed_mail", sa.MetaData(), autoload_with=engine)
     with engine.connect() as connection:

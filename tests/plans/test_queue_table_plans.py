@@ -41,7 +41,7 @@ def test_what_is_not_due_yet_costs_nothing(app_factory: Callable[..., App], data
     if database.dialect != "sqlite":  # whose planner reads the whole table if it knows how many rows are alike
         mail.execute("ANALYZE TABLE mail" if database.dialect in {"mariadb", "mysql"} else "ANALYZE mail")
     with Hand(mail, group="in", batch_size=3) as hand, hand.db.engine().connect() as conn:
-        db, feed, form = hand.db, hand.feed, hand.form
+        db, table_queue, form = hand.db, hand.table_queue, hand.form
 
         def read(act: Callable[[], Any]) -> Any:
             found = measure(conn, act)
@@ -49,11 +49,11 @@ def test_what_is_not_due_yet_costs_nothing(app_factory: Callable[..., App], data
             assert found.pages <= 300
             return found.answer
 
-        assert not read(lambda: candidates.look(conn, db, feed)).due
-        assert not read(lambda: candidates.look(conn, db, feed)).due
+        assert not read(lambda: candidates.peek(conn, db, table_queue)).due
+        assert not read(lambda: candidates.peek(conn, db, table_queue)).due
         mail.add("a", "b", "c", kind="in", priority=5, run_at=datetime.now(UTC) - timedelta(hours=1))
         mail.add("d", "e", "f", kind="in", priority=9)
-        assert read(lambda: candidates.look(conn, db, feed)).due
+        assert read(lambda: candidates.peek(conn, db, table_queue)).due
         records = read(lambda: form.claim(conn, db, 3, Skip()))
         assert [bytes_of(record.payload) for record in records] == [b"a", b"b", b"c"]
         assert read(lambda: form.renew(conn, db, [LeaseRef(each.id, each.token, 30_000) for each in records])).renewed

@@ -21,13 +21,13 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 
 from rowlock import AdvisoryLock, JobGroup, Lease, QueueTable, RowLock
 from rowlock.features.queue_tables.model.settlement import decide_row
-from rowlock.features.queue_tables.sql.advisory_lock import ByKey
-from rowlock.features.queue_tables.sql.lease import ByLease
-from rowlock.features.queue_tables.sql.local_keys import Keys
+from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
+from rowlock.features.queue_tables.sql.lease import LeasedRows
+from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.lock_session import open_lock_session
-from rowlock.features.queue_tables.sql.row_lock import ByRowLock
-from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ByProcess
-from rowlock.features.queue_tables.sql.table_queue import Given, TableQueue
+from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
+from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
+from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.model.backoff import Backoff
 from rowlock.model.settlement import End, Returned, Settlement
 from rowlock.store.database import Database as Store
@@ -169,16 +169,22 @@ class Hand:
     def __init__(self, queue: Queue, *, clock: Clock = SYSTEM, seconds: float = 30, **options: Any) -> None:
         self.db = Store("default", queue.live.database.url, clock=clock)
         subscription = JobGroup().subscribe(queue.described, **options)(_taker(batch="batch_size" in options))
-        self.feed = feed = TableQueue(self.db, subscription, Given(round(seconds * 1000), 5_000, poll_ms=0))
+        self.table_queue = table_queue = TableQueue(
+            self.db, subscription, Timing(round(seconds * 1000), 5_000, poll_ms=0)
+        )
         self.leased = queue.form == "lease" or not self.db.holds_by_session
         self.form: Any
         self._held: Any = None
         self._tokens: set[str] = set()
         """Of what it has in work."""
         if self.leased:
-            self.form = ByLease(feed) if queue.form == "lease" else ByProcess(feed, Keys().part(self._tokens))
+            self.form = (
+                LeasedRows(table_queue)
+                if queue.form == "lease"
+                else ProcessLockedRows(table_queue, LocalKeys().part(self._tokens))
+            )
         else:
-            self.form = (ByRowLock if queue.form == "row lock" else ByKey)(feed)
+            self.form = (RowLockedRows if queue.form == "row lock" else AdvisoryLockedRows)(table_queue)
             self._handlers = Handlers(self.db, 1)
             self._held = open_lock_session(self._handlers, self.form)
 
@@ -192,7 +198,7 @@ class Hand:
     @property
     def is_all(self) -> bool:
         """Whether it is the only process that may serve the table: SQLite's advisory form (C6)."""
-        return self.leased and not isinstance(self.form, ByLease)
+        return self.leased and not isinstance(self.form, LeasedRows)
 
     def vanish(self) -> None:
         """As a process that is killed: its sessions are gone."""
@@ -207,7 +213,7 @@ class Hand:
         return self.db.run(_call, self.form.peek).due
 
     def take(self, limit: int = 1, past: Skip | None = None) -> list[Claimed]:
-        past = past or self.feed.past(self._tokens)
+        past = past or self.table_queue.to_skip(self._tokens)
         take = self._held.take if self._held else lambda *args: self.db.run(_call, self.form.claim, *args)
         records = take(limit, past)
         self._tokens |= {record.token for record in records}
@@ -228,7 +234,7 @@ class Hand:
         return self.db.run(_call, self.form.renew, holds).renewed
 
     def said(self, record: Claimed, end: End) -> Settlement:
-        subscription = self.feed.subscription
+        subscription = self.table_queue.subscription
         return decide_row(
             end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=record.max_attempts,
             backoff=Backoff(1, 300), jitter=0, gives_up=subscription.gives_up,

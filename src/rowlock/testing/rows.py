@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import KitError, StartRefused
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.startup_check import refuse_missing
-from rowlock.features.queue_tables.sql.table_queue import Given, TableQueue
+from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
 from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.context import Context
 from rowlock.model.durations import whole_ms
@@ -32,13 +32,13 @@ def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -
 
     Raises `KitError` for a table that lacks a column, or if there is no table for its dead letter.
     """
-    feed, dead = _feed(db, subscription), subscription.dead_letter
-    if not sa.inspect(conn).has_table(feed.table.name, schema=feed.table.schema):
+    queue, dead = _queue(db, subscription), subscription.dead_letter
+    if not sa.inspect(conn).has_table(queue.table.name, schema=queue.table.schema):
         return False
-    tables = [feed.table] if dead is None or dead.table is None else [feed.table, dead.table]
+    tables = [queue.table] if dead is None or dead.table is None else [queue.table, dead.table]
     try:
         for table in tables:
-            refuse_missing(conn, db, feed, table)
+            refuse_missing(conn, db, queue, table)
     except StartRefused as refused:
         place = "the case's connection" if isinstance(db, ConnectionDatabase) else "t.engine()"
         raise KitError(
@@ -50,8 +50,8 @@ def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -
 
 def unfinished(conn: Connection, db: Database, subscription: Subscription[Any]) -> int:
     """Return how many rows are due or in work."""
-    feed = _feed(db, subscription)
-    return conn.execute(sa.select(sa.func.count()).select_from(feed.table).where(*feed.ready(db))).scalar_one()
+    queue = _queue(db, subscription)
+    return conn.execute(sa.select(sa.func.count()).select_from(queue.table).where(*queue.ready(db))).scalar_one()
 
 
 def subscription_of(subscriptions: Sequence[Subscription[Any]], context: Context) -> Subscription[Any] | None:
@@ -65,10 +65,10 @@ def failed_row(
     conn: Connection, db: Database, subscription: Subscription[Any], context: Context, error: BaseException
 ) -> JobRecord:
     """Describe a row whose handler failed as a `JobRecord`."""
-    feed = _feed(db, subscription)
-    run_at = feed.column("run_at")
+    queue = _queue(db, subscription)
+    run_at = queue.column("run_at")
     found = conn.execute(
-        sa.select(feed.id, sa.null() if run_at is None else run_at).where(feed.id == context.id, *feed.open)
+        sa.select(queue.id, sa.null() if run_at is None else run_at).where(queue.id == context.id, *queue.open)
     ).first()
     return JobRecord(
         id=context.id, job=context.job, fingerprint="", key=context.key, queue=context.queue, priority=0,
@@ -82,5 +82,5 @@ def failed_row(
     )  # fmt: skip
 
 
-def _feed(db: Database, subscription: Subscription[Any]) -> TableQueue:
-    return TableQueue(db, subscription, Given(0, 0))
+def _queue(db: Database, subscription: Subscription[Any]) -> TableQueue:
+    return TableQueue(db, subscription, Timing(0, 0))

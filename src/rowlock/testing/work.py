@@ -11,8 +11,8 @@ import threading
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from rowlock.features.queue_tables.handler import Rows
-from rowlock.features.queue_tables.sql.lease import ByLease
+from rowlock.features.queue_tables.handler import RowRegistry
+from rowlock.features.queue_tables.sql.lease import LeasedRows
 from rowlock.model.context import Context, StopReason
 from rowlock.model.durations import whole_ms
 from rowlock.store.jobs.cancel_requests import cancel_requested
@@ -83,7 +83,7 @@ class AtWork:
         """
         attempt, db = running.attempt, running.attempt.owner.db
         settler = cast("Slots", attempt.owner).settler
-        if not isinstance(settler, Settler) or not isinstance(settler.source, JobLeases | ByLease):
+        if not isinstance(settler, Settler) or not isinstance(settler.source, JobLeases | LeasedRows):
             return []  # nothing is leased
         # If a handler keeps all other writers out, nothing can be renewed while it runs. Its lease covers its time.
         writes_alone = db.writes_alone and attempt.plan.transactional
@@ -105,7 +105,7 @@ class AtWork:
 def _look_for_cancel(attempt: Attempt) -> None:
     """Tell the attempt if somebody has asked to cancel its record. Rows of queue tables can't be cancelled."""
     slots = cast("Slots", attempt.owner)
-    if isinstance(slots.supply, Rows) or attempt.cancelled or not slots.db.run(cancel_requested, [attempt.id]):
+    if isinstance(slots.supply, RowRegistry) or attempt.cancelled or not slots.db.run(cancel_requested, [attempt.id]):
         return
     resources = slots.resources
     if attempt.task is None or threading.get_ident() == resources.thread:

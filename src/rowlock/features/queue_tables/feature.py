@@ -9,13 +9,13 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks
-from rowlock.features.queue_tables.handler import Rows
+from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, declared_lease, is_held
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.single_process import SingleProcessLock
 from rowlock.features.queue_tables.sql import startup_check
-from rowlock.features.queue_tables.sql.local_keys import Keys
+from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.worker import SubscriptionWorker
 from rowlock.store.database import Database
@@ -119,7 +119,7 @@ class TableConsumer(Consumer):
         transactions: TransactionSlots,
         health: Callable[[str], ServiceHealth],
     ) -> ConsumerServices:
-        keys = Keys()
+        keys = LocalKeys()
         workers = [
             SubscriptionWorker(resources, self._rows(each), transactions, health, keys, slots[each.name])
             for each in self._subscriptions
@@ -133,9 +133,9 @@ class TableConsumer(Consumer):
             renewal=renewal,
         )
 
-    def _rows(self, subscription: Subscription[Any]) -> Rows:
-        return Rows(self._db, subscription, self._app.settings.job, largest_lease=self._largest_lease)
+    def _rows(self, subscription: Subscription[Any]) -> RowRegistry:
+        return RowRegistry(self._db, subscription, self._app.settings.job, largest_lease=self._largest_lease)
 
 
-def _prepare_table(conn: Connection, db: Database, rows: Rows) -> None:
-    startup_check.prepare(conn, db, TableQueue(db, rows.subscription, rows.given))
+def _prepare_table(conn: Connection, db: Database, rows: RowRegistry) -> None:
+    startup_check.prepare(conn, db, TableQueue(db, rows.subscription, rows.timing))

@@ -11,7 +11,7 @@ from rowlock.features.queue_tables.model.claim_forms import Lease, declared_leas
 from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
-from rowlock.features.queue_tables.sql.table_queue import Given
+from rowlock.features.queue_tables.sql.table_queue import Timing
 from rowlock.model.backoff import Backoff
 from rowlock.model.outcomes import Dead, Retry
 from rowlock.model.settings.settings import JobSettings
@@ -49,7 +49,7 @@ def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
     return read
 
 
-class Rows:
+class RowRegistry:
     """The handler of a subscription, and the rules for its rows."""
 
     def __init__(
@@ -67,7 +67,7 @@ class Rows:
             lease = row_lease(subscription, timedelta(milliseconds=settings.lease_ms), db)
         overrun = subscription.overrun or timedelta(milliseconds=settings.overrun_ms or 0) or lease
         poll = subscription.poll or timedelta(milliseconds=settings.poll_ms)
-        self.given = Given(_ms(lease), _ms(subscription.timeout), _ms(poll))
+        self.timing = Timing(_ms(lease), _ms(subscription.timeout), _ms(poll))
         self._plan = RowHandler(subscription, overrun.total_seconds())
         self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
 
@@ -79,16 +79,23 @@ class Rows:
         """Return what `end` means for the row."""
         subscription = self.subscription
         settlement = decide_row(
-            end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=record.max_attempts,
-            backoff=self.backoff, jitter=jitter, gives_up=subscription.gives_up,
+            end,
+            id=record.id,
+            token=record.token,
+            attempt=record.attempt,
+            max_attempts=record.max_attempts,
+            backoff=self.backoff,
+            jitter=jitter,
+            gives_up=subscription.gives_up,
             on_decode_error=subscription.on_decode_error,
-        )  # fmt: skip
+        )
         if isinstance(end, Blocked):
             goes = self._end if settlement.state is State.DEAD else "it is looked at again later"
-            log.warning("subscription %r, row %s: %s; %s",
-                        subscription.name, record.id, self._why(record.payload), goes)  # fmt: skip
-        elif said := self._given_up(end, settlement):
-            log.warning("subscription %r, row %s: %s", subscription.name, record.id, said)
+            log.warning(
+                "subscription %r, row %s: %s; %s", subscription.name, record.id, self._why(record.payload), goes
+            )
+        elif reason := self._given_up(end, settlement):
+            log.warning("subscription %r, row %s: %s", subscription.name, record.id, reason)
         return settlement
 
     def _why(self, payload: Any) -> str:

@@ -10,10 +10,10 @@ from rowlock.features.queue_tables.lock_sessions.monitor import Monitored
 from rowlock.features.queue_tables.lock_sessions.producer import LockClaimer
 from rowlock.features.queue_tables.lock_sessions.suspects import Suspects
 from rowlock.features.queue_tables.model.claim_forms import Lease, RowLock
-from rowlock.features.queue_tables.sql.advisory_lock import ByKey
-from rowlock.features.queue_tables.sql.lease import ByLease
-from rowlock.features.queue_tables.sql.row_lock import ByRowLock
-from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ByProcess
+from rowlock.features.queue_tables.sql.advisory_lock import AdvisoryLockedRows
+from rowlock.features.queue_tables.sql.lease import LeasedRows
+from rowlock.features.queue_tables.sql.row_lock import RowLockedRows
+from rowlock.features.queue_tables.sql.sqlite_advisory_lock import ProcessLockedRows
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.validation import counted
 from rowlock.store.sessions.protocols import Skip
@@ -26,8 +26,8 @@ from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.settler import Settler
 
 if TYPE_CHECKING:
-    from rowlock.features.queue_tables.handler import Rows
-    from rowlock.features.queue_tables.sql.local_keys import Keys
+    from rowlock.features.queue_tables.handler import RowRegistry
+    from rowlock.features.queue_tables.sql.local_keys import LocalKeys
     from rowlock.store.types import Rescued
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.claim.transaction_slots import TransactionSlots
@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
 Bury = Callable[[int], Awaitable["list[Rescued]"]]
 """Moves at most this many rows to the dead letter, and returns them."""
-MOST = 200
-LONGEST_PAUSE_S = 5.0
+MAX_BURIED = 200
+MAX_PAUSE_S = 5.0
 
 
 class SubscriptionWorker:
@@ -46,10 +46,10 @@ class SubscriptionWorker:
     def __init__(
         self,
         resources: WorkerResources,
-        rows: Rows,
+        rows: RowRegistry,
         handling: TransactionSlots,
         guard: Callable[[str], ServiceHealth],
-        keys: Keys,
+        keys: LocalKeys,
         size: int,
     ) -> None:
         self.held: dict[str, Attempt] = {}
@@ -61,27 +61,27 @@ class SubscriptionWorker:
         self._resources, self._rows, self._handling, self._guard = resources, rows, handling, guard
         db, subscription, name = rows.db, rows.subscription, rows.subscription.name
         self._claiming = guard(f"claim:{name}")
-        self._feed = feed = TableQueue(db, subscription, rows.given)
+        self._queue = queue = TableQueue(db, subscription, rows.timing)
         claim = subscription.table.claim
         if isinstance(claim, Lease):
-            source = ByLease(feed)
+            source = LeasedRows(queue)
             self.slots, claimer, bury = self._by_statements(source, size)
-            self.kept = RenewedLeases(db, guard(f"renewer:{name}"), self.held, rows.given.lease_ms / 1000, source)
+            self.kept = RenewedLeases(db, guard(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source)
         elif db.holds_by_session:
-            source = ByRowLock(feed) if isinstance(claim, RowLock) else ByKey(feed)
+            source = RowLockedRows(queue) if isinstance(claim, RowLock) else AdvisoryLockedRows(queue)
             self.slots, claimer, bury = self._by_locks(source, size)
         else:
-            self.slots, claimer, bury = self._by_statements(ByProcess(feed, keys.part(self.held)), size)
+            self.slots, claimer, bury = self._by_statements(ProcessLockedRows(queue, keys.part(self.held)), size)
         self.producer = Producer(
-            self.slots, claimer, self._claiming, poll_s=rows.given.poll_ms / 1000, excludes=bool(feed.lanes)
+            self.slots, claimer, self._claiming, poll_s=rows.timing.poll_ms / 1000, excludes=bool(queue.lanes)
         )
         self.slots.settler.on_room = self.producer.room
         self.exhausted: ExhaustedRows | None = None
         """The service for rows without attempts left. None if there can't be any."""
-        if subscription.max_attempts is not None and feed.column("attempt") is not None:
+        if subscription.max_attempts is not None and queue.column("attempt") is not None:
             self.exhausted = ExhaustedRows(resources, rows, guard(f"set aside:{name}"), bury)
 
-    def _by_statements(self, source: ByLease | ByProcess, size: int) -> tuple[Slots, Claimer, Bury]:
+    def _by_statements(self, source: LeasedRows | ProcessLockedRows, size: int) -> tuple[Slots, Claimer, Bury]:
         """Return the parts for rows that any connection can claim and settle."""
         db, name = self._rows.db, self._rows.subscription.name
         settler = Settler(db, self._guard(f"settler:{name}"), source)
@@ -95,41 +95,45 @@ class SubscriptionWorker:
 
         return slots, LeaseClaimer(slots, self._claiming, source, self._skip), bury
 
-    def _by_locks(self, source: ByRowLock | ByKey, size: int) -> tuple[Slots, Claimer, Bury]:
+    def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, Bury]:
         """Return the parts for rows that are held by the connection that claimed them, which also settles them."""
         subscription, claiming = self._rows.subscription, self._claiming
         connections = LockConnections(
-            self._rows.db, self._resources, self._handling, claiming, source,
+            self._rows.db,
+            self._resources,
+            self._handling,
+            claiming,
+            source,
             is_async=subscription.is_async or not subscription.transactional,
-        )  # fmt: skip
+        )
         slots = Slots(
             self._resources, self._rows, self.held, connections, connections, queue=subscription.name, size=size
         )
         noted = subscription.max_attempts is not None
         suspects = Suspects(slots, connections, source, claiming, self._skip, noted=noted)
         self.monitored = Monitored(connections, self.held)
-        claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._feed.lanes))
+        claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.lanes))
         return slots, claimer, claimer.bury_exhausted
 
     def _skip(self) -> Skip:
-        return self._feed.past(self.held)
+        return self._queue.to_skip(self.held)
 
 
 class ExhaustedRows(Service):
     """Moves rows without attempts left to the dead letter."""
 
-    def __init__(self, resources: WorkerResources, rows: Rows, guard: ServiceHealth, bury: Bury) -> None:
+    def __init__(self, resources: WorkerResources, rows: RowRegistry, guard: ServiceHealth, bury: Bury) -> None:
         super().__init__(rows.db, guard)
         self._resources = resources
         self._name = rows.subscription.name
-        self._pause_s = min(LONGEST_PAUSE_S, rows.given.lease_ms / 4000)
+        self._pause_s = min(MAX_PAUSE_S, rows.timing.lease_ms / 4000)
         self._bury = bury
 
     async def work(self) -> float:
         """Take one bounded step. Return 0 if there may be more to do."""
-        found = await self._bury(MOST)
+        found = await self._bury(MAX_BURIED)
         self.guard.answered = True
         if found:
             log.warning("%s: gave up %s without attempts left", self._name, counted(len(found), "row"))
             self._resources.events.tell_moved(found, self.db.name, self._resources.tally)
-        return self._pause_s if len(found) < MOST else 0.0
+        return self._pause_s if len(found) < MAX_BURIED else 0.0

@@ -57,12 +57,12 @@ class JobLeases:
         """Claim jobs without a lock or a limit, and settle `successes` with the same commit."""
         return settle_and_claim(conn, db, self.source, limit, suspects, successes)
 
-    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
-        """Claim at most `limit` due records, and at most `past.suspects` whose last attempt never ended."""
-        if not past.limited:
-            return claim(conn, db, self.source, limit, past.suspects)
+    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+        """Claim at most `limit` due records, and at most `skip.suspects` whose last attempt never ended."""
+        if not skip.limited:
+            return claim(conn, db, self.source, limit, skip.suspects)
         db.skip_wait_lists_until.pop(self.source.queue, None)
-        records, suspects = limited.claim(conn, db, self.source, limit, past.suspects), past.suspects
+        records, suspects = limited.claim(conn, db, self.source, limit, skip.suspects), skip.suspects
         if suspects and any(record.suspect for record in records):
             suspects = 0
         if conn.invalidated:

@@ -20,8 +20,8 @@ class RecordSource(Protocol):
         """Return whether something is due, with one read and without a lock."""
         ...
 
-    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
-        """Claim at most `limit` due records, and none of `past`."""
+    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+        """Claim at most `limit` due records, and none of `skip`."""
         ...
 
     def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:

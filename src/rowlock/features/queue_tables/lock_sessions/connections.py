@@ -249,8 +249,11 @@ class LockConnections:
     def _ended(self, task: asyncio.Task[object]) -> None:
         self._ending.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log.error("database %r: a connection that held a row could not be closed in order (%s)",
-                      self.db.name, brief(error))  # fmt: skip
+            log.error(
+                "database %r: a connection that held a row could not be closed in order (%s)",
+                self.db.name,
+                brief(error),
+            )
         self.on_room()
 
     @property

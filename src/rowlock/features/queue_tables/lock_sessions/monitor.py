@@ -52,14 +52,14 @@ class SessionMonitor(Service):
                 if session.held.number is None:
                     continue  # it is being closed
                 if session.held.is_cut:
-                    _tell(table, session)
+                    _mark_lost(table, session)
                 else:
                     sessions[session.held.number] = table, session
         if sessions:
             there = await self.ask(self.db.aread(_among, list(sessions)), PATIENCE_S)
             for number, (table, session) in sessions.items():
                 if number not in there:
-                    _tell(table, session)
+                    _mark_lost(table, session)
         return self.pace_s
 
     async def close(self) -> None:
@@ -71,7 +71,7 @@ def _among(conn: Any, db: Any, numbers: list[Any]) -> set[Any]:
     return db.dialect.sessions_among(conn, numbers)
 
 
-def _tell(table: Monitored, session: Session) -> None:
+def _mark_lost(table: Monitored, session: Session) -> None:
     for record in session.records:
         attempt = table.held.get(record.token)
         if attempt is not None and not attempt.closed and not attempt.lost:

@@ -50,8 +50,8 @@ class Suspects:
         """Claim rows, and count their starts. Return either a single suspect, or rows that aren't suspects."""
         held, connections, singly = session.held, self._connections, False
         while True:
-            past, size = self._skip(), 1 if singly else (self._slots.batch or 1)
-            records = await connections.run(session, lambda past=past, size=size: held.take(size, past))
+            skip, size = self._skip(), 1 if singly else (self._slots.batch or 1)
+            records = await connections.run(session, lambda skip=skip, size=size: held.take(size, skip))
             crashes = await self._crashes(session, records) if records and self._noted else dict[Any, int]()
             suspects = [id_ for id_, times in crashes.items() if times]
             if not suspects:
@@ -97,14 +97,16 @@ class Suspects:
         await self._connections.finish(session, dead)
         log.warning(
             "queue %r: gave up %d rows, because each of their attempts ended with a crash of the process or a lost "
-            "session", self._slots.queue, len(records),
-        )  # fmt: skip
-        told = [
+            "session",
+            self._slots.queue,
+            len(records),
+        )
+        buried = [
             Rescued(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
             for each in records
         ]
         resources = self._slots.resources
-        resources.events.tell_moved(told, self._slots.db.name, resources.tally)
+        resources.events.tell_moved(buried, self._slots.db.name, resources.tally)
 
     # --- starts that were no crashes ------------------------------------------------------------------------------
 

@@ -17,9 +17,14 @@ from rowlock.model.columns import beneath, column_of
 
 
 def insertion(
-    table: QueueTable, group: object | None, encode: Callable[[Any], str | bytes] | None, value: object,
-    columns: Mapping[str, object], *, what: str,
-) -> sa.Insert:  # fmt: skip
+    table: QueueTable,
+    group: object | None,
+    encode: Callable[[Any], str | bytes] | None,
+    value: object,
+    columns: Mapping[str, object],
+    *,
+    what: str,
+) -> sa.Insert:
     """Return the statement that inserts a row with this payload and these other columns.
 
     `encode` is None if the handler takes no payload. `what` begins each message.

@@ -85,14 +85,24 @@ class QueueTable:
         self.attempt_from: int = check_int(attempt_from, what=f"{what}: attempt_from", low=0, high=1)
         """The `attempt` of a row that was never tried: 1 or 0."""
         roles = read_roles(
-            table, self.table,
+            table,
+            self.table,
             {
-                "id": id, "group": group, "priority": priority, "run_at": run_at, "attempt": attempt,
-                "processed_at": processed_at, "status": status, "lease": lease, "token": token, "headers": headers,
-                "payload": payload, "partition": partition,
+                "id": id,
+                "group": group,
+                "priority": priority,
+                "run_at": run_at,
+                "attempt": attempt,
+                "processed_at": processed_at,
+                "status": status,
+                "lease": lease,
+                "token": token,
+                "headers": headers,
+                "payload": payload,
+                "partition": partition,
             },
             what=what,
-        )  # fmt: skip
+        )
         refuse_misfit(self.claim, roles, what=what)
         self.roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
         """The columns by role, without the roles that no column plays."""

@@ -18,9 +18,19 @@ if TYPE_CHECKING:
     ColumnName: TypeAlias = str | Column[Any] | QueryableAttribute[Any]
 
 Role: TypeAlias = Literal[
-    "id", "group", "priority", "run_at", "attempt", "processed_at", "status", "lease", "token", "headers", "payload",
+    "id",
+    "group",
+    "priority",
+    "run_at",
+    "attempt",
+    "processed_at",
+    "status",
+    "lease",
+    "token",
+    "headers",
+    "payload",
     "partition",
-]  # fmt: skip
+]
 ROLES: tuple[Role, ...] = get_args(Role)
 
 

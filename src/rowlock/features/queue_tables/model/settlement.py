@@ -31,9 +31,11 @@ def decide_row(
             return Settlement(id, token, State.DEAD, "blocked", category=end.category)
         delay_ms = whole_ms(backoff.cap)
         return Settlement(id, token, State.PENDING, "blocked", delay_ms=delay_ms, category=end.category)
-    said = decide(end, id=id, token=token, attempt=attempt, max_attempts=max_attempts, backoff=backoff, jitter=jitter)
-    if said.state is not State.DEAD or gives_up:
-        return said
+    settlement = decide(
+        end, id=id, token=token, attempt=attempt, max_attempts=max_attempts, backoff=backoff, jitter=jitter
+    )
+    if settlement.state is not State.DEAD or gives_up:
+        return settlement
     return Settlement(
         id,
         token,
@@ -41,5 +43,5 @@ def decide_row(
         "failed",
         delay_ms=backoff.delay_ms(attempt, jitter),
         category=ErrorCategory.FAILED,
-        summary=said.summary,
+        summary=settlement.summary,
     )

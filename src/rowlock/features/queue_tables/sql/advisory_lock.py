@@ -28,15 +28,15 @@ from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed, Rescued, SettleResult
 
 
-class ByKey(LockedTable):
+class AdvisoryLockedRows(LockedTable):
     """Advisory locks on keys that are rendered from rows. A claim counts the attempt."""
 
     counted = 1
 
-    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
         """Lock at most `limit` due rows by their keys. Leave no transaction open."""
         claimed: list[Claimed] = []
-        for candidate in candidates.candidates(conn, db, self.feed, self.feed.without_refused(past), more=limit):
+        for candidate in candidates.candidates(conn, db, self.queue, self.queue.without_refused(skip), more=limit):
             record = self._take(conn, db, candidate)
             if record is not None:
                 claimed.append(record)
@@ -46,37 +46,39 @@ class ByKey(LockedTable):
         return claimed
 
     def _take(self, conn: Connection, db: Db, candidate: Candidate) -> Claimed | None:
-        feed = self.feed
-        keys = keys_of(feed, candidate)
+        queue = self.queue
+        keys = keys_of(queue, candidate)
         if not self._try_all(conn, db, keys):
             return None
         # Skip the row if it was settled, or its key was changed, before we had the lock.
         lane = candidate.lanes[0] or ()
-        same = [column == value for column, value in zip(feed.description.key_columns, lane, strict=False)]
+        same = [column == value for column, value in zip(queue.description.key_columns, lane, strict=False)]
         statement = (
-            sa.select(*feed.columns)
-            .where(candidates.by_ids(db, feed, [candidate.id]), *candidates.due(db, feed), *same)
+            sa.select(*queue.columns)
+            .where(candidates.by_ids(db, queue, [candidate.id]), *candidates.due(db, queue), *same)
             .with_for_update(skip_locked=True)
         )
-        rows = candidates.read(conn, feed, statement)
+        rows = candidates.read(conn, queue, statement)
         if not rows or not self._count(conn, db, candidate.id):
             conn.rollback()
             free_last(conn, db, len(keys))
             return None
-        now = candidates.now_of(conn, db, rows) if feed.column("run_at") is not None else None
+        now = candidates.now_of(conn, db, rows) if queue.column("run_at") is not None else None
         conn.commit()
-        return claimed_of(conn, feed, rows[0], secrets.token_hex(16), now, keys[0])
+        return claimed_of(conn, queue, rows[0], secrets.token_hex(16), now, keys[0])
 
     def _count(self, conn: Connection, db: Db, id_: Any) -> bool:
         """Count the attempt. If the row can't be written to, skip it for a while and return False."""
-        changes = settle.claim_changes(self.feed)
+        changes = settle.claim_changes(self.queue)
         try:
             if changes:
-                conn.execute(sa.update(self.feed.table).where(candidates.by_ids(db, self.feed, [id_])).values(changes))
+                conn.execute(
+                    sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, [id_])).values(changes)
+                )
         except DBAPIError as error:
             if not is_refusal(db, error):
                 raise
-            log_skipped_row(self.feed, id_, "to be claimed", error, REFUSED_MS / 1000)
+            log_skipped_row(self.queue, id_, "to be claimed", error, REFUSED_MS / 1000)
             return False
         return True
 
@@ -89,15 +91,15 @@ class ByKey(LockedTable):
 
     def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write how attempts ended. This connection holds the keys, but rows may be gone or locked by others."""
-        feed = self.feed
+        queue = self.queue
         ids = [settlement.id for settlement in settlements]
-        statement = sa.select(feed.id).where(candidates.still(db, feed, ids, feed.open))
-        locked = {row[0] for row in conn.execute(statement.with_for_update(skip_locked=True))}
+        statement = sa.select(queue.id).where(candidates.still(db, queue, ids, queue.open))
+        locked = set(conn.scalars(statement.with_for_update(skip_locked=True)))
         mine = [settlement for settlement in settlements if settlement.id in locked]
         if mine:
-            settle.write(conn, db, feed, mine, counted=True)
+            settle.write(conn, db, queue, mine, counted=True)
         # Others can have a row locked without its key, for example the user's own program.
-        busy = {row[0] for row in conn.execute(statement)} - locked if len(mine) < len(ids) else set[Any]()
+        busy = set(conn.scalars(statement)) - locked if len(mine) < len(ids) else set[Any]()
         return [
             SettleResult.SETTLED if each.id in locked else SettleResult.BUSY if each.id in busy else SettleResult.LOST
             for each in settlements
@@ -105,43 +107,43 @@ class ByKey(LockedTable):
 
     def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> dict[Any, int]:
         """Return how many earlier attempts of each record never ended."""
-        return start_log.crashes(conn, self.feed.name, {record.id: record.attempt for record in records})
+        return start_log.crashes(conn, self.queue.name, {record.id: record.attempt for record in records})
 
     def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, one by one.
 
         Each needs its key first, because a row in its last attempt looks exhausted, too.
         """
-        feed = self.feed
-        conditions = feed.used_up(db)
+        queue = self.queue
+        conditions = queue.used_up(db)
         if conditions is None:
             return []
-        lanes = [column for lane in feed.lanes for column in lane]
-        rows = conn.execute(sa.select(feed.id, *lanes).where(*conditions).limit(limit)).all()
+        lanes = [column for lane in queue.lanes for column in lane]
+        rows = conn.execute(sa.select(queue.id.label("rl_id"), *lanes).where(*conditions).limit(limit)).all()
         conn.commit()
         found: list[Rescued] = []
         for row in rows:
-            keys = keys_of(feed, Candidate(row[0], feed.values_of(row)))
+            keys = keys_of(queue, Candidate(row.rl_id, queue.values_of(row)))
             if self._try_all(conn, db, keys):
-                again = candidates.lock_used_up(conn, db, feed, 1, only=row[0])
-                found += moved(conn, db, feed, again)
+                again = candidates.lock_used_up(conn, db, queue, 1, only=row.rl_id)
+                found += moved(conn, db, queue, again)
                 conn.commit()
                 free_last(conn, db, len(keys))
         return found
 
 
-def keys_of(feed: TableQueue, candidate: Candidate) -> list[str]:
+def keys_of(queue: TableQueue, candidate: Candidate) -> list[str]:
     """Return the keys that hold a row: its own ones, and in a FIFO also the group's guard.
 
     The row's id is always locked as well. If the user changes the columns of the key while the row is in work, nobody
     else can take it by its new key. A NULL in the key's columns means that the row has no key.
     """
-    claim = feed.claim
+    claim = queue.claim
     assert isinstance(claim, AdvisoryLock)
-    values, keys = candidate.lanes[0], [f"rowlock row {feed.description.name} {candidate.id}"]
+    values, keys = candidate.lanes[0], [f"rowlock row {queue.description.name} {candidate.id}"]
     key = None if values is None else claim.render(values)
     if key is not None:
-        keys = [key] if any(column is feed.id for column in feed.description.key_columns) else [key, *keys]
-    if feed.fifo and candidate.lanes[-1] is not None:
-        keys.append(group_key(feed, candidate.lanes[-1]))
+        keys = [key] if any(column is queue.id for column in queue.description.key_columns) else [key, *keys]
+    if queue.fifo and candidate.lanes[-1] is not None:
+        keys.append(group_key(queue, candidate.lanes[-1]))
     return keys

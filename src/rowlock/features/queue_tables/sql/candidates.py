@@ -22,9 +22,9 @@ from rowlock.store.db import Db, database_now
 from rowlock.store.sessions.protocols import NO_CAP, Skip, Values
 from rowlock.store.types import Claimed, Peek
 
-MOST_PAST = 512
+MAX_SKIPPED = 512
 """The most rows in work that the compiled claim can exclude."""
-FURTHEST = 8_192
+MAX_CANDIDATES = 8_192
 """The most candidates that one read returns. If others hold all of them, the claim gives up."""
 
 
@@ -47,142 +47,147 @@ class Unreadable(NamedTuple):
     rl_now: Any = None
 
 
-def look(conn: Connection, db: Db, feed: TableQueue, past: Skip | None = None) -> Peek:
-    """Return whether something is due that isn't in `past`, with one read and without a lock."""
-    others = [] if past is None else list(_past(db, feed, past))
-    spans = feed.walk.due(conn, db, [*due(db, feed), *others])
+def peek(conn: Connection, db: Db, queue: TableQueue, skip: Skip | None = None) -> Peek:
+    """Return whether something is due that isn't in `skip`, with one read and without a lock."""
+    others = [] if skip is None else list(_not_skipped(db, queue, skip))
+    spans = queue.walk.due(conn, db, [*due(db, queue), *others])
     if spans is not None:
         return Peek(due=bool(spans), wait=None)
-    found = conn.execute(sa.select(feed.id).where(*due(db, feed), *others).limit(_literal(1))).first()
+    found = conn.execute(sa.select(queue.id).where(*due(db, queue), *others).limit(_literal(1))).first()
     return Peek(due=found is not None, wait=None)
 
 
 def lock_due(
-    conn: Connection, db: Db, feed: TableQueue, limit: int, past: Skip, *,
+    conn: Connection,
+    db: Db,
+    queue: TableQueue,
+    limit: int,
+    skip: Skip,
+    *,
     admits: Callable[[Candidate], bool] | None = None,
-) -> list[Any]:  # fmt: skip
+) -> list[Any]:
     """Lock at most `limit` due rows until the transaction ends, best first. Skip rows that others have locked.
 
     Where rows exclude each other, `admits` decides about each candidate.
     """
     taken: list[Any] = []
-    at_once = not feed.lanes and (not db.dialect.locks_what_it_reads or _is_in_key_order(feed))
-    if at_once and (rows := _first(conn, db, feed, limit, past)) is not None:
+    at_once = not queue.lanes and (not db.dialect.locks_what_it_reads or _is_in_key_order(queue))
+    if at_once and (rows := _first(conn, db, queue, limit, skip)) is not None:
         return rows
-    found = filter(admits, candidates(conn, db, feed, past, more=limit))
+    found = filter(admits, candidates(conn, db, queue, skip, more=limit))
     while len(taken) < limit and (part := list(islice(found, limit - len(taken)))):
-        rows = {row.rl_id: row for row in lock(conn, db, feed, [candidate.id for candidate in part])}
+        rows = {row.rl_id: row for row in lock(conn, db, queue, [candidate.id for candidate in part])}
         taken += [rows[candidate.id] for candidate in part if candidate.id in rows]
     return taken
 
 
-def _is_in_key_order(feed: TableQueue) -> bool:
+def _is_in_key_order(queue: TableQueue) -> bool:
     """Whether a claim follows the primary key alone. Without a sort, it locks no more rows than it returns."""
     others = ("group", "priority", "run_at", "processed_at", "status", "lease")
-    return feed.id.primary_key and all(feed.column(role) is None for role in others)
+    return queue.id.primary_key and all(queue.column(role) is None for role in others)
 
 
-def _first(conn: Connection, db: Db, feed: TableQueue, limit: int, past: Skip) -> list[Any] | None:
+def _first(conn: Connection, db: Db, queue: TableQueue, limit: int, skip: Skip) -> list[Any] | None:
     """Lock the first due rows with a statement that was compiled before. Return None if that isn't possible."""
-    if not feed.walk.is_plain or not feed.is_timeless(db) or len(past.ids) > MOST_PAST:
+    if not queue.walk.is_plain or not queue.is_timeless(db) or len(skip.ids) > MAX_SKIPPED:
         return None
-    if (named := by_name(feed, list(past.ids))) is None:
+    if (named := by_name(queue, list(skip.ids))) is None:
         return None
 
     def make() -> Any:
-        others = [*([feed.id.not_in(places(named))] if named else []), *_calm(feed, past)]
-        statement = sa.select(*feed.columns).where(*due(db, feed), *others).order_by(*feed.order)
+        others = [*([queue.id.not_in(places(named))] if named else []), *_skip_suspects(queue, skip)]
+        statement = sa.select(*queue.columns).where(*due(db, queue), *others).order_by(*queue.order)
         return statement.limit(_literal(limit)).with_for_update(skip_locked=True)
 
-    said = feed.statements.get(conn, ("claim", limit, len(named), past.suspects == 0), make)
-    if said is None:
+    compiled = queue.statements.get(conn, ("claim", limit, len(named), skip.suspects == 0), make)
+    if compiled is None:
         return None
     began = monotonic()
     try:
-        rows = list(said.run(conn, named))
+        rows = list(compiled.run(conn, named))
     except DataError as error:
         if error.connection_invalidated:
             raise
         return None  # the driver can't read a value, so the rows are read one by one
-    feed.walk.took(monotonic() - began)
+    queue.walk.took(monotonic() - began)
     return rows
 
 
-def lock(conn: Connection, db: Db, feed: TableQueue, ids: Sequence[Any]) -> list[Any]:
+def lock(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> list[Any]:
     """Lock those of these rows that are still due and that nobody has locked. Return them in any order."""
-    return _lock(conn, db, feed, ids, due(db, feed))
+    return _lock(conn, db, queue, ids, due(db, queue))
 
 
-def lock_used_up(conn: Connection, db: Db, feed: TableQueue, limit: int, *, only: Any = None) -> list[Any]:
+def lock_used_up(conn: Connection, db: Db, queue: TableQueue, limit: int, *, only: Any = None) -> list[Any]:
     """Lock rows that have no attempts left and that nobody holds. `only` limits this to one row."""
-    conditions = feed.used_up(db)
+    conditions = queue.used_up(db)
     if conditions is None:
         return []
     if only is not None:
-        return _lock(conn, db, feed, [only], conditions)
-    waiting = feed.delays.ids()
-    there = [feed.id.not_in(waiting)] if waiting else []
-    ids = [row[0] for row in conn.execute(sa.select(feed.id).where(*conditions, *there).limit(_literal(limit)))]
-    return _lock(conn, db, feed, ids, conditions) if ids else []
+        return _lock(conn, db, queue, [only], conditions)
+    waiting = queue.delays.ids()
+    there = [queue.id.not_in(waiting)] if waiting else []
+    ids = list(conn.scalars(sa.select(queue.id).where(*conditions, *there).limit(_literal(limit))))
+    return _lock(conn, db, queue, ids, conditions) if ids else []
 
 
 def _lock(
-    conn: Connection, db: Db, feed: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]
+    conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]
 ) -> list[Any]:
-    statement = sa.select(*feed.columns).where(still(db, feed, ids, conditions)).with_for_update(skip_locked=True)
-    return read(conn, feed, statement)
+    statement = sa.select(*queue.columns).where(still(db, queue, ids, conditions)).with_for_update(skip_locked=True)
+    return read(conn, queue, statement)
 
 
-def candidates(conn: Connection, db: Db, feed: TableQueue, past: Skip, *, more: int) -> Iterator[Candidate]:
+def candidates(conn: Connection, db: Db, queue: TableQueue, skip: Skip, *, more: int) -> Iterator[Candidate]:
     """Yield due rows in claim order without locking them. Of rows that exclude each other, yield the first.
 
     Values of a lane that were seen are left out of the next read, so a thousand rows of one held key hide no others.
     """
-    seen = past.copy(len(feed.lanes))
-    for span in feed.walk.for_claim(conn, db, [*due(db, feed), *_past(db, feed, seen)]):
-        yield from _of_span(conn, db, feed, seen, span, more=more)
+    seen = skip.copy(len(queue.lanes))
+    for span in queue.walk.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
+        yield from _of_span(conn, db, queue, seen, span, more=more)
 
 
-def _of_span(conn: Connection, db: Db, feed: TableQueue, seen: Skip, span: Span, *, more: int) -> Iterator[Candidate]:
+def _of_span(conn: Connection, db: Db, queue: TableQueue, seen: Skip, span: Span, *, more: int) -> Iterator[Candidate]:
     size = more + min(more, 32)
-    lanes = [column for lane in feed.lanes for column in lane]
-    while size <= FURTHEST:
+    lanes = [column for lane in queue.lanes for column in lane]
+    while size <= MAX_CANDIDATES:
         statement = (
-            sa.select(feed.id, *lanes)
-            .where(*due(db, feed), *_past(db, feed, seen), *span.where)
+            sa.select(queue.id.label("rl_id"), *lanes)
+            .where(*due(db, queue), *_not_skipped(db, queue, seen), *span.where)
             .order_by(*span.order)
             .limit(_literal(size))
         )
         began = monotonic()
-        rows = conn.execute(db.dialect.by_index(statement, feed.table, span.by)).all()
-        feed.walk.took(monotonic() - began)
+        rows = conn.execute(db.dialect.by_index(statement, queue.table, span.by)).all()
+        queue.walk.took(monotonic() - began)
         for row in rows:
-            values = feed.values_of(row)
-            seen.ids.add(row[0])
+            values = queue.values_of(row)
+            seen.ids.add(row.rl_id)
             if any(value in there for value, there in zip(values, seen.lanes, strict=True) if value is not None):
                 continue
             for value, there in zip(values, seen.lanes, strict=True):
                 if value is not None:
                     there.add(value)
-            yield Candidate(row[0], values)
+            yield Candidate(row.rl_id, values)
         if len(rows) < size:
             return
         size *= 2
 
 
-def due(db: Db, feed: TableQueue) -> list[ColumnElement[bool]]:
+def due(db: Db, queue: TableQueue) -> list[ColumnElement[bool]]:
     """Return the conditions for rows that can be claimed."""
-    return [*feed.due(db), *(first_of_group(db, feed) if feed.fifo else ())]
+    return [*queue.due(db), *(first_of_group(db, queue) if queue.fifo else ())]
 
 
-def _past(db: Db, feed: TableQueue, past: Skip) -> Iterator[ColumnElement[bool]]:
-    yield from _calm(feed, past)
+def _not_skipped(db: Db, queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
+    yield from _skip_suspects(queue, skip)
     exactly = db.dialect.exactly  # "a" in work must not hide "A" (C6)
-    if past.ids:
-        ids = list(past.ids)
-        kind: Any = sa.BigInteger() if _are_numbers(feed, ids) else feed.id.type
-        yield feed.id.not_in(sa.bindparam(None, ids, type_=kind, expanding=True))
-    for lane, values in zip(feed.lanes, past.lanes, strict=False):
+    if skip.ids:
+        ids = list(skip.ids)
+        kind: Any = sa.BigInteger() if _are_numbers(queue, ids) else queue.id.type
+        yield queue.id.not_in(sa.bindparam(None, ids, type_=kind, expanding=True))
+    for lane, values in zip(queue.lanes, skip.lanes, strict=False):
         if not values:
             continue
         nothing = [column.is_(None) for column in lane if column.nullable]
@@ -195,9 +200,9 @@ def _past(db: Db, feed: TableQueue, past: Skip) -> Iterator[ColumnElement[bool]]
             yield sa.or_(*nothing, sa.not_(sa.or_(*held)))
 
 
-def _calm(feed: TableQueue, past: Skip) -> Iterator[ColumnElement[bool]]:
-    if past.suspects == 0 and feed.suspect is not None:
-        yield sa.not_(feed.suspect)
+def _skip_suspects(queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
+    if skip.suspects == 0 and queue.suspect is not None:
+        yield sa.not_(queue.suspect)
 
 
 def is_suspect(row: Any) -> bool:
@@ -205,26 +210,26 @@ def is_suspect(row: Any) -> bool:
     return bool(getattr(row, "rl_suspect", False))
 
 
-def still(db: Db, feed: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]) -> Any:
+def still(db: Db, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]) -> Any:
     """Return the condition "one of these rows, and `conditions` hold", written so that the key's index is used."""
-    others = db.dialect.aging.beside((feed.id,), conditions) if conditions else ()
-    return sa.and_(by_ids(db, feed, ids), *others)
+    others = db.dialect.aging.beside((queue.id,), conditions) if conditions else ()
+    return sa.and_(by_ids(db, queue, ids), *others)
 
 
-def by_ids(db: Db, feed: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
+def by_ids(db: Db, queue: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
     """Return the condition "one of these rows", written so that the key's index is used for any number of ids.
 
     The last id is repeated until there are 1, 2, 4, 8… of them. So there are few different statements to prepare.
     """
     filled = _repeated(ids)
-    if _are_numbers(feed, ids):
-        return feed.id.in_(sa.bindparam(None, filled, type_=sa.BigInteger(), expanding=True))
-    return db.dialect.aging.in_keys(None, (feed.id,), [(id_,) for id_ in filled])
+    if _are_numbers(queue, ids):
+        return queue.id.in_(sa.bindparam(None, filled, type_=sa.BigInteger(), expanding=True))
+    return db.dialect.aging.in_keys(None, (queue.id,), [(id_,) for id_ in filled])
 
 
-def by_name(feed: TableQueue, ids: Sequence[Any]) -> dict[str, Any] | None:
+def by_name(queue: TableQueue, ids: Sequence[Any]) -> dict[str, Any] | None:
     """Return the ids as named values for a compiled statement, or None if they aren't all integers."""
-    return {f"id{n}": id_ for n, id_ in enumerate(_repeated(ids))} if _are_numbers(feed, ids) else None
+    return {f"id{n}": id_ for n, id_ in enumerate(_repeated(ids))} if _are_numbers(queue, ids) else None
 
 
 def places(named: Iterable[str]) -> list[Any]:
@@ -235,8 +240,8 @@ def places(named: Iterable[str]) -> list[Any]:
     return [sa.bindparam(name, type_=sa.BigInteger()) for name in named]
 
 
-def _are_numbers(feed: TableQueue, ids: Sequence[Any]) -> bool:
-    return isinstance(feed.id.type, sa.Integer) and all(type(id_) is int for id_ in ids)
+def _are_numbers(queue: TableQueue, ids: Sequence[Any]) -> bool:
+    return isinstance(queue.id.type, sa.Integer) and all(type(id_) is int for id_ in ids)
 
 
 def _repeated(ids: Sequence[Any]) -> list[Any]:
@@ -252,13 +257,13 @@ def _literal(limit: int) -> ColumnElement[int]:
     return sa.literal_column(str(int(limit)), sa.Integer())
 
 
-def read(conn: Connection, feed: TableQueue, statement: sa.Select[Any]) -> list[Any]:
-    """Return the rows of a statement that selects `feed.columns`. A row that can't be read becomes `Unreadable`."""
+def read(conn: Connection, queue: TableQueue, statement: sa.Select[Any]) -> list[Any]:
+    """Return the rows of a statement that selects `queue.columns`. A row that can't be read becomes `Unreadable`."""
     if (rows := _readable(conn, statement)) is not None:
         return rows
-    ids = [row[0] for row in conn.execute(statement.with_only_columns(feed.id))]
-    one = sa.select(*feed.columns)
-    return [row for id_ in ids for row in _readable(conn, one.where(feed.id == id_)) or [Unreadable(id_)]]
+    ids = list(conn.scalars(statement.with_only_columns(queue.id)))
+    one = sa.select(*queue.columns)
+    return [row for id_ in ids for row in _readable(conn, one.where(queue.id == id_)) or [Unreadable(id_)]]
 
 
 def _readable(conn: Connection, statement: sa.Select[Any]) -> list[Any] | None:
@@ -272,12 +277,12 @@ def _readable(conn: Connection, statement: sa.Select[Any]) -> list[Any] | None:
     return None
 
 
-def attempt_of(feed: TableQueue, row: Any) -> int:
+def attempt_of(queue: TableQueue, row: Any) -> int:
     """Return the number of the execution that begins. It is 1 if the table doesn't count attempts."""
     value = row.rl_attempt
     if isinstance(value, bool) or not isinstance(value, int):
         return 1
-    return max(1, value - feed.description.attempt_from + 1)
+    return max(1, value - queue.description.attempt_from + 1)
 
 
 def now_of(conn: Connection, db: Db, rows: Sequence[Any]) -> datetime:
@@ -291,20 +296,32 @@ UNREADABLE = Unreadable(None)
 """The payload of a row that has a value its type can't read."""
 
 
-def claimed_of(conn: Connection, feed: TableQueue, row: Any, token: str, now: Any, key: str | None = None) -> Claimed:
+def claimed_of(conn: Connection, queue: TableQueue, row: Any, token: str, now: Any, key: str | None = None) -> Claimed:
     """Return the row as a claimed record. Its job and its queue have the subscription's name."""
     payload: Any = UNREADABLE
     if not isinstance(row, Unreadable):
         with suppress(Exception):  # a user's own column type can't read the value, so this row fails alone
-            payload = feed.payload_of(conn, row)
-    values = (None,) * len(feed.lanes) if isinstance(row, Unreadable) else feed.values_of(row)
-    feed.note(token, row.rl_id, values)
+            payload = queue.payload_of(conn, row)
+    values = (None,) * len(queue.lanes) if isinstance(row, Unreadable) else queue.values_of(row)
+    queue.note(token, row.rl_id, values)
     priority, run_at, clock = row.rl_priority, aware(row.rl_run_at), aware(now)
     waited = 0.0 if run_at is None or clock is None else max(0.0, (clock - run_at).total_seconds())
     return Claimed(
-        id=row.rl_id, job=feed.name, fingerprint="", payload=payload, key=key, queue=feed.name,
-        priority=priority if isinstance(priority, int) else 0, run_at=run_at,
-        attempt=attempt_of(feed, row), max_attempts=feed.subscription.max_attempts or NO_CAP,
-        timeout_ms=feed.given.timeout_ms, headers=row.rl_headers, token=token, lease_ms=feed.given.lease_ms,
-        cancelled=False, waited=waited, suspect=is_suspect(row),
-    )  # fmt: skip
+        id=row.rl_id,
+        job=queue.name,
+        fingerprint="",
+        payload=payload,
+        key=key,
+        queue=queue.name,
+        priority=priority if isinstance(priority, int) else 0,
+        run_at=run_at,
+        attempt=attempt_of(queue, row),
+        max_attempts=queue.subscription.max_attempts or NO_CAP,
+        timeout_ms=queue.timing.timeout_ms,
+        headers=row.rl_headers,
+        token=token,
+        lease_ms=queue.timing.lease_ms,
+        cancelled=False,
+        waited=waited,
+        suspect=is_suspect(row),
+    )

@@ -11,7 +11,7 @@ from typing import Any
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.types import Clock
 
-MOST = 1_000
+MAX_DELAYED = 1_000
 """The most rows that wait here. If there are more, the first ones are tried again earlier."""
 SHORTEST_STEP_S = 1e-6
 """A test's clock moves by at least this."""
@@ -42,7 +42,7 @@ class MemoryDelays:
     def add(self, id_: Any, seconds: float) -> None:
         """Leave a row alone for this many seconds."""
         with self._lock:
-            while len(self._until) >= MOST and not self._stands:
+            while len(self._until) >= MAX_DELAYED and not self._stands:
                 del self._until[next(iter(self._until))]
             self._until[id_] = self._now() + seconds
 

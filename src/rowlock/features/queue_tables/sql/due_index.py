@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection
 from rowlock.features.queue_tables.sql.time_precision import now_for
 from rowlock.store.db import Db
 
-MOST_LEVELS = 24
+MAX_LEVELS = 24
 """A table with more priorities is read in claim order."""
 SLOW_S = 0.02
 """A claim that took longer may have read many rows that aren't due. The next ones look for due rows first."""
@@ -41,9 +41,15 @@ class DueIndex:
     """
 
     def __init__(
-        self, key: Column[Any], priority: Column[Any] | None, run_at: Column[Any] | None, *,
-        open: tuple[ColumnElement[bool], ...], order: tuple[ColumnElement[Any], ...], equal: frozenset[str],
-    ) -> None:  # fmt: skip
+        self,
+        key: Column[Any],
+        priority: Column[Any] | None,
+        run_at: Column[Any] | None,
+        *,
+        open: tuple[ColumnElement[bool], ...],
+        order: tuple[ColumnElement[Any], ...],
+        equal: frozenset[str],
+    ) -> None:
         self._key, self._priority, self._run_at = key, priority, run_at
         self._table = key.table
         self._open, self._whole, self._equal = open, order, equal
@@ -68,7 +74,7 @@ class DueIndex:
         if not self._order:
             return None
         order, to_priority = self._order, self._order[:-2]
-        parts = self._past(db, run_at)
+        parts = self._due_ranges(db, run_at)
         while True:
             levels: list[tuple[ColumnElement[bool], ...]] = [()]
             if priority is not None:
@@ -93,7 +99,7 @@ class DueIndex:
                 self._elsewhere_from = monotonic() + 50 * took
             there = tuple(sorted({level for level in row[len(spans) :] if level is not None}))
             known, self._levels = set(self._levels), there
-            if len(there) > MOST_LEVELS:
+            if len(there) > MAX_LEVELS:
                 self._levels, self._order = (), ()
                 return None
             if known.issuperset(there):
@@ -101,7 +107,7 @@ class DueIndex:
                 self._seen = monotonic(), found
                 return found
 
-    def _past(self, db: Db, run_at: Column[Any]) -> list[ColumnElement[bool]]:
+    def _due_ranges(self, db: Db, run_at: Column[Any]) -> list[ColumnElement[bool]]:
         """Return the parts of the index that can have times in the past, NULL first."""
         parts: list[ColumnElement[bool]] = [run_at.is_(None)] if run_at.nullable else []
         parts.append(run_at <= now_for(db, run_at))
@@ -124,7 +130,8 @@ class DueIndex:
         if self._run_at is None:
             return True
         now = monotonic()
-        return now >= self._walks_until and not (self._seen[1] and now - self._seen[0] < FRESH_S)
+        seen_at, spans = self._seen
+        return now >= self._walks_until and not (spans and now - seen_at < FRESH_S)
 
     def took(self, seconds: float) -> None:
         """Report how long a claim's read took. After a slow one, claims use `due` for a minute."""

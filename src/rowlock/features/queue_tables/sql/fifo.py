@@ -12,20 +12,20 @@ from rowlock.features.queue_tables.sql.time_precision import passed
 from rowlock.store.db import Db
 
 
-def first_of_group(db: Db, feed: TableQueue) -> Iterator[ColumnElement[bool]]:
+def first_of_group(db: Db, queue: TableQueue) -> Iterator[ColumnElement[bool]]:
     """Yield the conditions for the first open row of each group, if no other row of its group is in work."""
-    group, priority = feed.column("group"), feed.column("priority")
+    group, priority = queue.column("group"), queue.column("priority")
     assert group is not None
-    other = feed.table.alias("rl_other")
-    same = [other.c[group.key] == group, *feed.description.unfinished(other)]
-    earlier: ColumnElement[bool] = other.c[feed.id.key] < feed.id
+    other = queue.table.alias("rl_other")
+    same = [other.c[group.key] == group, *queue.description.unfinished(other)]
+    earlier: ColumnElement[bool] = other.c[queue.id.key] < queue.id
     if priority is not None:
         theirs = other.c[priority.key]
         earlier = sa.or_(theirs < priority, sa.and_(theirs == priority, earlier))
         if priority.nullable:  # NULL comes first, as in the claim order
-            first = sa.and_(theirs.is_(None), sa.or_(priority.is_not(None), other.c[feed.id.key] < feed.id))
+            first = sa.and_(theirs.is_(None), sa.or_(priority.is_not(None), other.c[queue.id.key] < queue.id))
             earlier = sa.or_(earlier, first)
     yield ~sa.exists().where(*same, earlier)
-    lease = feed.column("lease")
+    lease = queue.column("lease")
     if lease is not None:
         yield ~sa.exists().where(*same, ~passed(db, other.c[lease.key]))

@@ -18,28 +18,28 @@ from rowlock.store.db import Db
 from rowlock.store.sessions.protocols import Skip
 
 
-def lock_rows(conn: Connection, db: Db, feed: TableQueue, limit: int, past: Skip, guards: list[Any]) -> list[Any]:
+def lock_rows(conn: Connection, db: Db, queue: TableQueue, limit: int, skip: Skip, guards: list[Any]) -> list[Any]:
     """Lock at most `limit` due rows, and of a FIFO's group only the first. Add the guards taken to `guards`."""
-    if not feed.fifo or db.dialect.one_writer:
-        return candidates.lock_due(conn, db, feed, limit, past)
+    if not queue.fifo or db.dialect.one_writer:
+        return candidates.lock_due(conn, db, queue, limit, skip)
     taken: list[Any] = []
-    for candidate in candidates.candidates(conn, db, feed, past, more=limit):
+    for candidate in candidates.candidates(conn, db, queue, skip, more=limit):
         group = candidate.lanes[-1]
         if group is not None:
-            name = db.dialect.key_name(conn, group_key(feed, group))
+            name = db.dialect.key_name(conn, group_key(queue, group))
             if not db.dialect.try_guard(conn, name):
                 continue
             guards.append(name)
         # Now that the guard is ours, check again that this row is the first, and that nobody has the group.
-        taken += candidates.lock(conn, db, feed, [candidate.id])
+        taken += candidates.lock(conn, db, queue, [candidate.id])
         if len(taken) >= limit:
             break
     return taken
 
 
-def group_key(feed: TableQueue, group: tuple[Any, ...]) -> str:
+def group_key(queue: TableQueue, group: tuple[Any, ...]) -> str:
     """Return the name of a group's guard."""
-    return f"rowlock fifo {feed.description.name} {group[0]}"
+    return f"rowlock fifo {queue.description.name} {group[0]}"
 
 
 @contextmanager

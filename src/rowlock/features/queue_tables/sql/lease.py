@@ -34,68 +34,73 @@ class _Own(NamedTuple):
     attempt: int | None
 
 
-class ByLease:
+class LeasedRows:
     """Leases, written by short statements on any connection."""
 
-    def __init__(self, feed: TableQueue) -> None:
-        self.feed = feed
-        lease = feed.column("lease")
+    def __init__(self, queue: TableQueue) -> None:
+        self.queue = queue
+        lease = queue.column("lease")
         assert lease is not None
         self._lease: Column[Any] = lease
-        self._token = feed.column("token")
-        self._attempt = feed.column("attempt")
+        self._token = queue.column("token")
+        self._attempt = queue.column("attempt")
         self._deadlines: dict[str, _Own] = {}
         """Only without a token column: the values by which each lease is recognised, by its token here."""
 
     def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether there is something to claim, with one read."""
-        return candidates.look(conn, db, self.feed)
+        return candidates.peek(conn, db, self.queue)
 
-    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due rows and count their attempts, in one transaction."""
         # Look first, so that an idle poll doesn't need SQLite's write lock (C7).
         if db.dialect.one_writer and not db.in_transaction(conn) and not self.peek(conn, db).due:
             return []
-        return claimed(db, self.feed, limit, past, lambda limit, past: self._claim(conn, db, limit, past))
+        return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
 
-    def _claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+    def _claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
         with guarded(conn, db) as guards, unit(conn, db):
-            rows = at_most(past.suspects, lock_rows(conn, db, self.feed, limit, past, guards), candidates.is_suspect)
-            if past.suspects and self.feed.subscription.batch_size:  # a row that may crash the process runs alone
+            rows = at_most(skip.suspects, lock_rows(conn, db, self.queue, limit, skip, guards), candidates.is_suspect)
+            if skip.suspects and self.queue.subscription.batch_size:  # a row that may crash the process runs alone
                 rows = [row for row in rows if candidates.is_suspect(row)] or rows
             if not rows:
                 return []
             now = candidates.now_of(conn, db, rows)
-            deadline = self._deadline(conn, db, now, self.feed.given.lease_ms)
+            deadline = self._deadline(conn, db, now, self.queue.timing.lease_ms)
             nonce = secrets.token_hex(16)
             changes: dict[Column[Any], Any] = {self._lease: accepted(self._lease, deadline)}
             if self._token is not None:
                 nonce = nonce[: getattr(self._token.type, "length", None)]
                 changes[self._token] = _as_token(self._token, nonce)
-            ids = self.feed.trying = [row.rl_id for row in rows]
-            changes |= settle.claim_changes(self.feed)
-            conn.execute(sa.update(self.feed.table).where(candidates.by_ids(db, self.feed, ids)).values(changes))
-        records = [claimed_of(conn, self.feed, row, f"{nonce}:{row.rl_id}", now) for row in rows]
+            ids = self.queue.trying = [row.rl_id for row in rows]
+            changes |= settle.claim_changes(self.queue)
+            conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
+        records = [claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows]
         if self._token is None:
-            self.forget([token for token in tuple(self._deadlines) if not self.feed.has_in_work(token)])
+            self.forget([token for token in tuple(self._deadlines) if not self.queue.has_in_work(token)])
             own = (_Own((deadline,), self._next(row)) for row in rows)
             self._deadlines |= {record.token: each for record, each in zip(records, own, strict=True)}
         return records
 
     def settle(
-        self, conn: Connection, db: Db, settlements: Sequence[Settlement], *, repeated: bool = False,
+        self,
+        conn: Connection,
+        db: Db,
+        settlements: Sequence[Settlement],
+        *,
+        repeated: bool = False,
         wait: bool = False,
-    ) -> list[SettleResult]:  # fmt: skip
+    ) -> list[SettleResult]:
         """Write settlements, and return a result for each. Wait for locked rows only with `wait`."""
 
         def write(some: Sequence[Settlement]) -> set[Any]:
             held = self._held(conn, db, [(s.id, s.token) for s in some], wait=wait)
             mine = [settlement for settlement in some if settlement.id in held]
             if mine:
-                settle.write(conn, db, self.feed, mine, counted=True)
+                settle.write(conn, db, self.queue, mine, counted=True)
             return held
 
-        held, refused = ended(conn, db, self.feed, settlements, write)
+        held, refused = ended(conn, db, self.queue, settlements, write)
         verdicts = self._verdicts(conn, db, settlements, held, refused, repeated=repeated)
         if conn.info.get(JOINED) != WHOLE:  # otherwise, the commit is still to come, and may fail
             self.forget(
@@ -121,8 +126,8 @@ class ByLease:
                 deadline = self._deadline(conn, db, database_now(conn, db), mine[0].lease_ms)
                 self._expect(mine, deadline)
                 conn.execute(
-                    sa.update(self.feed.table)
-                    .where(candidates.by_ids(db, self.feed, [hold.id for hold in mine]))
+                    sa.update(self.queue.table)
+                    .where(candidates.by_ids(db, self.queue, [hold.id for hold in mine]))
                     .values({self._lease: accepted(self._lease, deadline)})
                 )
         rest = [(hold.id, hold.token) for hold in holds if hold.id not in renewed]
@@ -140,13 +145,13 @@ class ByLease:
     def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter."""
         with db.transaction(conn):
-            return moved(conn, db, self.feed, candidates.lock_used_up(conn, db, self.feed, limit))
+            return moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))
 
     # --- ownership ------------------------------------------------------------------------------------------
 
     def _deadline(self, conn: Connection, db: Db, now: datetime, lease_ms: int) -> datetime:
         """Return the end of a lease, rounded up to what the column can store, so that no lease is too short."""
-        return rounded_up(now + timedelta(milliseconds=lease_ms), self.feed.unit(conn, db, self._lease))
+        return rounded_up(now + timedelta(milliseconds=lease_ms), self.queue.unit(conn, db, self._lease))
 
     def _expect(self, holds: Sequence[LeaseRef], deadline: datetime) -> None:
         """Remember a deadline before it is written, because a settlement may come before the database answers."""
@@ -171,8 +176,14 @@ class ByLease:
     def _owners(self, db: Db, ids: Sequence[Any]) -> Any:
         token = sa.null() if self._token is None else self._token
         attempt = sa.null() if self._attempt is None else self._attempt
-        columns = (self.feed.id, self._lease, token, attempt, self.feed.clock.label("rl_now"))
-        return sa.select(*columns).where(candidates.still(db, self.feed, ids, self.feed.open))
+        columns = (
+            self.queue.id.label("rl_id"),
+            self._lease.label("rl_lease"),
+            token.label("rl_token"),
+            attempt,
+            self.queue.clock.label("rl_now"),
+        )
+        return sa.select(*columns).where(candidates.still(db, self.queue, ids, self.queue.open))
 
     def _among(self, rows: Sequence[Any], tokens: dict[Any, str], now: datetime) -> set[Any]:
         return {
@@ -194,18 +205,28 @@ class ByLease:
         """Return the attempt that a claimed row has while it is held, or None if that is unknown."""
         if self._attempt is None or not isinstance(row.rl_attempt, int | None):
             return None
-        return (self.feed.description.attempt_from if row.rl_attempt is None else row.rl_attempt) + 1
+        return (self.queue.description.attempt_from if row.rl_attempt is None else row.rl_attempt) + 1
 
     def _verdicts(
-        self, conn: Connection, db: Db, settlements: Sequence[Settlement], held: set[Any], refused: set[Any],
-        *, repeated: bool,
-    ) -> list[SettleResult]:  # fmt: skip
+        self,
+        conn: Connection,
+        db: Db,
+        settlements: Sequence[Settlement],
+        held: set[Any],
+        refused: set[Any],
+        *,
+        repeated: bool,
+    ) -> list[SettleResult]:
         rest = [(s.id, s.token) for s in settlements if s.id not in held and s.id not in refused]
         busy = self._standing(conn, db, rest) if rest else set[Any]()
-        done = self._own_effects(conn, db, [pair for pair in rest if pair[0] not in busy]) if repeated else set[Any]()
-        said = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(busy, SettleResult.BUSY)
-        said |= dict.fromkeys(held | done, SettleResult.SETTLED)
-        return [said.get(settlement.id, SettleResult.LOST) for settlement in settlements]
+        done = (
+            self._own_effects(conn, db, [(id_, token) for id_, token in rest if id_ not in busy])
+            if repeated
+            else set[Any]()
+        )
+        results = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(busy, SettleResult.BUSY)
+        results |= dict.fromkeys(held | done, SettleResult.SETTLED)
+        return [results.get(settlement.id, SettleResult.LOST) for settlement in settlements]
 
     def _own_effects(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids that an earlier try has settled.
@@ -214,12 +235,16 @@ class ByLease:
         """
         if not pairs:
             return set()
-        rows: dict[Any, Any] = {row[0]: row for row in conn.execute(self._owners(db, [id_ for id_, _ in pairs]))}
+        rows: dict[Any, Any] = {row.rl_id: row for row in conn.execute(self._owners(db, [id_ for id_, _ in pairs]))}
         return {
             id_
             for id_, token in pairs
             if id_ not in rows
-            or (self._token is not None and rows[id_][1] is None and _as_text(rows[id_][2]) == token.partition(":")[0])
+            or (
+                self._token is not None
+                and rows[id_].rl_lease is None
+                and _as_text(rows[id_].rl_token) == token.partition(":")[0]
+            )
         }
 
 

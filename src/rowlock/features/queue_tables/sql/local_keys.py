@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container
 
 
-class Keys:
+class LocalKeys:
     """All keys of one worker in one database. Each queue table has a part of its own."""
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class Keys:
 class KeysInWork:
     """The keys of one queue table's records. A key is taken for as long as its record is in work."""
 
-    def __init__(self, keys: Keys, held: Container[str]) -> None:
+    def __init__(self, keys: LocalKeys, held: Container[str]) -> None:
         self._keys = keys
         self._held = held
         self._tokens: dict[str, str] = {}

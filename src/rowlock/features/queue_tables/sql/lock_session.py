@@ -68,13 +68,13 @@ class LockSession(HandlerTransaction):
     def _asked(self) -> Any:
         return self.db.dialect.session_id(self.sync)
 
-    def take(self, limit: int, past: Skip) -> list[Claimed]:
+    def take(self, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due records, and hold them."""
         self._require_same()
         if self.db.pooler:
             self._prepare_session()
         with self._joined():
-            records = self.form.claim(self.sync, self.db, limit, past)
+            records = self.form.claim(self.sync, self.db, limit, skip)
         if records and self.db.pooler:  # each transaction has another session on the server
             self.number = self._asked()
         self.records = {record.id: record for record in records}
@@ -111,7 +111,7 @@ class LockSession(HandlerTransaction):
         return [self._finish_one(settlement, wait=wait) for settlement in settlements]
 
     def _finish_one(self, settlement: Settlement, *, wait: bool) -> SettleResult:
-        said, refused = settlement, False
+        to_write, refused = settlement, False
         for _ in range(TRIES):
             try:
                 with self._joined():
@@ -119,7 +119,7 @@ class LockSession(HandlerTransaction):
                 if not again:
                     self.sync.rollback()
                     return SettleResult.LOST
-                verdict = self._written([said])[0]
+                verdict = self._written([to_write])[0]
             except SQLAlchemyError as error:
                 if self._is_gone(error):
                     raise
@@ -127,10 +127,13 @@ class LockSession(HandlerTransaction):
                 if not refused and not self._is_passing(error):
                     log.warning(
                         "job %s (%r): the database refuses it to end as %s (%s). Rowlock tries again in %g s",
-                        settlement.id, self.records[settlement.id].job, settlement.outcome, type(error).__name__,
+                        settlement.id,
+                        self.records[settlement.id].job,
+                        settlement.outcome,
+                        type(error).__name__,
                         REFUSED_MS / 1000,
-                    )  # fmt: skip
-                    said, refused = retry_later(settlement), True
+                    )
+                    to_write, refused = retry_later(settlement), True
                     self.form.refuse(settlement.id, REFUSED_MS / 1000)
             else:
                 return SettleResult.REFUSED if refused else verdict
@@ -310,8 +313,10 @@ class LockSession(HandlerTransaction):
             return
         if self.form.counted:
             # Nothing is noted for a record that is done after its first attempt.
-            said = [each for each in settlements if each.state is State.PENDING or self.records[each.id].attempt > 1]
-            start_log.note_ends(self.sync, self.db, self.source, said)
+            to_write = [
+                each for each in settlements if each.state is State.PENDING or self.records[each.id].attempt > 1
+            ]
+            start_log.note_ends(self.sync, self.db, self.source, to_write)
             return
         start_log.clear_starts(
             self.sync, self.source, [each.id for each in settlements if each.state is not State.PENDING]

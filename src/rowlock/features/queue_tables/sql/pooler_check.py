@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from rowlock.store.database import Database
 
-MOST = 8
+MAX_PROBES = 8
 
 
 def changes_sessions(db: Database) -> bool:
@@ -16,7 +16,7 @@ def changes_sessions(db: Database) -> bool:
     with ExitStack() as stack:
         one = stack.enter_context(db.engine().connect())
         mine = db.dialect.session_id(one)
-        for _ in range(MOST):
+        for _ in range(MAX_PROBES):
             other = stack.enter_context(db.engine().connect())
             other.exec_driver_sql("BEGIN")  # keeps its session, so that the next connection gets another one
             stack.callback(other.exec_driver_sql, "COMMIT")

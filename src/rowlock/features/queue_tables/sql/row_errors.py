@@ -51,9 +51,12 @@ def unit(conn: Connection, db: Db) -> Generator[None]:
 
 
 def ended(
-    conn: Connection, db: Db, feed: TableQueue, settlements: Sequence[Settlement],
+    conn: Connection,
+    db: Db,
+    queue: TableQueue,
+    settlements: Sequence[Settlement],
     write: Callable[[Sequence[Settlement]], set[Any]],
-) -> tuple[set[Any], set[Any]]:  # fmt: skip
+) -> tuple[set[Any], set[Any]]:
     """Return the ids that `write` settled, and those that the table refused.
 
     All are written at once. If one is refused, each is written by itself, so that it doesn't undo the others.
@@ -68,38 +71,38 @@ def ended(
             raise
     done, refused = set[Any](), set[Any]()
     for settlement in settlements:
-        for said in (settlement, retry_later(settlement)):
+        for to_write in (settlement, retry_later(settlement)):
             try:
                 with unit(conn, db):
-                    done |= write([said])
+                    done |= write([to_write])
                 break
             except DBAPIError as error:
                 if not is_refusal(db, error):
                     raise
-                if said is settlement:
-                    log_skipped_row(feed, settlement.id, f"to end as {settlement.outcome}", error, REFUSED_MS / 1000)
+                if to_write is settlement:
+                    log_skipped_row(queue, settlement.id, f"to end as {settlement.outcome}", error, REFUSED_MS / 1000)
                 refused.add(settlement.id)
     return done - refused, refused
 
 
 def claimed(
-    db: Db, feed: TableQueue, limit: int, past: Skip, take: Callable[[int, Skip], list[Claimed]]
+    db: Db, queue: TableQueue, limit: int, skip: Skip, take: Callable[[int, Skip], list[Claimed]]
 ) -> list[Claimed]:
     """Return what `take` claims. From then on, skip a row that can't be written to."""
     while True:
-        feed.trying = ()
+        queue.trying = ()
         try:
-            return take(limit, feed.without_refused(past))
+            return take(limit, queue.without_refused(skip))
         except DBAPIError as error:
-            if not feed.trying or not is_refusal(db, error):
+            if not queue.trying or not is_refusal(db, error):
                 raise
-            limit = max(1, len(feed.trying) // 2)  # halve the claim until the refused row is found
-            if len(feed.trying) == 1:
-                log_skipped_row(feed, feed.trying[0], "to be claimed", error, REFUSED_MS / 1000)
+            limit = max(1, len(queue.trying) // 2)  # halve the claim until the refused row is found
+            if len(queue.trying) == 1:
+                log_skipped_row(queue, queue.trying[0], "to be claimed", error, REFUSED_MS / 1000)
 
 
 def one_by_one(
-    conn: Connection, db: Db, feed: TableQueue, rows: Sequence[T], do: Callable[[Sequence[T]], object]
+    conn: Connection, db: Db, queue: TableQueue, rows: Sequence[T], do: Callable[[Sequence[T]], object]
 ) -> list[T]:
     """Apply `do` to rows, and return those that the table accepted.
 
@@ -114,16 +117,16 @@ def one_by_one(
             raise
         if len(rows) == 1:
             id_: Any = rows[0]
-            log_skipped_row(feed, id_.rl_id, "to go to the dead letter", error, LONG_S)
+            log_skipped_row(queue, id_.rl_id, "to go to the dead letter", error, LONG_S)
             return []
-    return [row for one in rows for row in one_by_one(conn, db, feed, [one], do)]
+    return [row for one in rows for row in one_by_one(conn, db, queue, [one], do)]
 
 
-def log_skipped_row(feed: TableQueue, id_: Any, what: str, error: DBAPIError, seconds: float) -> None:
+def log_skipped_row(queue: TableQueue, id_: Any, what: str, error: DBAPIError, seconds: float) -> None:
     """Skip a row for a while in this process, and log why."""
-    feed.delays.add(id_, seconds)
+    queue.delays.add(id_, seconds)
     log.warning(
         "%s: the database refuses row %s %s (%s). Rowlock tries again in %g s; look at the constraints and triggers of "
         "the row's table, and of the dead letter",
-        *(feed.name, id_, what, type(error.orig).__name__, seconds),
+        *(queue.name, id_, what, type(error.orig).__name__, seconds),
     )

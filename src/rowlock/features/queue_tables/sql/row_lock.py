@@ -24,12 +24,12 @@ from rowlock.store.types import Claimed, Peek, Rescued, SettleResult
 class LockedTable:
     """A queue table whose rows are held by a database session."""
 
-    def __init__(self, feed: TableQueue) -> None:
-        self.feed = feed
+    def __init__(self, queue: TableQueue) -> None:
+        self.queue = queue
 
     def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether there is something to claim, with one read on any connection."""
-        return candidates.look(conn, db, self.feed)
+        return candidates.peek(conn, db, self.queue)
 
     counted = 0
     """By how much a claim raises a row's attempt."""
@@ -39,49 +39,49 @@ class LockedTable:
 
         The attempt tells. If the table doesn't count attempts, all rows count that exist and are free.
         """
-        feed, attempt = self.feed, self.feed.column("attempt")
+        queue, attempt = self.queue, self.queue.column("attempt")
         number = (sa.null() if attempt is None else attempt).label("rl_attempt")
         ids = [record.id for record in records]
-        statement = sa.select(feed.id, number).where(candidates.still(db, feed, ids, feed.open))
-        rows = {row[0]: row for row in conn.execute(statement.with_for_update(skip_locked=not wait))}
+        statement = sa.select(queue.id.label("rl_id"), number).where(candidates.still(db, queue, ids, queue.open))
+        rows = {row.rl_id: row for row in conn.execute(statement.with_for_update(skip_locked=not wait))}
         return {
             record.id
             for record in records
             if record.id in rows
-            and (attempt is None or candidates.attempt_of(feed, rows[record.id]) == record.attempt + self.counted)
+            and (attempt is None or candidates.attempt_of(queue, rows[record.id]) == record.attempt + self.counted)
         }
 
     def refuse(self, id_: Any, seconds: float) -> None:
         """Skip a row for a while, because its table refuses to have it changed."""
-        self.feed.delays.add(id_, seconds)
+        self.queue.delays.add(id_, seconds)
 
     def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> dict[Any, int]:
         """Return nothing, because a claim by row lock writes nothing. `start_log` counts starts instead."""
         return {}
 
 
-class ByRowLock(LockedTable):
+class RowLockedRows(LockedTable):
     """Row locks of the claim's open transaction. Nothing is written before the settlement."""
 
-    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
         """Lock at most `limit` due rows. If there are any, leave the transaction open."""
-        feed = self.feed
-        rows = self._heads(conn, db, limit, past) if feed.fifo else candidates.lock_due(conn, db, feed, limit, past)
+        queue = self.queue
+        rows = self._heads(conn, db, limit, skip) if queue.fifo else candidates.lock_due(conn, db, queue, limit, skip)
         if not rows:
             conn.rollback()
             let_go(conn, db)
             return []
-        now = candidates.now_of(conn, db, rows) if feed.column("run_at") is not None else None
-        return [claimed_of(conn, feed, row, secrets.token_hex(16), now) for row in rows]
+        now = candidates.now_of(conn, db, rows) if queue.column("run_at") is not None else None
+        return [claimed_of(conn, queue, row, secrets.token_hex(16), now) for row in rows]
 
-    def _heads(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Any]:
+    def _heads(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Any]:
         """Lock the first row of each group, and keep the group's guard for as long as the row."""
         taken: list[Any] = []
-        for candidate in candidates.candidates(conn, db, self.feed, past, more=limit):
+        for candidate in candidates.candidates(conn, db, self.queue, skip, more=limit):
             group = candidate.lanes[-1]
-            if group is not None and not self._guard(conn, db, group_key(self.feed, group)):
+            if group is not None and not self._guard(conn, db, group_key(self.queue, group)):
                 continue
-            rows = candidates.lock(conn, db, self.feed, [candidate.id])
+            rows = candidates.lock(conn, db, self.queue, [candidate.id])
             if not rows and group is not None and not db.pooler:
                 free_last(conn, db)
             taken += rows
@@ -97,11 +97,11 @@ class ByRowLock(LockedTable):
 
     def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write how attempts ended. This transaction has the rows locked, so nobody has changed them."""
-        settle.write(conn, db, self.feed, settlements, counted=False)
+        settle.write(conn, db, self.queue, settlements, counted=False)
         return [SettleResult.SETTLED] * len(settlements)
 
     def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, and commit."""
-        found = moved(conn, db, self.feed, candidates.lock_used_up(conn, db, self.feed, limit))
+        found = moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))
         conn.commit()
         return found

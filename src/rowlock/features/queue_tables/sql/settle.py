@@ -30,113 +30,113 @@ class _Kind(NamedTuple):
     at: datetime | None
 
 
-def write(conn: Connection, db: Db, feed: TableQueue, settlements: Sequence[Settlement], *, counted: bool) -> None:
+def write(conn: Connection, db: Db, queue: TableQueue, settlements: Sequence[Settlement], *, counted: bool) -> None:
     """Write how these attempts ended.
 
     `counted` says that the claim has counted the attempt already. If it wasn't used, it is given back.
     """
     kinds: dict[_Kind, list[Any]] = {}
     for each in settlements:
-        feed.delays.settled(each)
+        queue.delays.settled(each)
         ends = each.state is State.SUCCEEDED
         delay_ms, at = (None, None) if ends else (each.delay_ms, each.at)
         kinds.setdefault(_Kind(each.state, each.refund, delay_ms, at), []).append(each.id)
     for kind, ids in kinds.items():
-        _write(conn, db, feed, kind, ids, counted=counted)
+        _write(conn, db, queue, kind, ids, counted=counted)
 
 
-def _write(conn: Connection, db: Db, feed: TableQueue, kind: _Kind, ids: Sequence[Any], *, counted: bool) -> None:
+def _write(conn: Connection, db: Db, queue: TableQueue, kind: _Kind, ids: Sequence[Any], *, counted: bool) -> None:
     if kind.state in {State.DEAD, State.BLOCKED}:
-        bury(conn, db, feed, ids)
+        bury(conn, db, queue, ids)
         return
     if kind.state is State.PENDING:
-        changes = _later(conn, db, feed, kind) | status_change(feed, "waiting")
-    elif feed.description.done is None:
-        _delete(conn, db, feed, ids)
+        changes = _later(conn, db, queue, kind) | status_change(queue, "waiting")
+    elif queue.description.done is None:
+        _delete(conn, db, queue, ids)
         return
     else:
-        changes = status_change(feed, "done")
-        if (processed := feed.column("processed_at")) is not None:
-            changes[processed] = feed.in_ms(db, processed, 0)
-    if (lease := feed.column("lease")) is not None:
+        changes = status_change(queue, "done")
+        if (processed := queue.column("processed_at")) is not None:
+            changes[processed] = queue.in_ms(db, processed, 0)
+    if (lease := queue.column("lease")) is not None:
         changes[lease] = None  # the token stays, so that a settlement whose answer was lost is recognised (L1)
-    changes |= attempt_change(feed, -int(kind.refund) if counted else int(not kind.refund))
+    changes |= attempt_change(queue, -int(kind.refund) if counted else int(not kind.refund))
     if changes:
-        conn.execute(sa.update(feed.table).where(by_ids(db, feed, ids)).values(changes))
+        conn.execute(sa.update(queue.table).where(by_ids(db, queue, ids)).values(changes))
 
 
-def _delete(conn: Connection, db: Db, feed: TableQueue, ids: Sequence[Any]) -> None:
+def _delete(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> None:
     def make() -> Any:
-        return sa.delete(feed.table).where(feed.id.in_(places(named or ())))
+        return sa.delete(queue.table).where(queue.id.in_(places(named or ())))
 
-    named = by_name(feed, ids)
-    if named and (said := feed.statements.get(conn, ("delete", len(named)), make)):
-        said.run(conn, named)
+    named = by_name(queue, ids)
+    if named and (compiled := queue.statements.get(conn, ("delete", len(named)), make)):
+        compiled.run(conn, named)
     else:
-        conn.execute(sa.delete(feed.table).where(by_ids(db, feed, ids)))
+        conn.execute(sa.delete(queue.table).where(by_ids(db, queue, ids)))
 
 
-def _later(conn: Connection, db: Db, feed: TableQueue, kind: _Kind) -> dict[Column[Any], Any]:
-    run_at = feed.column("run_at")
+def _later(conn: Connection, db: Db, queue: TableQueue, kind: _Kind) -> dict[Column[Any], Any]:
+    run_at = queue.column("run_at")
     if run_at is None or (kind.at is None and kind.delay_ms is None):
         return {}
-    unit = feed.unit(conn, db, run_at)
+    unit = queue.unit(conn, db, run_at)
     if kind.at is not None:
         # A time that has passed means now. Otherwise, the row would overtake others (E6).
         if kind.at > database_now(conn, db):
             return {run_at: accepted(run_at, rounded_up(kind.at, unit))}
-        return {run_at: feed.in_ms(db, run_at, 0)}
+        return {run_at: queue.in_ms(db, run_at, 0)}
     # A column for whole seconds cuts off fractions, and the row would run too early.
     slack_ms = (unit - MICROSECOND) // MILLISECOND if kind.delay_ms else 0
-    return {run_at: db.dialect.aging.changed(run_at, feed.in_ms(db, run_at, (kind.delay_ms or 0) + slack_ms))}
+    return {run_at: db.dialect.aging.changed(run_at, queue.in_ms(db, run_at, (kind.delay_ms or 0) + slack_ms))}
 
 
-def attempt_change(feed: TableQueue, change: int) -> dict[Column[Any], Any]:
+def attempt_change(queue: TableQueue, change: int) -> dict[Column[Any], Any]:
     """Return the assignment that adds `change` to a row's attempt: the number of its next execution, NULL the first."""
-    attempt = feed.column("attempt")
+    attempt = queue.column("attempt")
     if attempt is None or not change:
         return {}
-    return {attempt: sa.func.coalesce(attempt, feed.description.attempt_from) + change}
+    return {attempt: sa.func.coalesce(attempt, queue.description.attempt_from) + change}
 
 
-def status_change(feed: TableQueue, state: str) -> dict[Column[Any], Any]:
+def status_change(queue: TableQueue, state: str) -> dict[Column[Any], Any]:
     """Return the assignment of a row's status, in the table's own word for `state`."""
-    column = feed.column("status")
-    return {} if column is None else {column: getattr(feed.description.status, state)}
+    column = queue.column("status")
+    return {} if column is None else {column: getattr(queue.description.status, state)}
 
 
-def claim_changes(feed: TableQueue) -> dict[Column[Any], Any]:
+def claim_changes(queue: TableQueue) -> dict[Column[Any], Any]:
     """Return what a claim writes, except for a row lock, which writes nothing."""
-    return attempt_change(feed, 1) | status_change(feed, "running")
+    return attempt_change(queue, 1) | status_change(queue, "running")
 
 
-def bury(conn: Connection, db: Db, feed: TableQueue, ids: Sequence[Any]) -> None:
+def bury(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> None:
     """Move rows to the dead letter, payload and all. They wait there as new rows. Without one, mark them as dead."""
-    dead = feed.subscription.dead_letter
+    dead = queue.subscription.dead_letter
     # The row has no holder, and its attempts begin again: for the consumer of the dead letters, or if somebody changes
     # its status back.
-    values = {"lease": None, "token": None, "attempt": feed.description.attempt_from}
-    fresh = {column: value for role, value in values.items() if (column := feed.column(role)) is not None}
-    fresh |= status_change(feed, "dead" if dead is None else "waiting")
+    values = {"lease": None, "token": None, "attempt": queue.description.attempt_from}
+    fresh = {column: value for role, value in values.items() if (column := queue.column(role)) is not None}
+    fresh |= status_change(queue, "dead" if dead is None else "waiting")
     if dead is None:
-        conn.execute(sa.update(feed.table).where(by_ids(db, feed, ids)).values(fresh))
+        conn.execute(sa.update(queue.table).where(by_ids(db, queue, ids)).values(fresh))
     elif dead.table is None:
-        group = feed.column("group")
+        group = queue.column("group")
         assert group is not None
-        conn.execute(sa.update(feed.table).where(by_ids(db, feed, ids)).values({group: dead.group} | fresh))
+        conn.execute(sa.update(queue.table).where(by_ids(db, queue, ids)).values({group: dead.group} | fresh))
     else:
-        _copy(conn, db, feed, dead.table, ids, fresh)
-        conn.execute(sa.delete(feed.table).where(by_ids(db, feed, ids)))
+        _copy(conn, db, queue, dead.table, ids, fresh)
+        conn.execute(sa.delete(queue.table).where(by_ids(db, queue, ids)))
 
 
 def _copy(
-    conn: Connection, db: Db, feed: TableQueue, target: Table, ids: Sequence[Any], fresh: dict[Column[Any], Any]
+    conn: Connection, db: Db, queue: TableQueue, target: Table, ids: Sequence[Any], fresh: dict[Column[Any], Any]
 ) -> None:
     # Stored values are copied as they are. One that its type can't read must not keep the row here.
-    names = stored_columns(conn, feed.table)
+    names = stored_columns(conn, queue.table)
     changed = {column.name: sa.literal(value, column.type) for column, value in fresh.items()}
     values: list[ColumnElement[Any]] = [changed.get(name, sa.column(name)) for name in names]
-    rows = sa.select(*values).select_from(feed.table).where(by_ids(db, feed, ids))
+    rows = sa.select(*values).select_from(queue.table).where(by_ids(db, queue, ids))
     into = sa.table(target.name, *map(sa.column, names), schema=target.schema)
     conn.execute(sa.insert(into).from_select(names, rows))
 
@@ -147,9 +147,9 @@ def stored_columns(conn: Connection, table: Table) -> list[str]:
     return [column["name"] for column in live if not column.get("computed")]
 
 
-def moved(conn: Connection, db: Db, feed: TableQueue, rows: Sequence[Any]) -> list[Rescued]:
+def moved(conn: Connection, db: Db, queue: TableQueue, rows: Sequence[Any]) -> list[Rescued]:
     """Move locked rows to the dead letter, and return those that moved."""
     if rows:
-        rows = one_by_one(conn, db, feed, rows, lambda some: bury(conn, db, feed, [row.rl_id for row in some]))
+        rows = one_by_one(conn, db, queue, rows, lambda some: bury(conn, db, queue, [row.rl_id for row in some]))
     dead, why = State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED
-    return [Rescued(row.rl_id, feed.name, feed.name, attempt_of(feed, row) - 1, dead, why) for row in rows]
+    return [Rescued(row.rl_id, queue.name, queue.name, attempt_of(queue, row) - 1, dead, why) for row in rows]

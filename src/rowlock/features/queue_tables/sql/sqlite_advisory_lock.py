@@ -25,56 +25,58 @@ APART_S = 0.25
 """How long a row that may crash the process is skipped while another one runs."""
 
 
-class ByProcess:
+class ProcessLockedRows:
     """Keys in this process's memory. A claim counts the attempt, and nothing has to be renewed."""
 
-    def __init__(self, feed: TableQueue, keys: KeysInWork) -> None:
-        self.feed = feed
+    def __init__(self, queue: TableQueue, keys: KeysInWork) -> None:
+        self.queue = queue
         self._keys = keys
 
     def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether there is something to claim, with one read."""
-        return candidates.look(conn, db, self.feed)
+        return candidates.peek(conn, db, self.queue)
 
-    def claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
-        """Claim at most `limit` due rows, and none of `past`, which has all that this process has in work."""
+    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+        """Claim at most `limit` due rows, and none of `skip`, which has all that this process has in work."""
         self._keys.forget_ended()
-        if not db.in_transaction(conn) and not candidates.look(conn, db, self.feed, past).due:
+        if not db.in_transaction(conn) and not candidates.peek(conn, db, self.queue, skip).due:
             return []
-        return claimed(db, self.feed, limit, past, lambda limit, past: self._claim(conn, db, limit, past))
+        return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
 
-    def _claim(self, conn: Connection, db: Db, limit: int, past: Skip) -> list[Claimed]:
+    def _claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
         with unit(conn, db):
-            rows = candidates.lock_due(conn, db, self.feed, limit, past, admits=self._admits)
-            rows, suspects = self._apart(conn, rows, past)
-            changes = settle.claim_changes(self.feed)
+            rows = candidates.lock_due(conn, db, self.queue, limit, skip, admits=self._admits)
+            rows, suspects = self._limit_suspects(conn, rows, skip)
+            changes = settle.claim_changes(self.queue)
             if rows and changes:
-                ids = self.feed.trying = [row.rl_id for row in rows]
-                conn.execute(sa.update(self.feed.table).where(candidates.by_ids(db, self.feed, ids)).values(changes))
+                ids = self.queue.trying = [row.rl_id for row in rows]
+                conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
         now = database_now(conn, db)
-        records = [claimed_of(conn, self.feed, row, secrets.token_hex(16), now, key_of(self.feed, row)) for row in rows]
+        records = [
+            claimed_of(conn, self.queue, row, secrets.token_hex(16), now, key_of(self.queue, row)) for row in rows
+        ]
         records = [record._replace(suspect=record.id in suspects) for record in records]
         for record in records:
             if record.key is not None:
                 self._keys.take(record.key, record.token)
         return records
 
-    def _apart(self, conn: Connection, rows: list[Any], past: Skip) -> tuple[list[Any], Collection[Any]]:
+    def _limit_suspects(self, conn: Connection, rows: list[Any], skip: Skip) -> tuple[list[Any], Collection[Any]]:
         """Return the rows that may run now, and which rows are suspects. The others are left alone for a moment."""
-        feed = self.feed
-        if feed.subscription.max_attempts is None or past.suspects is None:
+        queue = self.queue
+        if queue.subscription.max_attempts is None or skip.suspects is None:
             return rows, ()
-        suspects = start_log.crashes(conn, feed.name, {row.rl_id: candidates.attempt_of(feed, row) for row in rows})
-        kept = at_most(past.suspects, rows, lambda row: row.rl_id in suspects)
-        if feed.subscription.batch_size:
+        suspects = start_log.crashes(conn, queue.name, {row.rl_id: candidates.attempt_of(queue, row) for row in rows})
+        kept = at_most(skip.suspects, rows, lambda row: row.rl_id in suspects)
+        if queue.subscription.batch_size:
             kept = [row for row in kept if row.rl_id in suspects] or kept
         for id_ in suspects.keys() - {row.rl_id for row in kept}:
-            feed.delays.add(id_, APART_S)
+            queue.delays.add(id_, APART_S)
         return kept, suspects
 
     def _admits(self, candidate: candidates.Candidate) -> bool:
         """Whether no record in work has this row's key, in any queue or table."""
-        claim = self.feed.claim
+        claim = self.queue.claim
         if not isinstance(claim, AdvisoryLock) or candidate.lanes[0] is None:
             return True
         return self._keys.is_free(claim.render(candidate.lanes[0]))
@@ -83,22 +85,22 @@ class ByProcess:
         self, conn: Connection, db: Db, settlements: Sequence[Settlement], *, repeated: bool = False
     ) -> list[SettleResult]:
         """Write settlements. A row that is gone or done counts as lost, unless an earlier try may have settled it."""
-        feed = self.feed
+        queue = self.queue
 
         def write(some: Sequence[Settlement]) -> set[Any]:
             ids = [settlement.id for settlement in some]
-            statement = sa.select(feed.id).where(candidates.still(db, feed, ids, feed.open))
-            there = {row[0] for row in conn.execute(statement)}
+            statement = sa.select(queue.id).where(candidates.still(db, queue, ids, queue.open))
+            there = set(conn.scalars(statement))
             mine = [settlement for settlement in some if settlement.id in there]
             if mine:
-                settle.write(conn, db, feed, mine, counted=True)
-                if feed.subscription.max_attempts is not None:
-                    start_log.note_ends(conn, db, feed.name, mine)
+                settle.write(conn, db, queue, mine, counted=True)
+                if queue.subscription.max_attempts is not None:
+                    start_log.note_ends(conn, db, queue.name, mine)
             return there
 
-        there, refused = ended(conn, db, feed, settlements, write)
-        said = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(there, SettleResult.SETTLED)
-        return [said.get(each.id, SettleResult.SETTLED if repeated else SettleResult.LOST) for each in settlements]
+        there, refused = ended(conn, db, queue, settlements, write)
+        results = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(there, SettleResult.SETTLED)
+        return [results.get(each.id, SettleResult.SETTLED if repeated else SettleResult.LOST) for each in settlements]
 
     def settle_one(self, conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
         """Write one settlement. There is nobody to wait for."""
@@ -106,15 +108,15 @@ class ByProcess:
 
     def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, but none that is in work at its last attempt."""
-        in_work = self.feed.ids_in_work()
+        in_work = self.queue.ids_in_work()
         with db.transaction(conn):
-            rows = [row for row in candidates.lock_used_up(conn, db, self.feed, limit) if row.rl_id not in in_work]
-            return moved(conn, db, self.feed, rows)
+            rows = [row for row in candidates.lock_used_up(conn, db, self.queue, limit) if row.rl_id not in in_work]
+            return moved(conn, db, self.queue, rows)
 
 
-def key_of(feed: TableQueue, row: Any) -> str | None:
+def key_of(queue: TableQueue, row: Any) -> str | None:
     """Return the key that the row shares with rows that mustn't run beside it, or None."""
-    if not isinstance(feed.claim, AdvisoryLock) or isinstance(row, candidates.Unreadable):
+    if not isinstance(queue.claim, AdvisoryLock) or isinstance(row, candidates.Unreadable):
         return None
-    values = feed.values_of(row)[0]
-    return None if values is None else feed.claim.render(values)
+    values = queue.values_of(row)[0]
+    return None if values is None else queue.claim.render(values)

@@ -52,7 +52,7 @@ def crashes(conn: Connection, source: str, attempts: Mapping[Any, int]) -> dict[
     values = {f"place{n}": place for n, place in enumerate(sorted(places))}
     named = ", ".join(f":{name}" for name in values)
     found = conn.execute(text(f"SELECT place, starts FROM rowlock_row_start WHERE place IN ({named})"), values)
-    ended = {places[row[0]]: row[1] for row in found}
+    ended = {places[row.place]: row.starts for row in found}
     return {id_: tried - ended.get(id_, 0) for id_, tried in before.items() if tried > ended.get(id_, 0)}
 
 

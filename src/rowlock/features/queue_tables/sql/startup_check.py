@@ -19,33 +19,33 @@ from rowlock.store.db import Db
 from rowlock.store.driver_errors import is_outage, unavailable
 
 
-def prepare(conn: Connection, db: Db, feed: TableQueue) -> None:
+def prepare(conn: Connection, db: Db, queue: TableQueue) -> None:
     """Check that the table has what the subscription needs, and that this program may use it.
 
     Raises `StartRefused` with the table and the statement if not, and `DatabaseUnavailable` if somebody has the table
     locked, during a migration for example.
     """
     try:
-        _hold_against(conn, db, feed)
+        _hold_against(conn, db, queue)
     except DBAPIError as error:
         if is_outage(db, error):
             raise unavailable(db, error) from error
         if is_refusal(db, error):
             raise
         raise DatabaseUnavailable(
-            f"subscription {feed.name!r}: table {feed.table.fullname!r} of database {db.name!r} is kept locked by "
+            f"subscription {queue.name!r}: table {queue.table.fullname!r} of database {db.name!r} is kept locked by "
             f"another session, perhaps by a migration; find out which session holds the lock"
         ) from error
 
 
-def _hold_against(conn: Connection, db: Db, feed: TableQueue) -> None:
-    dead = feed.subscription.dead_letter
-    tables = [feed.table] if dead is None or dead.table is None else [feed.table, dead.table]
+def _hold_against(conn: Connection, db: Db, queue: TableQueue) -> None:
+    dead = queue.subscription.dead_letter
+    tables = [queue.table] if dead is None or dead.table is None else [queue.table, dead.table]
     for table in tables:
-        refuse_missing(conn, db, feed, table)
+        refuse_missing(conn, db, queue, table)
     if dead is not None and dead.table is not None:
-        _refuse_narrow(conn, feed, dead.table)
-    for what, act in _acts(conn, db, feed):
+        _refuse_narrow(conn, queue, dead.table)
+    for what, act in _acts(conn, db, queue):
         try:
             _try(conn, db, act)
         except DBAPIError as error:
@@ -53,18 +53,18 @@ def _hold_against(conn: Connection, db: Db, feed: TableQueue) -> None:
                 raise
             shown = shorten(error.statement or "", 300, placeholder="…")
             raise StartRefused(
-                f"subscription {feed.name!r}: table {feed.table.fullname!r} of database {db.name!r} refuses the "
-                f"statement that {what} it ({_said(error)}): {shown}; check the "
+                f"subscription {queue.name!r}: table {queue.table.fullname!r} of database {db.name!r} refuses the "
+                f"statement that {what} it ({_server_message(error)}): {shown}; check the "
                 f"table's columns, and the permissions of {db.url.username or 'this program'}"
             ) from error
 
 
-def refuse_missing(conn: Connection, db: Db, feed: TableQueue, table: Table) -> None:
+def refuse_missing(conn: Connection, db: Db, queue: TableQueue, table: Table) -> None:
     """Raise `StartRefused` if the table or one of its columns doesn't exist.
 
     Names are compared, because SQLite takes a misspelt column in quotes for a text.
     """
-    where = f"subscription {feed.name!r}: database {db.name!r} has no"
+    where = f"subscription {queue.name!r}: database {db.name!r} has no"
     try:
         there = {column["name"] for column in sa.inspect(conn).get_columns(table.name, schema=table.schema)}
     except NoSuchTableError:
@@ -78,28 +78,28 @@ def refuse_missing(conn: Connection, db: Db, feed: TableQueue, table: Table) -> 
         )
 
 
-def _refuse_narrow(conn: Connection, feed: TableQueue, target: Table) -> None:
+def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
     """Raise `StartRefused` if the dead letter lacks a column, because whole rows move there."""
     there = {column["name"] for column in sa.inspect(conn).get_columns(target.name, schema=target.schema)}
-    if lost := [name for name in settle.stored_columns(conn, feed.table) if name not in there]:
+    if lost := [name for name in settle.stored_columns(conn, queue.table) if name not in there]:
         raise StartRefused(
-            f"subscription {feed.name!r}: the dead-letter table {target.fullname!r} has no column "
-            f"{', '.join(map(repr, lost))} of {feed.table.fullname!r}, but whole rows move there; add what is missing"
+            f"subscription {queue.name!r}: the dead-letter table {target.fullname!r} has no column "
+            f"{', '.join(map(repr, lost))} of {queue.table.fullname!r}, but whole rows move there; add what is missing"
         )
 
 
-def _acts(conn: Connection, db: Db, feed: TableQueue) -> Iterator[tuple[str, Callable[[], object]]]:
+def _acts(conn: Connection, db: Db, queue: TableQueue) -> Iterator[tuple[str, Callable[[], object]]]:
     """Yield the statements that claim and settle, each for no row."""
     nobody = sa.false()
-    read = sa.select(*feed.columns).where(*candidates.due(db, feed), nobody).order_by(*feed.order)
+    read = sa.select(*queue.columns).where(*candidates.due(db, queue), nobody).order_by(*queue.order)
     yield "claims from", lambda: conn.execute(read.with_for_update(skip_locked=True))
-    if feed.description.done is None:
-        yield "settles in", lambda: conn.execute(sa.delete(feed.table).where(nobody))
+    if queue.description.done is None:
+        yield "settles in", lambda: conn.execute(sa.delete(queue.table).where(nobody))
     roles = ("processed_at", "status", "run_at", "attempt", "lease")
-    if same := {column: column for role in roles if (column := feed.column(role)) is not None}:
-        yield "settles in", lambda: conn.execute(sa.update(feed.table).where(nobody).values(same))
-    if feed.subscription.dead_letter is not None:
-        yield "moves dead letters from", lambda: settle.bury(conn, db, feed, [None])
+    if same := {column: column for role in roles if (column := queue.column(role)) is not None}:
+        yield "settles in", lambda: conn.execute(sa.update(queue.table).where(nobody).values(same))
+    if queue.subscription.dead_letter is not None:
+        yield "moves dead letters from", lambda: settle.bury(conn, db, queue, [None])
 
 
 class _Tried(Exception):  # noqa: N818 - it ends a transaction that mustn't leave anything behind
@@ -112,7 +112,7 @@ def _try(conn: Connection, db: Db, act: Callable[[], object]) -> None:
         raise _Tried
 
 
-def _said(error: DBAPIError) -> str:
+def _server_message(error: DBAPIError) -> str:
     """Return the database's error message. It can't quote anybody's data, because the statement matched no row."""
     cause = error.orig or error
     cause = cause.__cause__ or cause  # SQLAlchemy wraps the errors of async drivers

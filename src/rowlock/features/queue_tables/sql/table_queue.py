@@ -30,7 +30,7 @@ from rowlock.store.dialects.time_columns import accepted, is_native
 from rowlock.store.sessions.protocols import Skip, Values
 
 
-class Given(NamedTuple):
+class Timing(NamedTuple):
     """Settings for each record of a subscription, in milliseconds."""
 
     lease_ms: int
@@ -41,13 +41,13 @@ class Given(NamedTuple):
 class TableQueue:
     """The rows that a subscription takes from its table in one database."""
 
-    def __init__(self, db: Db, subscription: Subscription[Any], given: Given) -> None:
+    def __init__(self, db: Db, subscription: Subscription[Any], timing: Timing) -> None:
         self.subscription = subscription
         self.name = subscription.name
         self.description = subscription.table
         self.table = subscription.table.table
         self.claim = subscription.table.claim
-        self.given = given
+        self.timing = timing
         self.fifo = subscription.fifo
         self._roles = subscription.table.roles
         self._db = db
@@ -55,9 +55,12 @@ class TableQueue:
         self.statements = Statements()
         self._units: dict[str, timedelta] = {}
         self.delays = MemoryDelays(
-            self.name, db.clock, given.poll_ms / 1000, has_run_at=self.column("run_at") is not None,
+            self.name,
+            db.clock,
+            timing.poll_ms / 1000,
+            has_run_at=self.column("run_at") is not None,
             for_ever=self.column("attempt") is None or subscription.max_attempts is None,
-        )  # fmt: skip
+        )
         self.trying: Sequence[Any] = ()
         """The rows that the current claim writes to."""
 
@@ -110,17 +113,17 @@ class TableQueue:
         """The conditions for this subscription's rows that are neither done nor dead."""
         return (*self.mine, *self.description.unfinished(self.table))
 
-    def _past(self, db: Db, role: str) -> list[ColumnElement[bool]]:
+    def _has_passed(self, db: Db, role: str) -> list[ColumnElement[bool]]:
         """Return the condition that the time in this role's column has passed, if there is such a column."""
         column = self.column(role)
         return [] if column is None else [_none_or(column, passed(db, column))]
 
     @cached_property
     def _left(self) -> ColumnElement[bool] | None:
-        attempt, most = self.column("attempt"), self.subscription.max_attempts
-        if attempt is None or most is None:
+        attempt, max_attempts = self.column("attempt"), self.subscription.max_attempts
+        if attempt is None or max_attempts is None:
             return None
-        return _none_or(attempt, attempt < most + self.description.attempt_from)
+        return _none_or(attempt, attempt < max_attempts + self.description.attempt_from)
 
     @cached_property
     def _not_paused(self) -> ColumnElement[bool]:
@@ -130,16 +133,16 @@ class TableQueue:
 
     def due(self, db: Db) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that can be claimed."""
-        return [*self.ready(db), *self._past(db, "lease")]
+        return [*self.ready(db), *self._has_passed(db, "lease")]
 
     def ready(self, db: Db) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that can be claimed, or are in work."""
         left = () if self._left is None else (self._left,)
-        return [*self.open, *left, *self._past(db, "run_at"), self._not_paused]
+        return [*self.open, *left, *self._has_passed(db, "run_at"), self._not_paused]
 
     def used_up(self, db: Db) -> list[ColumnElement[bool]] | None:
         """Return the conditions for free rows without attempts left, or None if attempts aren't limited."""
-        return None if self._left is None else [*self.open, sa.not_(self._left), *self._past(db, "lease")]
+        return None if self._left is None else [*self.open, sa.not_(self._left), *self._has_passed(db, "lease")]
 
     @cached_property
     def suspect(self) -> ColumnElement[bool] | None:
@@ -166,30 +169,34 @@ class TableQueue:
         if (words := self.description.status) is not None and words.waiting == words.running:
             equal.append(self.column("status"))
         return DueIndex(
-            self.id, self.column("priority"), None if self.fifo else self.column("run_at"), open=self.open,
-            order=self.order, equal=frozenset(column.name for column in equal if column is not None),
-        )  # fmt: skip
+            self.id,
+            self.column("priority"),
+            None if self.fifo else self.column("run_at"),
+            open=self.open,
+            order=self.order,
+            equal=frozenset(column.name for column in equal if column is not None),
+        )
 
     # --- what a claim reads --------------------------------------------------------------------------------
 
     @cached_property
     def columns(self) -> tuple[ColumnElement[Any], ...]:
         """The columns that a claim reads: id, lanes, roles, and the payload or the whole row."""
-        told = [
+        selected = [
             column.label(f"rl_lane_{n}") for n, column in enumerate(column for lane in self.lanes for column in lane)
         ]
         for role in ("priority", "run_at", "attempt", "headers"):
             column = self.column(role)
-            told.append((sa.null() if column is None else column).label(f"rl_{role}"))
-        told.append(self.clock.label("rl_now"))
+            selected.append((sa.null() if column is None else column).label(f"rl_{role}"))
+        selected.append(self.clock.label("rl_now"))
         if self.suspect is not None:  # as a number, because drivers' booleans would need a conversion
-            told.append(sa.type_coerce(self.suspect, sa.Integer).label("rl_suspect"))
+            selected.append(sa.type_coerce(self.suspect, sa.Integer).label("rl_suspect"))
         payload = self.column("payload")
         if payload is not None:
-            told.append(self._db.dialect.as_stored(payload).label("rl_payload"))
+            selected.append(self._db.dialect.as_stored(payload).label("rl_payload"))
         elif self.subscription.takes_row:
-            told += [column.label(f"rl_column_{n}") for n, column in enumerate(self.table.c)]
-        return (self.id.label("rl_id"), *told)
+            selected += [column.label(f"rl_column_{n}") for n, column in enumerate(self.table.c)]
+        return (self.id.label("rl_id"), *selected)
 
     @cached_property
     def clock(self) -> ColumnElement[Any]:
@@ -239,29 +246,29 @@ class TableQueue:
         self._in_work[token] = (id_, values)
 
     def has_in_work(self, token: str) -> bool:
-        """Return whether this claim's record was in work at the last call of `past`, or was claimed since."""
+        """Return whether this claim's record was in work at the last call of `to_skip`, or was claimed since."""
         return token in self._in_work
 
     def ids_in_work(self) -> set[Any]:
         """Return the rows of the last claim, and of those before it that were in work then."""
         return {id_ for id_, _ in list(self._in_work.values())}
 
-    def past(self, tokens: Collection[str]) -> Skip:
+    def to_skip(self, tokens: Collection[str]) -> Skip:
         """Return what the next claim has to skip: rows that wait, rows in work, and the rows that these exclude."""
-        past = Skip(self.delays.ids(), [set[Values]() for _ in self.lanes])
+        skip = Skip(self.delays.ids(), [set[Values]() for _ in self.lanes])
         for token in [token for token in list(self._in_work) if token not in tokens]:
             del self._in_work[token]
         for id_, values in list(self._in_work.values()):
-            past.ids.add(id_)
-            for value, there in zip(values, past.lanes, strict=True):
+            skip.ids.add(id_)
+            for value, there in zip(values, skip.lanes, strict=True):
                 if value is not None:
                     there.add(value)
-        return past
+        return skip
 
-    def without_refused(self, past: Skip) -> Skip:
-        """Return `past` with the rows that were refused since."""
+    def without_refused(self, skip: Skip) -> Skip:
+        """Return `skip` with the rows that were refused since."""
         waiting = self.delays.ids()
-        return replace(past, ids=past.ids | waiting) if waiting else past
+        return replace(skip, ids=skip.ids | waiting) if waiting else skip
 
 
 def _none_or(column: Column[Any], condition: ColumnElement[bool]) -> ColumnElement[bool]:
