@@ -78,8 +78,14 @@ class Contact(pydantic.BaseModel):
     extra: pydantic.JsonValue = None
 
 
+class Order(pydantic.BaseModel, use_enum_values=True):
+    sizes: dict[str, list[Size | None]] = pydantic.Field(min_length=1)
+    colour: Colour = Colour.RED
+
+
 NOW = datetime(2027, 1, 1, tzinfo=UTC)
 ID = UUID(int=7)
+URL = pydantic.TypeAdapter(pydantic.HttpUrl).validate_python("https://example.org/")
 UNSET = object()
 IN_STRINGS = (Iterable, Mapping, Sequence, date, Decimal, IPv4Address, Path, Literal, Secret, Unpack)
 
@@ -125,12 +131,13 @@ CALLS = [
     ("a, **scope: Unpack[Scope]", "1, shop=ID"),
     ("**scope: Unpack[Scope]", "shop=ID, order=2"),
     ("a: Literal[Size.SMALL], b: Literal[Size.LARGE] | None", "Size.SMALL, Size.LARGE"),
+    ("*a: Order", "Order(sizes={'a': [Size.SMALL, None]}), Order(sizes={'a': []}, colour='red')"),
     ("a: Path, b: IPv4Address", "Path('a/b'), IPv4Address('10.0.0.1')"),
     ("*a: float | int | str | bool | None", "1, 1.0, '1', True, None"),
     ("*a: str | UUID | date | datetime | bytes", "str(ID), ID, NOW.date(), NOW, b'a'"),
     ("*a: Cat | Dog | list[Cat] | list[Dog]", "Dog('a'), Cat('a'), [Dog('b')]"),
     ("*a: Literal['all'] | Literal['red'] | Colour | int", "'all', 'red', Colour.RED, 1"),
-    ("a: pydantic.EmailStr, b: pydantic.HttpUrl", "'a@example.org', pydantic.HttpUrl('https://example.org/')"),
+    ("a: pydantic.EmailStr, b: pydantic.HttpUrl", "'a@example.org', URL"),
     ("a: pydantic.JsonValue, b: pydantic.PositiveInt, c: pydantic.AwareDatetime", "{'a': [1]}, 1, NOW"),
     ("a: Contact", "Contact(mail='a@example.org', site='https://example.org', extra=[1])"),
 ]

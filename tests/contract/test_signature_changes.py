@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+import pydantic
+import pydantic_core
 import pytest
 import sqlalchemy as sa
 
@@ -16,7 +18,7 @@ from support.waiting import wait_until
 
 NAMES = {
     "Two": enum.StrEnum("Status", "a b"), "Three": enum.StrEnum("Status", "a b c"), "Context": Context, "Id": Id,
-    "A": type("A", (), {}), "B": type("B", (), {}),
+    "A": type("A", (), {}), "B": type("B", (), {}), "Url": pydantic_core.Url, "HttpUrl": pydantic.HttpUrl,
 }  # fmt: skip
 
 
@@ -142,6 +144,14 @@ def test_of_several_signatures_that_fit_the_closest_reads_the_job(make_app: Any)
     with new.app.worker_thread():
         new.wait(made)
     assert [new.got[each.id]["amount"] for each in made] == [2.5] * 3
+
+
+def test_a_url_survives_an_upgrade_of_pydantic(make_app: Any) -> None:
+    # contract: J10
+    made, new = Version(make_app, "a: Url").jobs[0].enqueue("https://example.org/"), Version(make_app, "a: HttpUrl")
+    with new.app.worker_thread():
+        new.wait([made])
+    assert str(new.got[made.id]["a"]) == "https://example.org/"
 
 
 def test_a_function_in_accepts_converts_every_signature_that_fits_it(make_app: Any) -> None:

@@ -6,10 +6,12 @@ Classes of attrs and pydantic are recognised without importing these libraries.
 from __future__ import annotations
 
 import dataclasses
+import enum
 import inspect
 import sys
+import types
 from collections.abc import Callable, Iterable, Mapping
-from typing import Annotated, Any, NotRequired, Required, get_args, get_origin
+from typing import Annotated, Any, Literal, NotRequired, Required, Union, get_args, get_origin
 
 import msgspec
 
@@ -155,6 +157,8 @@ def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
         name: Annotated[info.annotation, *info.metadata] if info.metadata else info.annotation
         for name, info in cls.model_fields.items()
     }
+    if cls.model_config.get("use_enum_values"):
+        hints = {name: _with_enum_values(hint) for name, hint in hints.items()}
     validate = _validator_by_name(cls)
 
     def build(values: dict[str, Any]) -> Any:
@@ -164,6 +168,22 @@ def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
 
     defaults = frozenset(name for name, info in cls.model_fields.items() if not info.is_required())
     return Layout(cls, hints, build, runs_code=True, defaults=defaults)
+
+
+def _with_enum_values(hint: Any) -> Any:
+    """Allow the values of each enum beside its members. With `use_enum_values`, only a default stays a member."""
+    origin: Any = get_origin(hint)
+    args = get_args(hint)
+    if origin is None and isinstance(hint, enum.EnumType):
+        members: Any = hint
+        return members | Literal[tuple(member.value for member in members)]
+    if origin is Annotated:
+        return Annotated[_with_enum_values(args[0]), *args[1:]]
+    if origin in (Union, types.UnionType):
+        return Union[tuple(map(_with_enum_values, args))]  # noqa: UP007 - the members are known only now
+    if args and origin in (list, tuple, set, frozenset):
+        return types.GenericAlias(origin, tuple(map(_with_enum_values, args)))
+    return types.GenericAlias(dict, (args[0], _with_enum_values(args[1]))) if args and origin is dict else hint
 
 
 def _validator_by_name(cls: Any) -> Callable[[dict[str, Any]], Any]:

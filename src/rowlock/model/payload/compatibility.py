@@ -97,6 +97,8 @@ def _leaf_fits(old: Any, new: Any) -> bool:
             return set(old[1]) <= set(new[1])
         case "literal", "str" | "int":
             return json_types(old) == json_types(new)
+        case "pydantic", "pydantic" if old[1] in ("Url", "MultiHostUrl"):  # pydantic 2.10 gave each URL type a class
+            return new[1].endswith(("Url", "Dsn"))
         case _:
             return old == new
 

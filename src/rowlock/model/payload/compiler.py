@@ -8,7 +8,7 @@ import types
 from collections import abc
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Annotated, Any, Final, Literal, NewType, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, ForwardRef, Literal, NewType, TypeVar, Union, get_args, get_origin
 
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.class_layouts import layout_of, reader_of
@@ -83,6 +83,10 @@ class Compiler:
             return self.shape(inner, place.under(""), module)
         if isinstance(tp, TypeVar):
             raise place.kind(f"{tp} is open; close the generic, as in Box[int]")
+        if isinstance(tp, ForwardRef):
+            raise place.kind(
+                f"{tp.__forward_arg__!r} is unresolved, or an alias inside itself; for any JSON, write Any"
+            )
         if origin is Literal:
             return _literal(get_args(tp), place)
         if origin in (Union, types.UnionType):

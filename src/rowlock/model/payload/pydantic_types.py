@@ -16,7 +16,8 @@ from rowlock.model.payload.shape import Misfit, Shape
 
 def is_pydantic_type(cls: type) -> bool:
     """Return whether pydantic knows how to validate and serialize this class."""
-    return hasattr(cls, "__get_pydantic_core_schema__")
+    is_core_url = cls.__module__.startswith("pydantic_core") and cls.__name__.endswith("Url")  # before pydantic 2.10
+    return is_core_url or hasattr(cls, "__get_pydantic_core_schema__")
 
 
 def is_constraint(marker: object) -> bool:
@@ -39,7 +40,7 @@ def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
     def encode(value: Any) -> Any:
         valid = _validated(adapter, value, f"isn't a valid {name}")
         try:
-            plain = msgspec.json.decode(adapter.dump_json(valid, warnings="error"))
+            plain = msgspec.json.decode(adapter.dump_json(valid, warnings=False))  # the round trip below is the check
         except ValueError:
             raise Misfit(f"pydantic can't write this {name} as JSON") from None
         if decode(plain) != valid:
