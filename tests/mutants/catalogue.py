@@ -272,6 +272,6 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "batch: a deleted record isn't remembered",
-        EVERY, BATCH, (Change(f"{FEATURES}/retention/sql.py", "if subject.table is schema.job:\n            batches", "if False:\n            batches"),),  # noqa: E501
+        EVERY, BATCH, (Change(f"{FEATURES}/retention/sql.py", "if subject.table is schema.job:\n            for feature", "if False:\n            for feature"),),  # noqa: E501
     ),
 ]  # fmt: skip
