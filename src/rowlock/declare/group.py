@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import weakref
 from collections.abc import Callable, Mapping, Sequence
 from types import EllipsisType, FrameType, FunctionType
 from typing import (
@@ -31,6 +30,7 @@ from rowlock.features.schedules.schedule import check_schedulable, read_schedule
 from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
+from rowlock.model.group_registry import register_group, registered_groups
 from rowlock.model.job import Enqueuer, In, Job, P
 from rowlock.model.job_options import (
     AttemptLimits,
@@ -102,12 +102,9 @@ class Host(Enqueuer, Protocol):
         ...
 
 
-_groups: weakref.WeakSet[JobGroup] = weakref.WeakSet()
-
-
 def groups() -> list[JobGroup]:
     """Return the groups of this process, in the order of their declaration, also those that aren't included."""
-    return sorted(_groups, key=lambda group: group.site)
+    return [group for group in registered_groups() if isinstance(group, JobGroup)]
 
 
 class JobDecorators:
@@ -250,7 +247,7 @@ class JobGroup(JobDecorators):
         self.app: Host | None = None
         """The application that has included this group."""
         self.site = site_of(caller())
-        _groups.add(self)
+        register_group(self)
 
     def __repr__(self) -> str:
         return f"<JobGroup of {self.site.module} ({self.site}), {len(self._jobs)} jobs>"
