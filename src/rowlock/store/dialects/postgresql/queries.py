@@ -89,6 +89,13 @@ RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.
           {IS_CANCELLED} AS cancelled"""
 
 
+CLAIMED_COLUMNS = (
+    "id", "job", "fingerprint", "payload", "key", "priority", "run_at", "attempt", "max_attempts", "timeout_ms",
+    "headers", "token", "waited", "suspect", "cancelled",
+)  # fmt: skip
+"""The columns of the RETURNING above, in its order."""
+
+
 @lru_cache(maxsize=16)
 def settle_and_claim(claim: str, settle: str) -> str:
     """Combine both statements. Each row has the settled ids, and there is one row even if nothing was claimed."""
