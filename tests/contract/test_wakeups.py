@@ -218,10 +218,10 @@ def test_a_stop_closes_a_connection_that_is_being_opened(
     dialect = type(own.app.databases["default"].dialect)
     signals = dialect.signals
 
-    def slow(self: Any, connection: Any) -> Any:
+    def slow(self: Any, connection: Any, db: Any) -> Any:
         opening.set()
         go_on.wait()
-        opened.append(signals(self, connection))
+        opened.append(signals(self, connection, db))
         return opened[-1]
 
     async def stop_early() -> None:
