@@ -74,7 +74,7 @@ async def _p99(app: App, source: Source, until: asyncio.Task[Any]) -> float:
         try:
             await db.arun(claim, source, 1)
         except DBAPIError as error:
-            if not db.dialect.is_conflict(error):
+            if not db.dialect.errors.is_conflict(error):
                 raise
             continue  # as a worker does it: MariaDB's deadlocks are tried again
         took.append(time.perf_counter() - begun)

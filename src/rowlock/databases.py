@@ -97,7 +97,7 @@ def _database(name: str, target: Target | None, settings: Settings, features: Se
         features=features,
     )
     db.schema = entry.schema
-    if entry.schema is not None and not db.dialect.has_schemas:
+    if entry.schema is not None and not db.dialect.catalog.has_schemas:
         raise SettingsError(
             f"{settings.origin}: database.{name}.schema is given, but {db.dialect.label} has no schemas; "
             f"leave the setting out"
@@ -126,7 +126,7 @@ def _in_code(default: Target | None, others: Mapping[str, Target] | None) -> dic
 
 
 def _refuse_pooler(db: Database, where: str) -> None:
-    if not db.dialect.has_transaction_poolers:
+    if not db.dialect.connector.has_transaction_poolers:
         raise SettingsError(
             f'{where} is "transaction", but {db.dialect.label} is not supported through a transaction pooler; '
             f"leave the setting out, and give the database's own address"

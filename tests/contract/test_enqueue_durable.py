@@ -79,7 +79,7 @@ def test_a_file_without_write_ahead_logging_is_refused_by_name(database: Databas
 
     with pytest.raises(UnsupportedDatabase, match=r"'/mnt/share/jobs\.db' can't use write-ahead logging .*'delete'"):
         db = Db("default", sa.make_url("sqlite:////mnt/share/jobs.db"), wait_ms=1)
-        db.dialect.on_connect(Connection(), db)
+        db.dialect.connector.on_connect(Connection(), db)
 
 
 # From Python 3.12 on each fork beside a thread is warned of.

@@ -304,6 +304,6 @@ def test_rows_that_another_process_writes_in_between_are_not_taken_for_ones_own(
     mine = [Row("j", "f", "null", f"k{n}", "default", 1, None, None, 1, 1, None, f"nonce-{n}") for n in range(3)]
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
         sa.event.listen(conn, "before_cursor_execute", between)
-        made = db.dialect.insert(conn, db, mine)
+        made = db.dialect.enqueue.insert(conn, db, mine)
     foreign.dispose()
     assert [row.nonce for row in made] == [row.nonce for row in mine]

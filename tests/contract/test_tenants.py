@@ -173,7 +173,7 @@ def test_two_schemas_share_no_lock_and_no_channel(
     one.migrate()
     db, other = one.databases["default"], two.databases["default"]
     with db.engine().connect() as conn, db.limit_lock(conn):
-        db.dialect.lock_migration(conn, db)
+        db.dialect.catalog.lock_migration(conn, db)
         two.migrate()
         with other.engine().connect() as beside, other.limit_lock(beside):
             pass

@@ -209,7 +209,7 @@ MUTANTS: list[Mutant] = [
     Mutant(
         "enqueue: an ended record answers for its key",
         ("sqlite",), ENQUEUE,
-        (Change(f"{STORE}/dialects/sqlite/dialect.py", " AND state IN ('pending', 'running') AND key", " AND key"),),
+        (Change(f"{STORE}/dialects/sqlite/enqueue.py", " AND state IN ('pending', 'running') AND key", " AND key"),),
     ),
     Mutant(
         "enqueue: an ended record answers for its key",

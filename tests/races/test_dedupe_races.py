@@ -38,8 +38,8 @@ class Passing:
     def __init__(self, engine: sa.Engine, app: App, charge: Any, patch: pytest.MonkeyPatch, times: int = 1) -> None:
         self.made: dict[str, int] = {}
         self.left = times
-        dialect = type(app.databases["default"].dialect)
-        look = dialect.find_recent
+        hooks = type(app.databases["default"].dialect.enqueue)
+        look = hooks.find_recent
 
         def look_then_lose(that: Any, conn: Any, db: Any, jobs: Any, keys: Any, window_ms: int) -> Any:
             found = look(that, conn, db, jobs, keys, window_ms)
@@ -55,7 +55,7 @@ class Passing:
                         self.made[key] = newest
             return found
 
-        patch.setattr(dialect, "find_recent", look_then_lose)
+        patch.setattr(hooks, "find_recent", look_then_lose)
 
     @staticmethod
     def row(charge: Any, key: str, now: Any) -> dict[str, Any]:

@@ -204,8 +204,8 @@ def test_a_wait_for_a_row_is_bounded_and_told_apart_from_an_outage(
             blocker.lock_row("rowlock_job", id=hold.id)
             with pytest.raises(sa.exc.DBAPIError) as failure:
                 act(jobs, hold)
-            assert jobs.db.dialect.is_lock_timeout(failure.value)
-            assert not jobs.db.dialect.is_conflict(failure.value)
+            assert jobs.db.dialect.errors.is_lock_timeout(failure.value)
+            assert not jobs.db.dialect.errors.is_conflict(failure.value)
         assert act(jobs, hold)  # the connection is as good as before
 
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
-from rowlock.store.dialects.mysql.locks import lock_name
+from rowlock.features.queue_tables.sql.dialects.mysql import lock_name
 from support.databases import Database, PostgreSQL
 from support.live import Live
 from support.queue_tables import Queue

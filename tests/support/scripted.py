@@ -44,8 +44,7 @@ class ScriptedDatabase:
             one_writer=False,
             max_batch=500,
             from_db=lambda value: value,
-            is_conflict=lambda _error: False,
-            is_lock_timeout=lambda _error: False,
+            errors=SimpleNamespace(is_conflict=lambda _error: False, is_lock_timeout=lambda _error: False),
         )
         self.clock = SimpleNamespace(host_now=lambda: NOW, bound=None)
 

@@ -118,7 +118,7 @@ def test_an_outage_is_one_line_and_its_end_another(caplog: pytest.LogCaptureFixt
 def test_a_deadlock_is_nothing_to_talk_about_and_three_in_a_row_are(caplog: pytest.LogCaptureFixture) -> None:
     """contract: K2"""
     db = ScriptedDatabase()
-    db.dialect.is_conflict = lambda _error: True
+    db.dialect.errors.is_conflict = lambda _error: True
     health = Health()
     guard = ServiceHealth(Outage(db, Events(Hooks())), health.beat("claim"))  # type: ignore[arg-type]
     deadlock = DBAPIError("UPDATE", {}, Exception("deadlock"))

@@ -9,79 +9,13 @@ import functools
 import inspect
 import types
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
 from typing import Annotated, Any, Never, NoReturn, Union, cast, get_args, get_origin, get_type_hints
 
 from rowlock.errors import DeclarationError, DeclarationTypeError
-from rowlock.model.context import Context
 from rowlock.model.outcomes import Outcome
 from rowlock.model.validation import shown
 
-_SHAPE = "a handler takes nothing, one input, a Context, or both"
-_RETURNS = "a handler returns None or an outcome (Ack, Retry, Snooze, Dead, Drop)"
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-_KINDS = {
-    inspect.Parameter.VAR_POSITIONAL: "takes any number of arguments",
-    inspect.Parameter.VAR_KEYWORD: "takes any keyword arguments",
-    inspect.Parameter.KEYWORD_ONLY: "is keyword-only",
-}
-
-
-@dataclass(frozen=True, slots=True)
-class Signature:
-    """The parameters of a queue table's handler. `input_type` has no meaning while `input_name` is None."""
-
-    is_async: bool
-    input_name: str | None
-    input_type: Any
-    wants_context: bool
-    context_first: bool
-
-    def arguments(self, input: object, context: object) -> tuple[object, ...]:
-        """Return the handler's arguments in its own order."""
-        if self.input_name is None:
-            return (context,) if self.wants_context else ()
-        if not self.wants_context:
-            return (input,)
-        return (context, input) if self.context_first else (input, context)
-
-
-def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any], many: bool = False) -> Signature:
-    """Read the signature of a queue table's handler. `job` and `names` are as for `read_parameters`.
-
-    With `many`, the handler takes a list of records, and may return one outcome for all or a list with one for each.
-    Raises `DeclarationError`, and `DeclarationTypeError` for a wrong type.
-    """
-    function = require_function(handler, job=job)
-    signature = inspect.signature(function)
-    inputs: dict[str, Any] = {}
-    contexts: list[str] = []
-    for name, parameter in signature.parameters.items():
-        _require_plain(parameter, job=job)
-        annotation = _resolve(function, name, parameter.annotation, names, job=job)
-        if plain_type(annotation) is Context:
-            contexts.append(name)
-        elif plain_type(annotation) in (None, type(None)):
-            raise DeclarationError(f"{job}: parameter {name!r} is None; a handler without input leaves it out")
-        else:
-            inputs[name] = annotation
-    if len(inputs) > 1:
-        raise DeclarationError(
-            f"{job}: parameters {', '.join(map(repr, inputs))} are {len(inputs)} inputs, but {_SHAPE}; put them "
-            f"into one payload class, for example a dataclass"
-        )
-    if len(contexts) > 1:
-        raise DeclarationError(f"{job}: parameters {' and '.join(map(repr, contexts))} are both a Context; {_SHAPE}")
-    returned = _resolve(function, "return", signature.return_annotation, names, job=job)
-    _require_outcome(returned, job=job, many=many)
-    input_name = next(iter(inputs), None)
-    return Signature(
-        is_async=inspect.iscoroutinefunction(handler),
-        input_name=input_name,
-        input_type=None if input_name is None else inputs[input_name],
-        wants_context=bool(contexts),
-        context_first=bool(contexts) and next(iter(signature.parameters)) == contexts[0],
-    )
 
 
 def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> list[inspect.Parameter]:
@@ -93,7 +27,7 @@ def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str
     return [
         each
         if each.annotation is inspect.Parameter.empty
-        else each.replace(annotation=_resolve(function, name, each.annotation, names, job=job))
+        else each.replace(annotation=resolve_annotation(function, name, each.annotation, names, job=job))
         for name, each in signature_of(handler).parameters.items()
     ]
 
@@ -198,21 +132,9 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
     raise DeclarationTypeError(f"{job}: {what} can't be a handler; {instead}")
 
 
-def _require_plain(parameter: inspect.Parameter, *, job: str) -> None:
-    where = f"{job}: parameter {str(parameter)!r}"
-    if parameter.kind in _KINDS:
-        raise DeclarationError(f"{where} {_KINDS[parameter.kind]}; {_SHAPE}, each as a plain parameter")
-    if parameter.default is not inspect.Parameter.empty:
-        raise DeclarationError(
-            f"{where} has a default, which would never be used; remove it, or give a payload class's field one"
-        )
-    if parameter.annotation is inspect.Parameter.empty:
-        raise DeclarationError(
-            f"{where} has no annotation; annotate it with the input's type, for example int, or with Context"
-        )
-
-
-def _resolve(function: types.FunctionType, name: str, annotation: Any, names: Mapping[str, Any], *, job: str) -> Any:
+def resolve_annotation(
+    function: types.FunctionType, name: str, annotation: Any, names: Mapping[str, Any], *, job: str
+) -> Any:
     """Return an annotation as a type. A string may use the names of the function's module and those of `names`."""
     if annotation is inspect.Signature.empty:
         return None
@@ -256,24 +178,10 @@ def members_of(annotation: Any) -> Iterator[Any]:
         yield annotation
 
 
-def _is_outcome(annotation: Any) -> bool:
+def is_outcome_type(annotation: Any) -> bool:
+    """Return whether an annotation names an outcome, such as `Retry`."""
     plain = plain_type(annotation)
     return isinstance(plain, type) and issubclass(cast("type[object]", plain), Outcome)
-
-
-def _require_outcome(annotation: Any, *, job: str, many: bool = False) -> None:
-    """Check the return annotation. Without one nothing is promised, and the attempt checks the returned value."""
-    for member in members_of(annotation):
-        plain = plain_type(member)
-        if plain is None or plain is type(None) or _is_outcome(plain):
-            continue
-        if many and get_origin(plain) is list:
-            _require_outcome(*get_args(plain), job=job)
-            continue
-        raise DeclarationTypeError(
-            f"{job}: the return annotation has {name_of(plain)} in it, but {_RETURNS}"
-            f"{', or a list with one for each record' if many else ''}"
-        )
 
 
 def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> Any:
@@ -282,8 +190,8 @@ def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[st
     annotation = inspect.signature(function).return_annotation
     if annotation is inspect.Signature.empty:
         return Any
-    members = members_of(_resolve(function, "return", annotation, names, job=job))
-    results = [member for member in members if not _is_outcome(member)]
+    members = members_of(resolve_annotation(function, "return", annotation, names, job=job))
+    results = [member for member in members if not is_outcome_type(member)]
     if all(member is None or member is type(None) for member in results):
         return None
     return Union[tuple(results)]  # noqa: UP007  # the members are known only now

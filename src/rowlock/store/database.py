@@ -104,7 +104,7 @@ class Database(Db):
         needs_url = is_async if self.dialect.one_writer else not given_engines(self.target)
         try:
             if needs_url:
-                self.dialect.recipe(self, is_async=is_async)
+                self.dialect.connector.recipe(self, is_async=is_async)
         except (MissingDriver, UnsupportedDatabase) as error:
             return str(error)
         return None
@@ -179,7 +179,7 @@ class Database(Db):
         except Exception as error:
             if is_outage(self, error):
                 conn.invalidate()
-                if self.dialect.is_read_only(error):
+                if self.dialect.errors.is_read_only(error):
                     # Connections to a server that was demoted can stay read-only for ever (K2).
                     self.trusted_from = time.monotonic()
             raise

@@ -80,7 +80,7 @@ class Db:
             yield
             return
         if self.pooler:
-            self.dialect.begin_pooled(conn, self.wait_ms)
+            self.dialect.connector.begin_pooled(conn, self.wait_ms)
         else:
             conn.exec_driver_sql(self.dialect.begin)
         conn.info["rowlock_transaction"] = True

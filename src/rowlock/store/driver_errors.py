@@ -66,9 +66,9 @@ def translated(db: Db) -> Generator[None]:
     try:
         yield
     except DBAPIError as error:
-        if db.dialect.is_missing_table(error):
+        if db.dialect.errors.is_missing_table(error):
             raise not_migrated(db) from error
-        if look_at := db.dialect.refusal(db, error):
+        if look_at := db.dialect.errors.refusal(db, error):
             raise refused(db, error, look_at) from error
         if is_outage(db, error):
             raise unavailable(db, error) from error
@@ -93,7 +93,7 @@ def connect_failed(db: Db, error: Exception) -> LoginRefused | DatabaseUnavailab
     elif _BAD_LOGIN.search(reason):
         look_at = _LOGIN
     if _is_from_driver(db, error):
-        if not isinstance(error, OSError) and db.dialect.is_statement_fault(error):
+        if not isinstance(error, OSError) and db.dialect.errors.is_statement_fault(error):
             look_at = look_at or _LOGIN
     else:
         # It is from the application's creator or listener, perhaps a token service that is down. Its text can hold
@@ -126,7 +126,7 @@ def _message(error: Exception) -> str:
 
 def _is_from_driver(db: Db, error: Exception) -> bool:
     """Return whether a driver, SQLAlchemy or Rowlock raised the error, or the standard library on their behalf."""
-    ours = {*db.dialect.drivers, "sqlalchemy", "rowlock"}
+    ours = {*db.dialect.connector.drivers, "sqlalchemy", "rowlock"}
     callers = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
     packages = [module.partition(".")[0].lower() for module in (*callers, type(error).__module__)]
     return [name for name in packages if name not in sys.stdlib_module_names and name != "uvloop"][-1] in ours
@@ -141,14 +141,14 @@ def not_migrated(db: Db) -> NotMigrated:
 
 def unavailable(db: Db, error: BaseException, reason: str = "") -> DatabaseUnavailable:
     """Return the error for a database that can't be reached. The text of `error` is left out."""
-    if db.dialect.is_read_only(error):
+    if db.dialect.errors.is_read_only(error):
         return DatabaseUnavailable(
             f"database {db.name!r} ({where(db)}) takes no writes ({_cause(error)}): it's a standby, or a server that "
             f"is being replaced; if this lasts, look at the host in its URL"
         )
     return DatabaseUnavailable(
         f"database {db.name!r} ({where(db)}) can't be reached, or broke off ({_cause(error, reason)}); "
-        f"{db.dialect.remedy(db)}"
+        f"{db.dialect.errors.remedy(db)}"
     )
 
 
@@ -185,7 +185,7 @@ def _is_refusal(db: Db, error: DBAPIError) -> bool:
     """Return whether the connection itself failed, not a statement on it, and not for lack of time."""
     if error.statement is not None:
         return False
-    return not (db.dialect.is_conflict(error) or db.dialect.is_lock_timeout(error))
+    return not (db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error))
 
 
 def is_outage(db: Db, error: BaseException) -> bool:
@@ -196,11 +196,11 @@ def is_outage(db: Db, error: BaseException) -> bool:
         return False
     if error.connection_invalidated:
         return True
-    if db.dialect.is_conflict(error) or db.dialect.is_lock_timeout(error):
+    if db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error):
         return False
     # Drivers disagree about the class of "read-only" and "disk full": asyncpg has none for most of what a server says.
     vague = isinstance(error, InterfaceError | OperationalError | InternalError) or type(error) is DBAPIError
-    return vague and not db.dialect.is_statement_fault(error)
+    return vague and not db.dialect.errors.is_statement_fault(error)
 
 
 def broke_off(db: Db, error: BaseException | None, *, disconnected: bool) -> bool:
@@ -211,7 +211,7 @@ def broke_off(db: Db, error: BaseException | None, *, disconnected: bool) -> boo
     seen: set[int] = set()
     while error is not None and id(error) not in seen:  # `raise error from error` makes a circle
         if isinstance(error, DBAPIError):
-            return (disconnected and error.connection_invalidated) or db.dialect.is_failing(error)
+            return (disconnected and error.connection_invalidated) or db.dialect.errors.is_failing(error)
         seen.add(id(error))
         error = error.__cause__ or error.__context__
     return False

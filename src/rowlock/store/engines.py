@@ -122,7 +122,7 @@ def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_han
 
     options = sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT"}
     template = given or _from_url(db, is_async=is_async, **options) or plain_engine(db, target, **options)
-    if given is None and not for_handlers and db.dialect.driver_always_sends_rollback:
+    if given is None and not for_handlers and db.dialect.connector.driver_always_sends_rollback:
         # Saves a round trip at each use. As an argument, SQLAlchemy before 2.0.43 would refuse the option.
         template.dialect.skip_autocommit_rollback = True
     if template.dialect.is_async == is_async:
@@ -147,7 +147,7 @@ def _given(db: Db, target: Target, *, is_async: bool) -> Engine | None:
 
 
 def _from_url(db: Db, *, is_async: bool, **options: Any) -> Engine | None:
-    if (recipe := db.dialect.recipe(db, is_async=is_async)) is None:
+    if (recipe := db.dialect.connector.recipe(db, is_async=is_async)) is None:
         return None
     options |= {"connect_args": recipe.connect_args, "pool_logging_name": LOGGING_NAME}
     try:
@@ -225,15 +225,15 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
             engine.dialect.set_isolation_level(dbapi_connection, "AUTOCOMMIT")
         db.dialect = DIALECTS[_server_kind(engine, db, dbapi_connection)]
         if for_handlers:
-            db.dialect.on_handler_connect(dbapi_connection, db)
+            db.dialect.connector.on_handler_connect(dbapi_connection, db)
             dbapi_connection.commit()
         else:
-            db.dialect.on_connect(dbapi_connection, db)
+            db.dialect.connector.on_connect(dbapi_connection, db)
         if db.pooler and not given and engine.dialect.driver == NEEDS_SESSION:
             raise PoolerFound
 
     def detect_pooler(dbapi_connection: Any, _record: Any) -> None:
-        db.dialect.detect_pooler(dbapi_connection, db)
+        db.dialect.connector.detect_pooler(dbapi_connection, db)
 
     def begin(conn: Connection) -> None:
         conn.exec_driver_sql(db.dialect.begin)
@@ -249,7 +249,7 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
 
 def _server_kind(engine: Engine, db: Db, dbapi_connection: Any) -> str:
     """Return the name of the server's dialect. Raises `UnsupportedDatabase`."""
-    dialect = DIALECTS[db.dialect.meet(dbapi_connection)]
+    dialect = DIALECTS[db.dialect.connector.meet(dbapi_connection)]
     if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
         raise UnsupportedDatabase(
             f"database {db.name!r}: its URL starts with {engine.name}://, but the server is {dialect.label}; "

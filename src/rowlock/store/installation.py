@@ -38,7 +38,7 @@ def leads_to(conn: Connection, db: Database) -> bool:
     """
     if not _same_kind(conn, db):  # its tables could not even be looked for
         raise _wrong(conn, db)
-    db.dialect.check_callers_driver(conn)
+    db.dialect.connector.check_callers_driver(conn)
     return db.installation is not None and _sees(conn, db)
 
 
@@ -63,7 +63,7 @@ def _installation(conn: Connection, db: Database) -> str:
     transaction = conn.get_transaction()
     if seen is not None and transaction is not None and seen.transaction() is transaction:
         return seen.installation
-    place = db.dialect.place(conn, db)
+    place = db.dialect.enqueue.place(conn, db)
     installation = seen.installation if seen and seen.place == place else migrations.verify(conn, db)
     transaction = conn.get_transaction()
     if transaction is not None:

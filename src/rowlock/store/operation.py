@@ -116,7 +116,7 @@ def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
             db.installation = yield Step(lambda conn: migrations.verify(conn, db), On.BESIDE)
         except DBAPIError as error:
             # SQLite: a file that isn't in WAL mode yet can't be looked at while the caller writes to it.
-            if db.installation is None and db.dialect.is_lock_timeout(error):
+            if db.installation is None and db.dialect.errors.is_lock_timeout(error):
                 raise not_migrated(db) from error
             raise
         yield Step(lambda conn: require(conn, db))
@@ -133,7 +133,7 @@ def _do(conn: Connection, db: Database, step: Step) -> Any:
 def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, joined: bool) -> bool:
     """Return whether a conflict ended only a transaction of Rowlock's own, so that the step can be done again."""
     own = step.on is On.OWN or (step.on is On.CALLER and not joined)
-    return own and tries <= OWN_RETRIES and isinstance(error, DBAPIError) and db.dialect.is_conflict(error)
+    return own and tries <= OWN_RETRIES and isinstance(error, DBAPIError) and db.dialect.errors.is_conflict(error)
 
 
 @contextmanager
@@ -143,7 +143,7 @@ def _explained(db: Database, what: str, *, joined: bool) -> Generator[None]:
         yield
     except DBAPIError as error:
         dialect = db.dialect
-        if dialect.is_lock_timeout(error):
+        if dialect.errors.is_lock_timeout(error):
             bound = "its connection allows" if joined else f"{db.wait_ms} ms (job.enqueue_wait_ms)"
             raise EnqueueBusy(
                 f"{what} in {where(db)} had to wait for another transaction longer than {bound}; nothing was written "
@@ -151,14 +151,14 @@ def _explained(db: Database, what: str, *, joined: bool) -> Generator[None]:
             ) from error
         if not joined:
             raise
-        if dialect.is_missing_table(error):
+        if dialect.errors.is_missing_table(error):
             raise not_migrated(db) from error
-        if dialect.is_conflict(error):
+        if dialect.errors.is_conflict(error):
             raise TransactionConflict(
                 f"the database ended the caller's transaction in {where(db)} because of a deadlock or a serialization "
                 f"failure; roll back, and run the whole transaction again"
             ) from error
-        if dialect.is_failed_transaction(error):
+        if dialect.errors.is_failed_transaction(error):
             raise TransactionConflict(
                 f"the caller's transaction in {where(db)} had failed before, so the database takes nothing more in it; "
                 f"roll back, and run the whole transaction again"

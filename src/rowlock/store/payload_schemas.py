@@ -78,7 +78,7 @@ def save_for_enqueue(db: Db, schemas: Mapping[str, str], caller: Connection | No
     try:
         yield Step(lambda conn: save(conn, db, schemas), On.OWN)
     except (RowlockError, SQLAlchemyError) as error:
-        if caller is None and (not isinstance(error, DBAPIError) or db.dialect.is_lock_timeout(error)):
+        if caller is None and (not isinstance(error, DBAPIError) or db.dialect.errors.is_lock_timeout(error)):
             raise  # the insert would wait as long again, and then fail in the same way
         db.save_schemas_after = monotonic() + RETRY_S
         log.warning(

@@ -63,10 +63,10 @@ def url_of(target: Target, name: str) -> URL:
                 f"Rowlock works on several at once; use a file instead of an in-memory SQLite database, and "
                 f"leave poolclass out"
             )
-        if engine.driver not in dialect.drivers:
+        if engine.driver not in dialect.connector.drivers:
             raise UnsupportedDatabase(
                 f"database {name!r}: its engine uses the driver {engine.driver}, which Rowlock doesn't support on "
-                f"{dialect.label}; give a URL, or an engine with one of {', '.join(dialect.drivers)}"
+                f"{dialect.label}; give a URL, or an engine with one of {', '.join(dialect.connector.drivers)}"
             )
     return engines[0].url
 

@@ -106,7 +106,7 @@ class ConnectionDatabase(Database):
                 f"session.connection(), and for async code give the case an engine="
             )
         super().__init__(name, connection.engine, clock=clock, features=FEATURES)
-        self.schema = self.dialect.test_schema(self.url, schema)
+        self.schema = self.dialect.catalog.test_schema(self.url, schema)
         self.connection = connection
         self._turn = threading.RLock()
         if not connection.in_transaction():
@@ -151,16 +151,16 @@ class ConnectionDatabase(Database):
         yield
 
     def _prepare(self, raw: Any) -> None:
-        self.dialect = DIALECTS[self.dialect.meet(raw)]
+        self.dialect = DIALECTS[self.dialect.connector.meet(raw)]
         cursor = raw.cursor()
         try:
-            self.dialect.add_functions(cursor)
+            self.dialect.connector.add_functions(cursor)
         finally:
             cursor.close()
         try:
             self.run(verify)
         except NotMigrated:
-            if not self.dialect.transactional_ddl:  # making the tables would commit the caller's transaction
+            if not self.dialect.catalog.transactional_ddl:  # making the tables would commit the caller's transaction
                 raise
             self.run(migrate)
         self.run(_empty)
@@ -235,7 +235,7 @@ def make_databases(
         elif isinstance(target, Engine | AsyncEngine):
             made[name] = db = CaseDatabase(name, target, clock=clock)
             ending.callback(db.close)
-            db.schema = db.dialect.test_schema(db.url, schemas.get(name))
+            db.schema = db.dialect.catalog.test_schema(db.url, schemas.get(name))
             db.run(_empty)
         else:
             made[name] = db = ConnectionDatabase(name, target, clock=clock, schema=schemas.get(name))

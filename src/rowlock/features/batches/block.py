@@ -117,7 +117,7 @@ async def _asavepoint(db: Database, caller: Any) -> AsyncGenerator[Any]:
 
 
 def _require_transaction(db: Database) -> Operation[None]:
-    if (yield Step(db.dialect.is_autocommit)):
+    if (yield Step(db.dialect.enqueue.is_autocommit)):
         raise ConnectionTypeError(
             f"{WHO}: the connection commits each statement by itself (autocommit), and the block has to be one "
             f"transaction; give a connection without autocommit, or none"

@@ -8,6 +8,7 @@ from typing import Any
 from rowlock.errors import StartRefused
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, is_held
 from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import where
@@ -32,7 +33,7 @@ async def refuse_useless_locks(app: Program, db: Database, subscriptions: Sequen
     configured = app.settings.database.get(db.name)
     if not locked or (configured is not None and configured.writers == "one"):
         return
-    if cluster := await bounded(db, db.aread(lambda conn, db: db.dialect.cluster(conn)), TRY_S):
+    if cluster := await bounded(db, db.aread(lambda conn, db: table_dialect(db).cluster(conn)), TRY_S):
         raise StartRefused(
             f"subscription {locked[0]!r} holds its rows by locks, but database {db.name!r} ({where(db)}) is "
             f"{cluster}, where a lock on one server doesn't stop workers on the others; use claim=Lease(…). Or let all "

@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 
 from rowlock.errors import StartRefused
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.database import Database
 from rowlock.store.sessions.file_lock import FileLock
 
@@ -17,7 +18,7 @@ class SingleProcessLock:
     """
 
     def __init__(self, db: Database, names: Sequence[str]) -> None:
-        path = db.dialect.place_of_keys(db) if names else None
+        path = table_dialect(db).place_of_keys(db) if names else None
         self._db = db
         self._names = names
         self._lock = None if path is None else FileLock(path)

@@ -180,7 +180,7 @@ class Sweep:
                 if isinstance(error, DBAPIError):
                     if self._ends_the_sweep(error):
                         raise
-                    if self._db.dialect.is_conflict(error) and left:
+                    if self._db.dialect.errors.is_conflict(error) and left:
                         continue
                 if len(keys) == 1:
                     self._keep(walk, error.__cause__ if isinstance(error, TargetFailed) else error)
@@ -231,7 +231,7 @@ class Sweep:
     def _ends_the_sweep(self, error: DBAPIError) -> bool:
         """Whether no other statement would work either: the database is down, or its only file stays locked."""
         dialect = self._db.dialect
-        return is_outage(self._db, error) or (dialect.one_writer and dialect.is_lock_timeout(error))
+        return is_outage(self._db, error) or (dialect.one_writer and dialect.errors.is_lock_timeout(error))
 
     def _note(self, walk: Walk, what: str) -> None:
         self._errors[f"table {walk.subject.name!r} of database {self._db.name!r} {what}"] += 1

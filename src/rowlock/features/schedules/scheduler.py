@@ -119,7 +119,7 @@ class Scheduler(Service):
                     self.db.arun(schedules.materialise, job, look, _hit_fault, self._events.enqueuing)
                 )
             except DBAPIError as error:
-                if not self.db.dialect.is_statement_fault(error):
+                if not self.db.dialect.errors.is_statement_fault(error):
                     raise
                 fault = fault or error
                 continue

@@ -168,7 +168,7 @@ def _batch(
 ) -> Operation[_Written]:
     held = dict(would)
     unseen: list[int] = []
-    if change.takes_keys and change.db.dialect.checks_keys_on_own_connection:
+    if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
         rows: list[Row] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may hide earlier cancels, too. They must not end the record after its replay.

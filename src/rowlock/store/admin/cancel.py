@@ -80,7 +80,7 @@ def cancel_all(
 def _batch(db: Database, ids: list[int], told: Told, entry: int | None, *, dry_run: bool) -> Operation[Left]:
     inside: States = yield Step(lambda conn: _states(conn, db, ids))
     seen = dict(inside)
-    if db.dialect.checks_keys_on_own_connection:
+    if db.dialect.enqueue.checks_keys_on_own_connection:
         # The caller's snapshot may be old, but only the caller sees what its own transaction changed.
         outside: list[tuple[int, str]] = yield Step(lambda conn: list(_states(conn, db, ids).items()), On.BESIDE)
         seen |= {id_: state for id_, state in outside if state == State.RUNNING or inside.get(id_) != State.PENDING}

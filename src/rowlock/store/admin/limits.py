@@ -135,8 +135,8 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
         with db.limit_lock(conn):
             write(conn)
 
-    if (yield Step(lambda conn: db.in_transaction(conn) or db.dialect.is_autocommit(conn))):
+    if (yield Step(lambda conn: db.in_transaction(conn) or db.dialect.enqueue.is_autocommit(conn))):
         yield Step(write_alone, On.OWN)
     else:  # in the caller's transaction, which `limit_lock` would commit
         yield Step(db.take_limit_lock)
-        yield Step(lambda conn: write(conn, from_snapshot=db.dialect.is_blind(conn)))
+        yield Step(lambda conn: write(conn, from_snapshot=db.dialect.enqueue.is_blind(conn)))

@@ -53,10 +53,12 @@ def held_outside(db: Db, rows: Sequence[Row]) -> Operation[Holders]:
     """Return the holders of keys that the caller's snapshot hides. Those that it shows are left out."""
     held: Holders = {}
     for names, keys in _by_names(rows).items():
-        seen: _Active = yield Step(partial(db.dialect.find_active, jobs=names, keys=keys))
+        seen: _Active = yield Step(partial(db.dialect.enqueue.find_active, jobs=names, keys=keys))
         rest = sorted(set(keys) - {key for key, _, _ in seen})
         if rest:
-            found: _Active = yield Step(partial(db.dialect.look_outside, db=db, jobs=names, keys=rest), On.BESIDE)
+            found: _Active = yield Step(
+                partial(db.dialect.enqueue.look_outside, db=db, jobs=names, keys=rest), On.BESIDE
+            )
             gone: set[int] = yield Step(partial(freed, db=db, ids=[id_ for _, id_, _ in found]))
             held |= {(names[0], key): id_ for key, id_, _ in found if id_ not in gone}
     return held
@@ -87,8 +89,8 @@ class Requeue:
         held = dict(self._held)
         for names, keys in _by_names(rows).items():
             if not self._dry_run:
-                self._db.dialect.reserve_keys(conn, self._db, names[0], keys)
-            held |= {(names[0], key): id_ for key, id_, _ in self._db.dialect.find_active(conn, names, keys)}
+                self._db.dialect.enqueue.reserve_keys(conn, self._db, names[0], keys)
+            held |= {(names[0], key): id_ for key, id_, _ in self._db.dialect.enqueue.find_active(conn, names, keys)}
         free: list[Row] = []
         for row in sorted(rows):
             key = None if row[2] is None else (row[1][0], row[2])
@@ -106,7 +108,7 @@ class Requeue:
             self._made.ids.append(row[0])
             return
         assert row[2] is not None
-        found = self._db.dialect.find_active(conn, row[1], [row[2]])
+        found = self._db.dialect.enqueue.find_active(conn, row[1], [row[2]])
         self._made.conflicts[row[0]] = found[0][1] if found else UNSEEN
 
     def _update(self, conn: Connection, rows: Sequence[Row]) -> bool:
@@ -122,7 +124,9 @@ class Requeue:
                 # An earlier cancel that came too late must not end the record now.
                 forget(conn, self._db, cancel_requested(conn, self._db, [row[0] for row in rows]))
         except DBAPIError as error:
-            if isinstance(error, IntegrityError) or (dialect.is_lock_timeout(error) and any(row[2] for row in rows)):
+            if isinstance(error, IntegrityError) or (
+                dialect.errors.is_lock_timeout(error) and any(row[2] for row in rows)
+            ):
                 return False
             raise
         return True
@@ -145,7 +149,7 @@ def _savepoint(conn: Connection, db: Db) -> Generator[None]:
     try:
         yield
     except DBAPIError as error:
-        if not (error.connection_invalidated or db.dialect.is_conflict(error)):
+        if not (error.connection_invalidated or db.dialect.errors.is_conflict(error)):
             conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_revive")
             conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_revive")
         raise

@@ -53,7 +53,7 @@ def enqueue(
 
     first = next(iter(insertions.values()))
     # If each statement on the caller's connection commits, a record could not be taken back.
-    if caller is None or ((several or first.windowed) and (yield Step(db.dialect.is_autocommit))):
+    if caller is None or ((several or first.windowed) and (yield Step(db.dialect.enqueue.is_autocommit))):
         yield Step(write_together if several else first.write_alone, On.OWN)
     else:
         if extra:
@@ -82,7 +82,7 @@ def _join_all(db: Database, insertions: Collection[Insertion], caller: Connectio
 
 def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[None]:
     error: DBAPIError | None = None
-    if insertion.has_keys and db.dialect.checks_keys_on_own_connection:
+    if insertion.has_keys and db.dialect.enqueue.checks_keys_on_own_connection:
         error = yield Step(lambda own: insertion.join_in_turn(own, caller), On.BESIDE)
     if error is None and (yield Step(insertion.join)):
         error = yield Step(lambda own: insertion.judge_beside(own, caller), On.BESIDE)

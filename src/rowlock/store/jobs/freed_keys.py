@@ -29,7 +29,7 @@ class _Freed(NamedTuple):
 def remember(conn: Connection, db: Db, ids: Collection[int]) -> None:
     """Remember that these records were ended on this connection."""
     transaction = conn.get_transaction()
-    if not db.dialect.checks_keys_on_own_connection or transaction is None or db.in_transaction(conn):
+    if not db.dialect.enqueue.checks_keys_on_own_connection or transaction is None or db.in_transaction(conn):
         return
     seen: _Freed | None = conn.info.get(_FREED)
     if seen is None or seen.transaction() is not transaction:

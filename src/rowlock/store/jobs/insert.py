@@ -105,11 +105,11 @@ class Insertion:
 
     def join(self, conn: Connection) -> bool:
         """Write in a caller's transaction. Returns whether `judge_beside` must follow."""
-        blind = self.windowed and self._db.dialect.is_blind(conn)
+        blind = self.windowed and self._db.dialect.enqueue.is_blind(conn)
         if self._keyed:
             self._look(conn)
             if self._keyed:
-                self._db.dialect.reserve_keys(conn, self._db, self._job.name, sorted(self._keyed))
+                self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, sorted(self._keyed))
         self._write(conn)
         return blind
 
@@ -123,11 +123,11 @@ class Insertion:
         dialect, names = self._db.dialect, self._job.names
         while self._keyed:
             missing = sorted(self._keyed)
-            with dialect.keys_in_turn(own, self._db, names[0], missing):
-                active = dialect.look_once(own, names, missing)
+            with dialect.enqueue.keys_in_turn(own, self._db, names[0], missing):
+                active = dialect.enqueue.look_once(own, names, missing)
                 try:
                     if active is None:  # an enqueue of one of them is not committed: it may be the caller's own
-                        self._learn(dialect.find_own(conn, names, missing))
+                        self._learn(dialect.enqueue.find_own(conn, names, missing))
                     else:
                         self._learn_outside(conn, active)
                         self._learn(self._recent(own, sorted(self._keyed)))
@@ -135,7 +135,7 @@ class Insertion:
                 except DBAPIError as error:
                     return error
             if active is None and len(self._keyed) == len(missing):
-                self._learn_outside(conn, dialect.look_outside(own, self._db, names, missing))
+                self._learn_outside(conn, dialect.enqueue.look_outside(own, self._db, names, missing))
             self._refuse_late()
         return None
 
@@ -155,7 +155,7 @@ class Insertion:
 
     def _look(self, conn: Connection) -> None:
         """Look for records that count as duplicates, without a lock."""
-        self._learn(self._db.dialect.find_active(conn, self._job.names, sorted(self._keyed)))
+        self._learn(self._db.dialect.enqueue.find_active(conn, self._job.names, sorted(self._keyed)))
         self._learn(self._recent(conn, sorted(self._keyed)))
 
     def _learn(self, active: Sequence[tuple[str, int, str]]) -> None:
@@ -172,7 +172,7 @@ class Insertion:
         """Return the succeeded records that still count as duplicates."""
         if not self.windowed or not keys:
             return ()
-        return self._db.dialect.find_recent(conn, self._db, self._job.names, keys, self._job.dedupe_ms)
+        return self._db.dialect.enqueue.find_recent(conn, self._db, self._job.names, keys, self._job.dedupe_ms)
 
     # --- writing ------------------------------------------------------------------------------------------
 
@@ -189,7 +189,7 @@ class Insertion:
 
     def _insert(self, conn: Connection, rows: Sequence[Row]) -> None:
         for chunk in _chunks(rows):
-            self._ids |= dict(self._db.dialect.insert(conn, self._db, chunk))
+            self._ids |= dict(self._db.dialect.enqueue.insert(conn, self._db, chunk))
 
     def _insert_keyed(self, conn: Connection, looks: Connection) -> None:
         """Insert what is missing. A key that is taken after all stays missing."""
@@ -214,7 +214,7 @@ class Insertion:
 
     def leaves_part(self, error: Exception) -> bool:
         """Return whether a call that ends with this error leaves records behind in the caller's transaction."""
-        return bool(self._ids) and (isinstance(error, RowlockError) or self._db.dialect.is_lock_timeout(error))
+        return bool(self._ids) and (isinstance(error, RowlockError) or self._db.dialect.errors.is_lock_timeout(error))
 
     def undo(self, conn: Connection) -> None:
         """Delete what was made in a caller's transaction."""

@@ -64,10 +64,10 @@ def claim(conn: Connection, db: Db, source: Source, limit: int, suspects: int | 
         with db.limit_lock(conn):
             return sorted(_Claim(conn, db, source, suspects).run(limit), key=claim_order)
     except DBAPIError as error:
-        timeout = db.dialect.is_lock_timeout(error)
+        timeout = db.dialect.errors.is_lock_timeout(error)
         if timeout:  # a worker is frozen while it holds the lock, and plain jobs must not wait for it each time
             db.skip_limit_lock_until = monotonic() + SKIP_LOCK_S
-        if db.in_transaction(conn) or not (timeout or db.dialect.is_conflict(error)):
+        if db.in_transaction(conn) or not (timeout or db.dialect.errors.is_conflict(error)):
             raise
         return []
 

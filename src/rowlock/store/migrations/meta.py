@@ -20,7 +20,7 @@ DONE = "done"
 
 def read(conn: Connection, db: Db) -> dict[str, str]:
     """Return the values by name, or nothing without the table. Raises `NotMigrated` for an earlier build's tables."""
-    if not db.dialect.has_table(conn, db, "rowlock_meta"):
+    if not db.dialect.catalog.has_table(conn, db, "rowlock_meta"):
         return {}
     found = {row[0]: row[1] for row in conn.execute(select(schema.meta.c.name, schema.meta.c.value))}
     if "level" in found:

@@ -53,7 +53,7 @@ class Migration:
 
     def apply(self, conn: Connection, db: Db) -> bool:
         """Run what is left, in an `online_ddl.session`. Return False if another process finished it."""
-        online, deadline = db.dialect.online_ddl, time.monotonic() + MAX_WAIT_S
+        online, deadline = db.dialect.catalog.online_ddl, time.monotonic() + MAX_WAIT_S
         while True:
             try:
                 # SQLite has no session lock. There, this transaction keeps two processes from doing the same step.
@@ -63,7 +63,7 @@ class Migration:
                     progress = "0 0" if progress is None else self._advance(conn, db, progress)
                     meta.write(conn, db, self.key, progress)
             except DBAPIError as error:
-                busy = db.dialect.is_lock_timeout(error) or db.dialect.is_conflict(error)
+                busy = db.dialect.errors.is_lock_timeout(error) or db.dialect.errors.is_conflict(error)
                 if not busy or time.monotonic() > deadline:
                     raise
                 online.back_off(conn)
@@ -78,7 +78,7 @@ class Migration:
         if step == len(self.steps):
             return meta.DONE
         # An upgrade can skip the version that added a table. It is created after the migrations, in its final form.
-        exists = db.dialect.has_table(conn, db, self.steps[step].table)
+        exists = db.dialect.catalog.has_table(conn, db, self.steps[step].table)
         reached = self.steps[step].run(conn, db, position) if exists else None
         return f"{step + 1} 0" if reached is None else f"{step} {reached}"
 
@@ -92,7 +92,7 @@ class AddColumn(Step):
     @override
     def run(self, conn: Connection, db: Db, _position: int) -> None:
         if not _has_column(conn, db, self.table, self.column.name):
-            _alter(conn, db, self.table, f"ADD COLUMN {db.dialect.definitions.column(self.column)}")
+            _alter(conn, db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.column(self.column)}")
 
 
 @dataclass
@@ -149,8 +149,8 @@ class CreateIndex(Step):
     def run(self, conn: Connection, db: Db, _position: int) -> None:
         # An interrupted build on PostgreSQL leaves an invalid index with this name.
         DropIndex(self.index.table, self.index.name).run(conn, db, 0)
-        if db.dialect.definitions.shape(self.index)[0]:
-            db.dialect.online_ddl.create_index(conn, db.dialect.definitions.index(self.index))
+        if db.dialect.catalog.definitions.shape(self.index)[0]:
+            db.dialect.catalog.online_ddl.create_index(conn, db.dialect.catalog.definitions.index(self.index))
 
 
 @dataclass
@@ -162,7 +162,7 @@ class DropIndex(Step):
     @override
     def run(self, conn: Connection, db: Db, _position: int) -> None:
         if any(index["name"] == self.name for index in inspect(conn).get_indexes(self.table, db.schema)):
-            db.dialect.online_ddl.drop_index(conn, db.dialect.in_schema(db, ""), self.table, self.name)
+            db.dialect.catalog.online_ddl.drop_index(conn, db.dialect.in_schema(db, ""), self.table, self.name)
 
 
 def _has_column(conn: Connection, db: Db, table: str, name: str) -> bool:
@@ -170,4 +170,6 @@ def _has_column(conn: Connection, db: Db, table: str, name: str) -> bool:
 
 
 def _alter(conn: Connection, db: Db, table: str, change: str) -> None:
-    conn.exec_driver_sql(f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.online_ddl.no_lock}")
+    conn.exec_driver_sql(
+        f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.catalog.online_ddl.no_lock}"
+    )

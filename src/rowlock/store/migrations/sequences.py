@@ -27,7 +27,7 @@ def behind(conn: Connection, db: Db) -> dict[str, int]:
         row = conn.execute(select(*(select(func.max(column)).scalar_subquery() for column in columns))).one()
         highest = max(value or 0 for value in row)
         # The sequence is read last, so concurrent inserts can't make it look behind.
-        if highest and (next_id := db.dialect.next_id(conn, db, table.name)) is not None and next_id <= highest:
+        if highest and (next_id := db.dialect.catalog.next_id(conn, db, table.name)) is not None and next_id <= highest:
             found[table.name] = highest
     return found
 
@@ -36,5 +36,5 @@ def repair(conn: Connection, db: Db) -> list[str]:
     """Move the sequences that are behind past their rows. Return their names."""
     found = behind(conn, db)
     for table, highest in found.items():
-        db.dialect.skip_ids(conn, db, table, highest)
+        db.dialect.catalog.skip_ids(conn, db, table, highest)
     return [f"{table}_id_seq" for table in found]

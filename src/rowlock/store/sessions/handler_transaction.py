@@ -135,12 +135,12 @@ class HandlerTransaction:
         """Read the session's state, once. Behind a pooler, each transaction has another session to read and set up."""
         pooled = self.db.pooler and not self.sync.in_transaction()
         if pooled or INITIAL_STATE not in self.sync.info:
-            self.sync.info[INITIAL_STATE] = self.db.dialect.session_state(self.sync)
-        if pooled and (settings := self.db.dialect.handler_session):
+            self.sync.info[INITIAL_STATE] = self.db.dialect.connector.session_state(self.sync)
+        if pooled and (settings := self.db.dialect.connector.handler_session):
             self.sync.exec_driver_sql(settings)
 
     def _watch(self, _conn: Connection, _cursor: Any, statement: str, *_: Any) -> None:
-        if self.db.dialect.session_state.irreversible.search(statement):
+        if self.db.dialect.connector.session_state.irreversible.search(statement):
             self._resettable = False
 
     def _restore_for_settlement(self) -> None:
@@ -247,7 +247,7 @@ class HandlerTransaction:
     def close(self) -> None:
         """Return the connection to its pool. Never raises."""
         # In autocommit mode, each statement of the next handler would commit.
-        reusable = not self.db.dialect.driver_autocommits(self._raw) and self._reset()
+        reusable = not self.db.dialect.connector.driver_autocommits(self._raw) and self._reset()
         self.forget()
         try:
             self.sync.info.pop(JOINED, None)

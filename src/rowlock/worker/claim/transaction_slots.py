@@ -34,7 +34,7 @@ class TransactionSlots:
         self.guard = guard
         guard.rests()
         self.handlers = handlers
-        path = db.dialect.place_of_handlers(db)
+        path = db.dialect.connector.place_of_handlers(db)
         self._place = None if path is None else FileLock(path)
 
     def writes_wait(self) -> bool:

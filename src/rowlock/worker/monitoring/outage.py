@@ -83,7 +83,9 @@ class Outage:
     def is_passing(self, error: BaseException) -> bool:
         """Whether this is a deadlock or an ended lock wait. They aren't worth a log line if the next try works."""
         dialect = self.db.dialect
-        return isinstance(error, DBAPIError) and (dialect.is_conflict(error) or dialect.is_lock_timeout(error))
+        return isinstance(error, DBAPIError) and (
+            dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error)
+        )
 
     def begun(self, loop: str, error: BaseException) -> None:
         """Report that this loop can't work."""

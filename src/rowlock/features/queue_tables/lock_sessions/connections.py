@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.lock_sessions.session import Session, aworking, opened, working
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.types import SettleResult
 from rowlock.worker.monitoring.error_log import brief, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
@@ -277,4 +278,4 @@ class LockConnections:
 
 
 def _end_session(conn: Any, db: Any, number: Any) -> None:
-    db.dialect.end_session(conn, number)
+    table_dialect(db).end_session(conn, number)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.worker.background_service import Service
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class SessionMonitor(Service):
 
 
 def _among(conn: Any, db: Any, numbers: list[Any]) -> set[Any]:
-    return db.dialect.sessions_among(conn, numbers)
+    return table_dialect(db).sessions_among(conn, numbers)
 
 
 def _mark_lost(table: Monitored, session: Session) -> None:

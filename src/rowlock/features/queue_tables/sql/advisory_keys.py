@@ -6,15 +6,16 @@ from typing import Any
 
 from sqlalchemy.engine import Connection
 
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.db import Db
 
 
 def try_key(conn: Connection, db: Db, key: str) -> bool:
     """Lock a key for the session. Return False if anybody has it, or the session itself."""
-    name = db.dialect.key_name(conn, key)
+    name = table_dialect(db).key_name(conn, key)
     names: list[Any] = conn.info.setdefault(KEYS, [])
     # The server would grant a lock twice to one session, which could then claim two records of one key (C6).
-    if name in names or not db.dialect.try_key(conn, name):
+    if name in names or not table_dialect(db).try_key(conn, name):
         return False
     names.append(name)
     return True
@@ -23,7 +24,7 @@ def try_key(conn: Connection, db: Db, key: str) -> bool:
 def free_last(conn: Connection, db: Db, count: int = 1) -> None:
     """Release the keys that were taken last."""
     for _ in range(count):
-        if not db.dialect.free_key(conn, conn.info[KEYS].pop()):
+        if not table_dialect(db).free_key(conn, conn.info[KEYS].pop()):
             conn.info[UNSURE] = True
 
 
@@ -32,7 +33,7 @@ def let_go(conn: Connection, db: Db) -> bool:
     names: list[Any] = conn.info.pop(KEYS, [])
     sure = UNSURE not in conn.info
     for name in reversed(names):
-        sure = db.dialect.free_key(conn, name) and sure
+        sure = table_dialect(db).free_key(conn, name) and sure
     if names:
         conn.commit()
     return sure

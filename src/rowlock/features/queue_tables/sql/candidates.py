@@ -14,6 +14,7 @@ from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DataError, DBAPIError
 
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.due_index import Span
 from rowlock.features.queue_tables.sql.fifo import first_of_group
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
@@ -71,7 +72,7 @@ def lock_due(
     Where rows exclude each other, `admits` decides about each candidate.
     """
     taken: list[Any] = []
-    at_once = not queue.lanes and (not db.dialect.locks_what_it_reads or _is_in_key_order(queue))
+    at_once = not queue.lanes and (not table_dialect(db).locks_what_it_reads or _is_in_key_order(queue))
     if at_once and (rows := _first(conn, db, queue, limit, skip)) is not None:
         return rows
     found = filter(admits, candidates(conn, db, queue, skip, more=limit))
@@ -159,7 +160,7 @@ def _of_span(conn: Connection, db: Db, queue: TableQueue, seen: Skip, span: Span
             .limit(_literal(size))
         )
         began = monotonic()
-        rows = conn.execute(db.dialect.by_index(statement, queue.table, span.by)).all()
+        rows = conn.execute(table_dialect(db).by_index(statement, queue.table, span.by)).all()
         queue.walk.took(monotonic() - began)
         for row in rows:
             values = queue.values_of(row)
@@ -182,7 +183,7 @@ def due(db: Db, queue: TableQueue) -> list[ColumnElement[bool]]:
 
 def _not_skipped(db: Db, queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
     yield from _skip_suspects(queue, skip)
-    exactly = db.dialect.exactly  # "a" in work must not hide "A" (C6)
+    exactly = table_dialect(db).exactly  # "a" in work must not hide "A" (C6)
     if skip.ids:
         ids = list(skip.ids)
         kind: Any = sa.BigInteger() if _are_numbers(queue, ids) else queue.id.type

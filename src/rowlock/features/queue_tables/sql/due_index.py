@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.time_precision import now_for
 from rowlock.store.db import Db
 
@@ -143,7 +144,7 @@ class DueIndex:
     ) -> ColumnElement[Any]:
         statement = sa.select(what).select_from(self._table).where(*where).order_by(*order)
         one = statement.limit(sa.literal_column("1", sa.Integer()))
-        return db.dialect.by_index(one, self._table, self._index).scalar_subquery()
+        return table_dialect(db).by_index(one, self._table, self._index).scalar_subquery()
 
     def _found(self, conn: Connection, db: Db) -> tuple[tuple[ColumnElement[Any], ...], str | None]:
         """Return the columns and the name of an index in claim order, or no columns if there is none."""
@@ -154,6 +155,6 @@ class DueIndex:
             names = [name or "" for name in index["column_names"]]
             first = names.index(order[0]) if order[0] in names else 0
             if names[first : first + len(order)] == order and self._equal.issuperset(names[:first]):
-                since = 0 if db.dialect.orders_nulls else first
+                since = 0 if table_dialect(db).orders_nulls else first
                 return (*(by_name[name] for name in names[since : first + len(order)]), self._key), index["name"]
         return (), None

@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql import candidates
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.store.db import Db
 from rowlock.store.sessions.protocols import Skip
@@ -26,8 +27,8 @@ def lock_rows(conn: Connection, db: Db, queue: TableQueue, limit: int, skip: Ski
     for candidate in candidates.candidates(conn, db, queue, skip, more=limit):
         group = candidate.lanes[-1]
         if group is not None:
-            name = db.dialect.key_name(conn, group_key(queue, group))
-            if not db.dialect.try_guard(conn, name):
+            name = table_dialect(db).key_name(conn, group_key(queue, group))
+            if not table_dialect(db).try_guard(conn, name):
                 continue
             guards.append(name)
         # Now that the guard is ours, check again that this row is the first, and that nobody has the group.
@@ -50,4 +51,4 @@ def guarded(conn: Connection, db: Db) -> Generator[list[Any]]:
         yield guards
     finally:
         if guards and not conn.invalidated and not conn.closed:
-            db.dialect.free_guards(conn, guards)
+            table_dialect(db).free_guards(conn, guards)

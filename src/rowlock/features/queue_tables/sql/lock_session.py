@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.sql import start_log
 from rowlock.features.queue_tables.sql.advisory_keys import let_go
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.store import engines
@@ -66,7 +67,7 @@ class LockSession(HandlerTransaction):
         self.number = self.sync.info[NUMBER]
 
     def _asked(self) -> Any:
-        return self.db.dialect.session_id(self.sync)
+        return table_dialect(self.db).session_id(self.sync)
 
     def take(self, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due records, and hold them."""
@@ -142,7 +143,9 @@ class LockSession(HandlerTransaction):
     def _is_passing(self, error: SQLAlchemyError) -> bool:
         """Whether the error is a deadlock or a lock timeout, so that the next try may work."""
         dialect = self.db.dialect
-        return isinstance(error, DBAPIError) and (dialect.is_conflict(error) or dialect.is_lock_timeout(error))
+        return isinstance(error, DBAPIError) and (
+            dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error)
+        )
 
     def _written(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         with self._joined():

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from rowlock.features.queue_tables.sql.dialects import table_dialect
+
 if TYPE_CHECKING:
     from rowlock.store.database import Database
 
@@ -15,11 +17,11 @@ def changes_sessions(db: Database) -> bool:
     """Return whether two connections can share a database session, so that its locks don't protect anything."""
     with ExitStack() as stack:
         one = stack.enter_context(db.engine().connect())
-        mine = db.dialect.session_id(one)
+        mine = table_dialect(db).session_id(one)
         for _ in range(MAX_PROBES):
             other = stack.enter_context(db.engine().connect())
             other.exec_driver_sql("BEGIN")  # keeps its session, so that the next connection gets another one
             stack.callback(other.exec_driver_sql, "COMMIT")
-            if db.dialect.session_id(other) == mine:
+            if table_dialect(db).session_id(other) == mine:
                 return True
         return False

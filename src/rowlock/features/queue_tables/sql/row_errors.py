@@ -30,7 +30,7 @@ log = logging.getLogger("rowlock")
 def is_refusal(db: Db, error: DBAPIError) -> bool:
     """Return whether the table refused a change though the database works, so that trying again won't help."""
     dialect = db.dialect
-    return not (is_outage(db, error) or dialect.is_conflict(error) or dialect.is_lock_timeout(error))
+    return not (is_outage(db, error) or dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error))
 
 
 @contextmanager

@@ -12,6 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.features.queue_tables.sql import candidates, settle
 from rowlock.features.queue_tables.sql.advisory_keys import free_last, let_go, try_key
 from rowlock.features.queue_tables.sql.candidates import claimed_of
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.group_guards import group_key
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
@@ -92,7 +93,7 @@ class RowLockedRows(LockedTable):
     @staticmethod
     def _guard(conn: Connection, db: Db, key: str) -> bool:
         if db.pooler:  # the next transaction is in another session, which couldn't release it
-            return db.dialect.try_guard(conn, db.dialect.key_name(conn, key))
+            return table_dialect(db).try_guard(conn, table_dialect(db).key_name(conn, key))
         return try_key(conn, db, key)
 
     def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:

@@ -12,6 +12,7 @@ from typing import Any
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.model.settlement import Settlement, State
 from rowlock.store.db import Db
 from rowlock.store.dialects.base import digest
@@ -26,7 +27,7 @@ def record_starts(conn: Connection, db: Db, source: str, ids: Sequence[Any]) -> 
         {"place": place, "source": source[:SHOWN], "row_id": str(id_)[:SHOWN]}
         for id_, place in sorted(places.items(), key=lambda each: each[1])
     ]
-    before = db.dialect.note_starts(conn, db, rows)
+    before = table_dialect(db).note_starts(conn, db, rows)
     return {id_: before[place] for id_, place in places.items()}
 
 

@@ -21,6 +21,7 @@ from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.compiled import Statements
 from rowlock.features.queue_tables.sql.delays import MemoryDelays
+from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.due_index import DueIndex
 from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
 from rowlock.model.columns import beneath
@@ -159,7 +160,9 @@ class TableQueue:
     def order(self) -> tuple[ColumnElement[Any], ...]:
         """The claim order: priority, run_at, id, as far as the table has them. A FIFO leaves out run_at."""
         roles = ("priority",) if self.fifo else ("priority", "run_at")
-        first = [self._db.dialect.first_of_nulls(each) for role in roles if (each := self.column(role)) is not None]
+        first = [
+            table_dialect(self._db).first_of_nulls(each) for role in roles if (each := self.column(role)) is not None
+        ]
         return (*first, self.id.asc())
 
     @cached_property
@@ -193,7 +196,7 @@ class TableQueue:
             selected.append(sa.type_coerce(self.suspect, sa.Integer).label("rl_suspect"))
         payload = self.column("payload")
         if payload is not None:
-            selected.append(self._db.dialect.as_stored(payload).label("rl_payload"))
+            selected.append(table_dialect(self._db).as_stored(payload).label("rl_payload"))
         elif self.subscription.takes_row:
             selected += [column.label(f"rl_column_{n}") for n, column in enumerate(self.table.c)]
         return (self.id.label("rl_id"), *selected)

@@ -16,7 +16,7 @@ from sqlalchemy import Dialect
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.store.dialects.base import CONNECT_TIMEOUT_S, EngineRecipe
+from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe
 from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
 
 CLIENT_SSL = 2048

@@ -15,6 +15,7 @@ from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
 from rowlock.store.dialects.mysql.dialect import MySQL
+from rowlock.store.dialects.mysql.enqueue import MySQLEnqueue
 from rowlock.store.types import Records
 
 if TYPE_CHECKING:
@@ -23,13 +24,22 @@ if TYPE_CHECKING:
 AT_ONCE = "SET STATEMENT innodb_lock_wait_timeout = 0 FOR "
 
 
+class MariaDBEnqueue(MySQLEnqueue):
+    """`dialect.enqueue` for MariaDB, which has RETURNING and the older syntax for shared locks."""
+
+    for_share: ClassVar[str] = "LOCK IN SHARE MODE NOWAIT"
+    returning: ClassVar[str] = " RETURNING token, id"
+
+
 class MariaDB(MySQL):
     """MariaDB 10.6 and newer."""
 
     name: ClassVar[str] = "mariadb"
     label: ClassVar[str] = "MariaDB"
-    for_share: ClassVar[str] = "LOCK IN SHARE MODE NOWAIT"
-    returning: ClassVar[str] = " RETURNING token, id"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.enqueue = MariaDBEnqueue(self)
 
     def or_update(self, key: str, *columns: str) -> str:
         # MariaDB has no row alias, and MySQL has deprecated VALUES().

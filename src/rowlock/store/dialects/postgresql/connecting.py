@@ -12,7 +12,7 @@ import sys
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.store.dialects.base import CONNECT_TIMEOUT_S, EngineRecipe
+from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe
 
 FOR_OTHER_CLIENTS = (
     *("pgbouncer", "supa", "connection_limit", "pool_timeout"),

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from rowlock.store.dialects.base import digest
+from rowlock.store.types import DbLike
+
 
 class LibpqNotifications:
     """A connection of psycopg or psycopg2 that listens."""
@@ -70,3 +73,8 @@ class AsyncpgNotifications:
 def listen(connection: Any, channel: str) -> LibpqNotifications | AsyncpgNotifications:
     is_asyncpg = hasattr(getattr(connection, "driver_connection", None), "add_listener")
     return (AsyncpgNotifications if is_asyncpg else LibpqNotifications)(connection, channel)
+
+
+def channel_of(db: DbLike) -> str:
+    """Return the notification channel of the database's schema. A channel's name has at most 63 bytes."""
+    return "rowlock" if db.schema is None or db.schema == "public" else f"rowlock_{digest(db.schema).hex()[:16]}"

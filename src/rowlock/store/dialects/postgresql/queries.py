@@ -9,7 +9,9 @@ import struct
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
+from typing import Any
 
+import sqlalchemy as sa
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
@@ -297,3 +299,12 @@ _PAUSE = text("SELECT pg_sleep(CAST(:seconds AS double precision))")
 def _hash(job: str, key: str) -> int:
     digest = hashlib.sha256(b"rowlock enqueue\0" + job.encode() + b"\0" + key.encode()).digest()
     return struct.unpack(">q", digest[:8])[0]
+
+
+@lru_cache(maxsize=512)
+def cached_text(sql_text: str, *columns: str) -> Any:
+    """Return the statement for this SQL. Its parameters are parsed only once."""
+    """With the returned `columns`, in order, SQLAlchemy describes the result once instead of at each execution."""
+    if not columns:
+        return text(sql_text)
+    return text(sql_text).columns(*(sa.column(name, sa.types.NullType()) for name in columns))

@@ -13,7 +13,8 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, EnqueueValueError
-from rowlock.store.dialects.base import Dialect
+from rowlock.store.dialects.base import DialectPart
+from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
@@ -31,7 +32,7 @@ MOST_PROBES = 50
 """The most keys whose last record one statement looks for."""
 
 
-class EnqueueHooks(Dialect):
+class MySQLEnqueue(DialectPart, EnqueueHooks):
     """The hooks that `store/jobs/enqueue.py` calls."""
 
     checks_keys_on_own_connection: ClassVar[bool] = True
@@ -68,7 +69,9 @@ class EnqueueHooks(Dialect):
         return [Inserted(row[0], row[1]) for row in made]
 
     def _insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> tuple[str, dict[str, Any]]:
-        statement, params = sql.insert(rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.to_db)
+        statement, params = sql.insert(
+            rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.dialect.to_db
+        )
         if not sql.is_ascii(params) and not server.speaks_utf8(conn):
             return sql.as_bytes(statement, params)
         return statement, params
@@ -120,7 +123,7 @@ class EnqueueHooks(Dialect):
         for start in range(0, len(wanted), MOST_PROBES):
             part = wanted[start : start + MOST_PROBES]
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}
-            rows = run(conn, sql.find_recent(len(part), self.now(db)), params | db.now_params())
+            rows = run(conn, sql.find_recent(len(part), self.dialect.now(db)), params | db.now_params())
             found += [(server.key_of(row[0]), row[1], row[2]) for row in rows]
         return found
 

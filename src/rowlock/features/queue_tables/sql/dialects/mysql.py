@@ -1,29 +1,41 @@
-"""MySQL's and MariaDB's way to hold records by a session, and to read the user's tables."""
+"""Queue tables on MySQL and MariaDB."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, text
 from sqlalchemy.engine import Connection
 from sqlalchemy.exc import OperationalError
 
-from rowlock.store.dialects.base import STARTS, Dialect, digest, fetch, starts_of
-
-if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+from rowlock.features.queue_tables.sql.dialects.base import STARTS, TableDialect, starts_of
+from rowlock.store.db import Db
+from rowlock.store.dialects.base import Dialect, digest, fetch
 
 NAME_LENGTH = 64
 """The most characters in the name of a lock."""
 
 
-class SessionHooks(Dialect):
-    """The hooks for `store/sessions`."""
+class MySQLTables(TableDialect):
+    """The hooks for MySQL and MariaDB."""
 
     locks_what_it_reads: ClassVar[bool] = True
+
+    def __init__(self, dialect: Dialect, *, optimizer_hints: bool) -> None:
+        self._dialect = dialect
+        self._optimizer_hints = optimizer_hints
+
+    def cluster(self, conn: Connection) -> str | None:
+        names = "'wsrep_on', 'group_replication_single_primary_mode'"
+        rows = conn.exec_driver_sql(f"SHOW VARIABLES WHERE variable_name IN ({names})")
+        variables = {row.Variable_name: row.Value for row in rows}
+        if variables.get("wsrep_on") == "ON":
+            return "a Galera cluster"
+        several = variables.get("group_replication_single_primary_mode") == "OFF"
+        return "a cluster with several primaries" if several else None
 
     def session_id(self, conn: Connection) -> Any:
         return conn.exec_driver_sql(f"{self._sessions()} WHERE id = CONNECTION_ID()").scalar_one()
@@ -32,7 +44,7 @@ class SessionHooks(Dialect):
         """Return a query for "id host:port" of each session. The id alone isn't unique across server restarts."""
         # MySQL warns that this table is deprecated, also at SHOW PROCESSLIST, and asyncmy would log that every second.
         # Its successor is empty where performance_schema is off, as it is on many hosted servers.
-        quiet = "/*+ SET_VAR(max_error_count = 0) */" if self.name == "mysql" else ""
+        quiet = "/*+ SET_VAR(max_error_count = 0) */" if self._optimizer_hints else ""
         return f"SELECT {quiet} CONCAT(id, ' ', host) FROM information_schema.processlist"
 
     def exactly(self, column: Column[Any]) -> ColumnElement[Any]:
@@ -41,7 +53,9 @@ class SessionHooks(Dialect):
         return sa.type_coerce(sa.cast(column, sa.LargeBinary()), sa.String())
 
     def by_index(self, statement: sa.Select[Any], table: sa.Table[Any], index: str | None) -> sa.Select[Any]:
-        return statement if index is None else statement.with_hint(table, f"FORCE INDEX ({self.quoted(index)})")
+        return (
+            statement if index is None else statement.with_hint(table, f"FORCE INDEX ({self._dialect.quoted(index)})")
+        )
 
     def key_name(self, conn: Connection, key: str) -> Any:
         # Named locks are the server's, not the database's.
@@ -58,22 +72,22 @@ class SessionHooks(Dialect):
             with suppress(OperationalError):  # it has ended meanwhile
                 conn.exec_driver_sql(f"KILL {int(id_.partition(' ')[0])}")
 
-    def driver_autocommits(self, raw: Any) -> bool:
-        return hasattr(raw, "get_autocommit") and bool(raw.get_autocommit())
-
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
         return set(conn.exec_driver_sql(self._sessions()).scalars()) & set(ids)
 
-    def note_starts(self, conn: Connection, db: DbLike, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
-        values, params = starts_of(rows, self.now(db))
-        again = f"ON DUPLICATE KEY UPDATE starts = starts + 1, started_at = {self.now(db)}"
+    def note_starts(self, conn: Connection, db: Db, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
+        values, params = starts_of(rows, db.dialect.now(db))
+        again = f"ON DUPLICATE KEY UPDATE starts = starts + 1, started_at = {db.dialect.now(db)}"
         changed = conn.execute(text(f"{STARTS} VALUES {values} {again}"), params | db.now_params()).rowcount
         places = [row["place"] for row in rows]
         if changed == len(rows):  # the server counts an insert once and an update twice
             return dict.fromkeys(places, 0)
         named = ", ".join(f":place{n}" for n in range(len(rows)))
         found = text(f"SELECT place, starts FROM rowlock_row_start WHERE place IN ({named})")
-        return {row[0]: row[1] - 1 for row in fetch(conn, found, {f"place{n}": each for n, each in enumerate(places)})}
+        return {
+            row.place: row.starts - 1
+            for row in fetch(conn, found, {f"place{n}": each for n, each in enumerate(places)})
+        }
 
 
 def lock_name(database: str, key: str) -> str:

@@ -1,0 +1,113 @@
+"""Read the signature of a subscription's handler."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, get_args, get_origin
+
+from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.model.context import Context
+from rowlock.model.signature import (
+    is_outcome_type,
+    members_of,
+    name_of,
+    plain_type,
+    require_function,
+    resolve_annotation,
+)
+
+_SHAPE = "a handler takes nothing, one input, a Context, or both"
+_RETURNS = "a handler returns None or an outcome (Ack, Retry, Snooze, Dead, Drop)"
+_KINDS = {
+    inspect.Parameter.VAR_POSITIONAL: "takes any number of arguments",
+    inspect.Parameter.VAR_KEYWORD: "takes any keyword arguments",
+    inspect.Parameter.KEYWORD_ONLY: "is keyword-only",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Signature:
+    """The parameters of a queue table's handler. `input_type` has no meaning while `input_name` is None."""
+
+    is_async: bool
+    input_name: str | None
+    input_type: Any
+    wants_context: bool
+    context_first: bool
+
+    def arguments(self, input: object, context: object) -> tuple[object, ...]:
+        """Return the handler's arguments in its own order."""
+        if self.input_name is None:
+            return (context,) if self.wants_context else ()
+        if not self.wants_context:
+            return (input,)
+        return (context, input) if self.context_first else (input, context)
+
+
+def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any], many: bool = False) -> Signature:
+    """Read the signature of a queue table's handler. `job` and `names` are as for `read_parameters`.
+
+    With `many`, the handler takes a list of records, and may return one outcome for all or a list with one for each.
+    Raises `DeclarationError`, and `DeclarationTypeError` for a wrong type.
+    """
+    function = require_function(handler, job=job)
+    signature = inspect.signature(function)
+    inputs: dict[str, Any] = {}
+    contexts: list[str] = []
+    for name, parameter in signature.parameters.items():
+        _require_plain(parameter, job=job)
+        annotation = resolve_annotation(function, name, parameter.annotation, names, job=job)
+        if plain_type(annotation) is Context:
+            contexts.append(name)
+        elif plain_type(annotation) in (None, type(None)):
+            raise DeclarationError(f"{job}: parameter {name!r} is None; a handler without input leaves it out")
+        else:
+            inputs[name] = annotation
+    if len(inputs) > 1:
+        raise DeclarationError(
+            f"{job}: parameters {', '.join(map(repr, inputs))} are {len(inputs)} inputs, but {_SHAPE}; put them "
+            f"into one payload class, for example a dataclass"
+        )
+    if len(contexts) > 1:
+        raise DeclarationError(f"{job}: parameters {' and '.join(map(repr, contexts))} are both a Context; {_SHAPE}")
+    returned = resolve_annotation(function, "return", signature.return_annotation, names, job=job)
+    _require_outcome(returned, job=job, many=many)
+    input_name = next(iter(inputs), None)
+    return Signature(
+        is_async=inspect.iscoroutinefunction(handler),
+        input_name=input_name,
+        input_type=None if input_name is None else inputs[input_name],
+        wants_context=bool(contexts),
+        context_first=bool(contexts) and next(iter(signature.parameters)) == contexts[0],
+    )
+
+
+def _require_plain(parameter: inspect.Parameter, *, job: str) -> None:
+    where = f"{job}: parameter {str(parameter)!r}"
+    if parameter.kind in _KINDS:
+        raise DeclarationError(f"{where} {_KINDS[parameter.kind]}; {_SHAPE}, each as a plain parameter")
+    if parameter.default is not inspect.Parameter.empty:
+        raise DeclarationError(
+            f"{where} has a default, which would never be used; remove it, or give a payload class's field one"
+        )
+    if parameter.annotation is inspect.Parameter.empty:
+        raise DeclarationError(
+            f"{where} has no annotation; annotate it with the input's type, for example int, or with Context"
+        )
+
+
+def _require_outcome(annotation: Any, *, job: str, many: bool = False) -> None:
+    """Check the return annotation. Without one nothing is promised, and the attempt checks the returned value."""
+    for member in members_of(annotation):
+        plain = plain_type(member)
+        if plain is None or plain is type(None) or is_outcome_type(plain):
+            continue
+        if many and get_origin(plain) is list:
+            _require_outcome(*get_args(plain), job=job)
+            continue
+        raise DeclarationTypeError(
+            f"{job}: the return annotation has {name_of(plain)} in it, but {_RETURNS}"
+            f"{', or a list with one for each record' if many else ''}"
+        )

@@ -1,0 +1,22 @@
+"""One module for each kind of database. Each implements the hooks of `base.TableDialect`."""
+
+from __future__ import annotations
+
+from rowlock.features.queue_tables.sql.dialects.base import TableDialect
+from rowlock.features.queue_tables.sql.dialects.mysql import MySQLTables
+from rowlock.features.queue_tables.sql.dialects.postgresql import PostgreSQLTables
+from rowlock.features.queue_tables.sql.dialects.sqlite import SQLiteTables
+from rowlock.store.db import Db
+from rowlock.store.dialects import DIALECTS
+
+_BY_NAME: dict[str, TableDialect] = {
+    "postgresql": PostgreSQLTables(),
+    "mysql": MySQLTables(DIALECTS["mysql"], optimizer_hints=True),
+    "mariadb": MySQLTables(DIALECTS["mariadb"], optimizer_hints=False),
+    "sqlite": SQLiteTables(),
+}
+
+
+def table_dialect(db: Db) -> TableDialect:
+    """Return the hooks for a database. Don't cache them: only the first connection tells MariaDB from MySQL."""
+    return _BY_NAME[db.dialect.name]

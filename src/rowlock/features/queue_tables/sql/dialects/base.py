@@ -1,0 +1,98 @@
+"""The differences between databases that only queue tables need."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import Any, ClassVar
+
+import sqlalchemy as sa
+from sqlalchemy import Column, ColumnElement, text
+from sqlalchemy.engine import Connection
+
+from rowlock.store.db import Db
+from rowlock.store.dialects.time_columns import AS_STORED
+
+
+class TableDialect:
+    """How one kind of database reads a user's table, takes advisory locks and identifies sessions."""
+
+    def place_of_keys(self, db: Db) -> Path | None:
+        """Return the file to lock for the process that keeps the locked keys, where no session can lock one."""
+        return None
+
+    def cluster(self, conn: Connection) -> str | None:
+        """Return what kind of cluster it is if several servers accept writes: locks of one don't hold on the others."""
+        return None
+
+    locks_what_it_reads: ClassVar[bool] = False
+    """SKIP LOCKED keeps every examined row locked, so rows are found without locks, and then locked by key."""
+
+    def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
+        """Return a payload column as stored, without the conversion of the column's type."""
+        return sa.type_coerce(column, AS_STORED)
+
+    def first_of_nulls(self, column: Column[Any]) -> ColumnElement[Any]:
+        """Return the ascending order of a column, with NULL first."""
+        return column.asc()
+
+    def exactly(self, column: Column[Any]) -> ColumnElement[Any]:
+        """Return the column for comparisons by every byte, whatever its collation takes for equal."""
+        return column
+
+    orders_nulls: ClassVar[bool] = False
+    """An index serves an order only if columns that have NULL in every row of it are named there, too."""
+
+    def by_index(self, statement: sa.Select[Any], table: sa.Table[Any], index: str | None) -> sa.Select[Any]:
+        """Make the statement use this index, for an optimizer that would take another one."""
+        return statement
+
+    def key_name(self, conn: Connection, key: str) -> Any:
+        """Return the name of the server's lock for this key."""
+        raise NotImplementedError
+
+    def try_key(self, conn: Connection, name: Any) -> bool:
+        """Take the lock for the session if it is free, without waiting."""
+        raise NotImplementedError
+
+    def free_key(self, conn: Connection, name: Any) -> bool:
+        """Release the lock. Return False if the session didn't have it."""
+        raise NotImplementedError
+
+    def try_guard(self, conn: Connection, name: Any) -> bool:
+        """Take the lock for this transaction if it is free. `free_guards` must follow the transaction's end."""
+        return self.try_key(conn, name)
+
+    def free_guards(self, conn: Connection, names: Sequence[Any]) -> None:
+        """Release the locks of `try_guard`, unless the transaction's end has done so."""
+        for name in names:
+            self.free_key(conn, name)
+
+    def session_id(self, conn: Connection) -> Any:
+        """Return an identifier of the connection's session that no other session ever has."""
+        return 0
+
+    def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
+        """Return those of the sessions that still exist."""
+        return set(ids)
+
+    def end_session(self, conn: Connection, id_: Any) -> None:
+        """End a session that has lost its client. Its statement would keep its locks until it is done."""
+
+    def note_starts(self, conn: Connection, db: Db, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
+        """Count a start for each row of `rowlock_row_start`, and return its earlier starts, by `place`."""
+        values, params = starts_of(rows, db.dialect.now(db))
+        statement = text(
+            f"{STARTS} VALUES {values} ON CONFLICT (place) DO UPDATE"
+            " SET starts = rowlock_row_start.starts + 1, started_at = excluded.started_at RETURNING place, starts"
+        )
+        return {place: starts - 1 for place, starts in conn.execute(statement, params | db.now_params())}
+
+
+STARTS = "INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at)"
+
+
+def starts_of(rows: Sequence[dict[str, Any]], now: str) -> tuple[str, dict[str, Any]]:
+    """Return the VALUES of `note_starts`, and their parameters."""
+    values = ", ".join(f"(:place{n}, :source{n}, :row_id{n}, 1, {now})" for n in range(len(rows)))
+    return values, {f"{name}{n}": value for n, row in enumerate(rows) for name, value in row.items()}

@@ -1,0 +1,58 @@
+"""Queue tables on PostgreSQL."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Collection, Sequence
+from typing import Any, ClassVar
+
+import sqlalchemy as sa
+from sqlalchemy import Column, ColumnElement, text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.queue_tables.sql.dialects.base import TableDialect
+from rowlock.model.columns import beneath
+from rowlock.store.dialects.base import digest
+
+_NAME = "s.pid || ' ' || CAST(extract(epoch FROM s.backend_start) * 1000000 AS bigint)"
+_NAMED = f"{_NAME} FROM pg_stat_get_activity(NULL) s WHERE {_NAME} = ANY(CAST(:ids AS text[]))"
+
+
+class PostgreSQLTables(TableDialect):
+    """The hooks for PostgreSQL."""
+
+    orders_nulls: ClassVar[bool] = True
+
+    def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
+        if isinstance(beneath(column), sa.JSON):  # drivers parse it on fetching, and one could fail for all
+            return sa.cast(column, sa.Text())
+        return super().as_stored(column)
+
+    def first_of_nulls(self, column: Column[Any]) -> ColumnElement[Any]:
+        return column.asc().nulls_first() if column.nullable else column.asc()
+
+    def key_name(self, conn: Connection, key: str) -> Any:
+        return struct.unpack(">q", digest("rowlock key", key)[:8])[0]
+
+    def try_key(self, conn: Connection, name: Any) -> bool:
+        return conn.execute(text("SELECT pg_try_advisory_lock(CAST(:name AS bigint))"), {"name": name}).scalar_one()
+
+    def free_key(self, conn: Connection, name: Any) -> bool:
+        return conn.execute(text("SELECT pg_advisory_unlock(CAST(:name AS bigint))"), {"name": name}).scalar_one()
+
+    def try_guard(self, conn: Connection, name: Any) -> bool:
+        statement = text("SELECT pg_try_advisory_xact_lock(CAST(:name AS bigint))")
+        return conn.execute(statement, {"name": name}).scalar_one()
+
+    def free_guards(self, conn: Connection, names: Sequence[Any]) -> None:
+        """Do nothing: the transaction's end has released them."""
+
+    def session_id(self, conn: Connection) -> Any:
+        # A pid alone may be another session's a moment later.
+        return conn.execute(text(f"SELECT {_NAME} FROM pg_stat_get_activity(pg_backend_pid()) s")).scalar_one()
+
+    def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
+        return set(conn.scalars(text(f"SELECT {_NAMED}"), {"ids": list(ids)}))
+
+    def end_session(self, conn: Connection, id_: Any) -> None:
+        conn.execute(text(f"SELECT pg_terminate_backend(s.pid), {_NAMED}"), {"ids": [id_]})

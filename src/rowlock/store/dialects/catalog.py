@@ -1,0 +1,46 @@
+"""Inspect and change the schema: `dialect.catalog`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, ClassVar
+
+from sqlalchemy.engine import URL, Connection
+
+from rowlock.store.dialects.ddl import Ddl
+from rowlock.store.dialects.online_ddl import OnlineDdl
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+class CatalogHooks(ABC):
+    """The hooks for migrations."""
+
+    transactional_ddl: ClassVar[bool]
+    online_ddl: ClassVar[OnlineDdl] = OnlineDdl()
+    definitions: ClassVar[Ddl]
+    has_schemas: ClassVar[bool] = True
+
+    def test_schema(self, url: URL, schema: str | None) -> str | None:
+        """Return the schema that stands in for the configured one in the test database at `url`."""
+        return schema if self.has_schemas else None
+
+    @abstractmethod
+    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+        """Return the id that the table's next row gets, or None if this user can't see it."""
+
+    @abstractmethod
+    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+        """Make the table's next id greater than `highest`."""
+
+    @abstractmethod
+    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
+        """Return whether the table exists. Never fails the caller's transaction."""
+
+    @abstractmethod
+    def lock_migration(self, conn: Connection, db: DbLike) -> None:
+        """Wait until no other process migrates this database, and lock it until the transaction or session ends."""
+
+    def unlock_migration(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - most need none
+        """Release the migration lock if the session holds it."""

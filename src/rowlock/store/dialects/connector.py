@@ -1,0 +1,90 @@
+"""Open and configure connections: `dialect.connector`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
+
+from sqlalchemy.engine import URL, Connection
+
+from rowlock.store.dialects.session_state import SessionState
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+LONGEST_HOLD_S = 10_800
+"""The longest timeout and the longest overrun: no session of a living worker is idle for longer while it holds."""
+CONNECT_TIMEOUT_S = 10
+
+
+class EngineRecipe(NamedTuple):
+    """The arguments of `create_engine` for one driver, and a listener for its `do_connect` event."""
+
+    url: URL
+    connect_args: dict[str, Any]
+    do_connect: Callable[..., Any] | None = None
+
+
+class ConnectorHooks(ABC):
+    """The hooks for engines and connection pools."""
+
+    drivers: ClassVar[tuple[str, ...]]
+    """The drivers that the application's engine may use, by SQLAlchemy's names."""
+
+    @abstractmethod
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        """Return how to create an engine for `db.url`. Raises `MissingDriver` and `UnsupportedDatabase`.
+
+        Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
+        """
+
+    def check_callers_driver(self, conn: Connection) -> None:  # noqa: B027 - most have no such driver
+        """Raise `UnsupportedDatabase` if the driver of a caller's connection can't send Rowlock's statements."""
+
+    @abstractmethod
+    def meet(self, connection: Any) -> str:
+        """Return the name of the dialect that the server behind a new connection speaks.
+
+        `connection` is the driver's. Raises `UnsupportedDatabase` for a server that would break Rowlock's promises.
+        """
+
+    @abstractmethod
+    def on_connect(self, connection: Any, db: DbLike) -> None:
+        """Set up the session of a connection of Rowlock's own: READ COMMITTED, UTC, a bound on lock waits.
+
+        If a pooler gives the session to others as well, change nothing, and set `db.pooler`.
+        """
+
+    @abstractmethod
+    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+        """`on_connect` for a connection that a handler works on: only what its settlement relies on."""
+
+    def place_of_handlers(self, db: DbLike) -> Path | None:
+        """Return the file to lock for a handler's transaction, where only one transaction can write."""
+        return None
+
+    def add_functions(self, cursor: Any) -> None:  # noqa: B027 - most need none
+        """Add the SQL functions that statements use and the database lacks, also to a caller's connection."""
+
+    driver_always_sends_rollback: ClassVar[bool] = False
+    """Whether the drivers' `rollback()` costs a round trip even if no transaction is open."""
+    has_transaction_poolers: ClassVar[bool] = False
+    """Whether such poolers exist for this kind of database."""
+    handler_session: ClassVar[str | None] = None
+    """The first statement of a handler's transaction behind a pooler: settings that its session can't be given."""
+
+    def detect_pooler(self, connection: Any, db: DbLike) -> None:
+        """If a new connection leads to a pooler, set `db.pooler`, and stop the driver from preparing statements."""
+        raise NotImplementedError
+
+    def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
+        """Begin a transaction behind a pooler, with the settings of `on_connect`."""
+        raise NotImplementedError
+
+    session_state: ClassVar[type[SessionState]] = SessionState
+
+    def driver_autocommits(self, raw: Any) -> bool:
+        """Return whether a driver's connection is in autocommit mode. Doesn't ask the server."""
+        return False

@@ -1,0 +1,58 @@
+"""Classify driver errors: `dialect.errors`."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, ClassVar
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+class ErrorsHooks(ABC):
+    """The hooks for code that handles or retries a failed statement."""
+
+    conflicts: ClassVar[frozenset[int | str]]
+    lock_timeouts: ClassVar[frozenset[int | str]]
+
+    @abstractmethod
+    def code(self, error: BaseException) -> int | str | None:
+        """Return the server's, or the driver's, own code for an error."""
+
+    @abstractmethod
+    def is_missing_table(self, error: BaseException) -> bool: ...
+
+    def refusal(self, db: DbLike, error: BaseException) -> str | None:
+        """Return what the user has to change, if the database would refuse every further try, too.
+
+        For errors that look like an outage to the driver.
+        """
+        return None
+
+    def remedy(self, db: DbLike) -> str:
+        """Return what to do about a database that can't be reached."""
+        return "look whether it runs, and at its URL, user and password"
+
+    def is_conflict(self, error: BaseException) -> bool:
+        """Return whether it is a deadlock or serialization failure: the transaction is gone, but may succeed again."""
+        return self.code(error) in self.conflicts
+
+    def is_failed_transaction(self, error: BaseException) -> bool:
+        """Return whether an earlier statement failed, so that the transaction takes no other."""
+        return False
+
+    def is_lock_timeout(self, error: BaseException) -> bool:
+        """Return whether a wait for a lock ended at its bound."""
+        return self.code(error) in self.lock_timeouts
+
+    def is_failing(self, error: BaseException) -> bool:
+        """Return whether the server itself says that it can't work now, for example in the middle of a fail-over."""
+        return False
+
+    def is_read_only(self, error: BaseException) -> bool:
+        """Return whether the server takes no writes."""
+        return False
+
+    @abstractmethod
+    def is_statement_fault(self, error: BaseException) -> bool:
+        """Return whether the statement itself is at fault, so that trying again changes nothing."""

@@ -1,0 +1,54 @@
+"""Inspect and change the schema on MySQL and MariaDB."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, ClassVar
+
+from sqlalchemy.engine import URL, Connection
+
+from rowlock.errors import DatabaseUnavailable
+from rowlock.store.dialects.catalog import CatalogHooks
+from rowlock.store.dialects.ddl import Ddl, MySQLDdl
+from rowlock.store.dialects.mysql import server
+from rowlock.store.dialects.online_ddl import MySQLOnlineDdl, OnlineDdl
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+class MySQLCatalog(CatalogHooks):
+    """`dialect.catalog` for MySQL and MariaDB."""
+
+    online_ddl: ClassVar[OnlineDdl] = MySQLOnlineDdl()
+    definitions: ClassVar[Ddl] = MySQLDdl()
+    transactional_ddl: ClassVar[bool] = False
+
+    def test_schema(self, url: URL, schema: str | None) -> str | None:
+        # The configured schema is outside the test database, and may have real jobs.
+        return None if schema is None else url.database
+
+    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+        # MySQL caches information_schema's value for a day.
+        found = re.search(r" AUTO_INCREMENT=(\d+)", conn.exec_driver_sql(f"SHOW CREATE TABLE {table}").one()[1])
+        return int(found[1]) if found else 1
+
+    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+        conn.exec_driver_sql(f"ALTER TABLE {table} AUTO_INCREMENT = {highest + 1}")
+
+    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
+        row = conn.exec_driver_sql(
+            "SELECT 1 FROM information_schema.tables WHERE table_schema = COALESCE(%s, DATABASE()) AND table_name = %s",
+            (db.schema, table),
+        ).first()
+        return row is not None
+
+    def lock_migration(self, conn: Connection, db: DbLike) -> None:
+        got = conn.exec_driver_sql(f"SELECT GET_LOCK({server.database_lock(db.schema, 'migrate')}, 60)").scalar_one()
+        if got != 1:
+            raise DatabaseUnavailable(
+                "another process migrates this database and did not end within 60 s; look what it waits for"
+            )
+
+    def unlock_migration(self, conn: Connection, db: DbLike) -> None:
+        conn.exec_driver_sql(f"DO RELEASE_LOCK({server.database_lock(db.schema, 'migrate')})")

@@ -1,0 +1,70 @@
+"""Open and configure connections on MySQL and MariaDB."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import UnsupportedDatabase
+from rowlock.store.dialects.base import DialectPart
+from rowlock.store.dialects.connector import LONGEST_HOLD_S, ConnectorHooks, EngineRecipe
+from rowlock.store.dialects.mysql import connecting, server
+from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+class MySQLConnector(DialectPart, ConnectorHooks):
+    """`dialect.connector` for MySQL and MariaDB."""
+
+    driver_always_sends_rollback: ClassVar[bool] = True
+    drivers: ClassVar[tuple[str, ...]] = ("pymysql", "mysqldb", "asyncmy")
+
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        return connecting.recipe(db.url, self.dialect.name, is_async=is_async)
+
+    def check_callers_driver(self, conn: Connection) -> None:
+        if conn.dialect.driver == "aiomysql" and not connecting.aiomysql_sends_bytes():
+            raise UnsupportedDatabase(
+                "the connection uses the driver aiomysql, which can't send bytes with the installed PyMySQL; use "
+                "mysql+asyncmy://, or pip install 'PyMySQL<1.2'"
+            )
+
+    def meet(self, connection: Any) -> str:
+        cursor = connection.cursor()
+        cursor.execute("SELECT VERSION(), @@character_set_client")
+        version, charset = cursor.fetchone()
+        cursor.close()
+        if charset != "utf8mb4":
+            raise UnsupportedDatabase(
+                f"the connections of this engine speak {charset}, which replaces the characters of payloads that it "
+                f"does not have; make the engine with ?charset=utf8mb4"
+            )
+        return server.dialect_of(version)
+
+    def on_connect(self, connection: Any, db: DbLike) -> None:
+        cursor = connection.cursor()
+        cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        cursor.execute(
+            "SET SESSION time_zone = '+00:00', sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION'"
+            # MySQL warns of a strict mode without these three. MariaDB skips the comment.
+            " /*!80000 ',NO_ZERO_DATE,NO_ZERO_IN_DATE,ERROR_FOR_DIVISION_BY_ZERO' */, "
+            f"innodb_lock_wait_timeout = {max(1, -(-db.wait_ms // 1000))}"
+        )
+        cursor.close()
+
+    session_state: ClassVar[type[SessionState]] = MySQLSessionState
+
+    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+        # While a handler works, its session looks idle to the server. So the limits for idle sessions are raised, or
+        # they would release its record. MySQL skips what is in /*M! */.
+        idle = ", ".join(f"idle_{kind}transaction_timeout = {LONGEST_HOLD_S}" for kind in ("", "readonly_", "write_"))
+        longest = f"CAST(GREATEST(@@SESSION.wait_timeout, {LONGEST_HOLD_S}) AS UNSIGNED)"  # MySQL refuses a decimal
+        cursor = connection.cursor()
+        cursor.execute(f"SET SESSION time_zone = '+00:00', wait_timeout = {longest} /*M! , {idle} */")
+        cursor.close()
+
+    def driver_autocommits(self, raw: Any) -> bool:
+        return hasattr(raw, "get_autocommit") and bool(raw.get_autocommit())

@@ -1,0 +1,35 @@
+"""Classify driver errors on MySQL and MariaDB."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.store.dialects.errors import ErrorsHooks
+from rowlock.store.dialects.mysql import server
+
+
+class MySQLErrors(ErrorsHooks):
+    """`dialect.errors` for MySQL and MariaDB."""
+
+    conflicts: ClassVar[frozenset[int | str]] = server.CONFLICTS
+    lock_timeouts: ClassVar[frozenset[int | str]] = server.LOCK_TIMEOUTS
+
+    def code(self, error: BaseException) -> int | None:
+        return server.code(error)
+
+    def is_missing_table(self, error: BaseException) -> bool:
+        if server.code(error) == server.MISSING_DATABASE:  # in a statement, it is the schema of Rowlock's tables
+            return isinstance(error, DBAPIError) and error.statement is not None
+        return server.code(error) == server.MISSING_TABLE
+
+    def is_failing(self, error: BaseException) -> bool:
+        return server.code(error) in server.OUTAGES
+
+    def is_read_only(self, error: BaseException) -> bool:
+        return server.code(error) in server.READ_ONLY
+
+    def is_statement_fault(self, error: BaseException) -> bool:
+        code = server.code(error)
+        return code is not None and code not in server.OUTAGES and code not in server.CLIENT_FAULTS

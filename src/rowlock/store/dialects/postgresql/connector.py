@@ -1,0 +1,90 @@
+"""Open and configure connections on PostgreSQL."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import UnsupportedDatabase
+from rowlock.store.dialects.base import DialectPart
+from rowlock.store.dialects.connector import LONGEST_HOLD_S, ConnectorHooks, EngineRecipe
+from rowlock.store.dialects.postgresql import connecting
+from rowlock.store.dialects.postgresql.session import greeting, set_in_session
+from rowlock.store.dialects.session_state import PostgreSQLSessionState, SessionState
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+def _own_settings(wait_ms: int, *, local: bool) -> str:
+    # force_generic_plan: each statement has one shape and one index; planning it anew at each call costs
+    # more than running it. No bitmaps: they read all that an index has, where its first rows are asked for. No
+    # sequential scans: of a table that grew since its statistics were taken they compare each row with each id.
+    values = {
+        "default_transaction_isolation": "read committed", "timezone": "UTC", "plan_cache_mode": "force_generic_plan",
+        "enable_bitmapscan": "off", "enable_seqscan": "off", "jit": "off", "lock_timeout": f"{wait_ms}ms",
+    }  # fmt: skip
+    return "SELECT " + ", ".join(f"set_config('{name}', '{value}', {local})" for name, value in values.items())
+
+
+def _of_handlers(*, local: bool) -> str:
+    """For transactions and sessions that hold records, or in which handlers work."""
+    # While a handler works, its session looks idle to the server. So the server's limits for idle sessions are raised,
+    # or they would release its record. If the worker's host disappears, the server finds that out after 25 s, not after
+    # the usual two hours.
+    settings = dict.fromkeys(("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"),
+                             f"{LONGEST_HOLD_S}s")  # fmt: skip
+    settings |= {"timezone": "UTC", "tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5"}
+    settings["tcp_keepalives_count"] = "3"
+    changes = (  # some of them are newer servers' only
+        f"CASE WHEN current_setting('{name}', true) IS NOT NULL THEN set_config('{name}', '{value}', {local}) END"
+        for name, value in settings.items()
+    )
+    return f"SELECT {', '.join(changes)}"
+
+
+class PostgreSQLConnector(DialectPart, ConnectorHooks):
+    """`dialect.connector` for PostgreSQL."""
+
+    drivers: ClassVar[tuple[str, ...]] = ("psycopg", "psycopg2", "asyncpg")
+
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        return connecting.recipe(db.url, is_async=is_async, pooler=db.pooler)
+
+    def meet(self, connection: Any) -> str:
+        said = greeting(connection)
+        if said.cockroach:
+            raise UnsupportedDatabase(
+                "this server is CockroachDB. Its advisory locks always succeed, so they don't keep two workers apart; "
+                "use PostgreSQL for Rowlock's tables"
+            )
+        if int(re.split(r"\D", said.version)[0]) < 13:  # "17.2", or "18beta1"
+            raise UnsupportedDatabase(
+                f"this PostgreSQL is {said.version}; Rowlock needs 13 or newer: upgrade the server"
+            )
+        return self.dialect.name
+
+    def on_connect(self, connection: Any, db: DbLike) -> None:
+        set_in_session(connection, db, _own_settings(db.wait_ms, local=False))
+
+    has_transaction_poolers: ClassVar[bool] = True
+
+    def detect_pooler(self, connection: Any, db: DbLike) -> None:
+        set_in_session(connection, db, "SELECT 1")
+
+    def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
+        statements = ["BEGIN ISOLATION LEVEL READ COMMITTED", _own_settings(wait_ms, local=True)]
+        # One round trip where possible. asyncpg takes one statement at a time.
+        for statement in statements if conn.dialect.driver == "asyncpg" else ["; ".join(statements)]:
+            conn.exec_driver_sql(statement)
+
+    session_state: ClassVar[type[SessionState]] = PostgreSQLSessionState
+    handler_session: ClassVar[str | None] = _of_handlers(local=True)
+
+    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+        set_in_session(connection, db, _of_handlers(local=False))
+
+    def driver_autocommits(self, raw: Any) -> bool:
+        return getattr(raw, "autocommit", False) is True

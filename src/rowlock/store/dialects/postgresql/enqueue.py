@@ -1,0 +1,71 @@
+"""Insert jobs and look up their keys on PostgreSQL."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from sqlalchemy.engine import Connection, TwoPhaseTransaction
+
+from rowlock.store.dialects.base import DialectPart, fetch
+from rowlock.store.dialects.enqueue import EnqueueHooks
+from rowlock.store.dialects.postgresql import queries as sql
+from rowlock.store.dialects.postgresql.catalog import installation_id
+from rowlock.store.dialects.postgresql.notifications import channel_of
+from rowlock.store.types import (
+    Found,
+    Inserted,
+    Row,
+)
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
+    """`dialect.enqueue` for PostgreSQL."""
+
+    def insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> list[Inserted]:
+        # One instant for all columns and rows, of this statement: not of a caller's transaction, which may be old.
+        now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
+        if len(rows) == 1:
+            given = {name: value for name, value in rows[0]._asdict().items() if value is not None}
+            statement = sql.insert_one(now, tuple(given), rows[0].exact, rows[0].is_limited)
+            params = given | db.now_params()
+        else:
+            arrays = sql.arrays_of(rows)
+            params = rows[0]._asdict() | arrays | db.now_params()
+            statement = sql.insert_many(now, tuple(arrays), rows[0].exact, any(row.is_limited for row in rows))
+        # PostgreSQL refuses to prepare a transaction that has notified.
+        notifies = db.has_signals and not isinstance(conn.get_transaction(), TwoPhaseTransaction)
+        due = {row.queue for row in rows if notifies and (row.exact or not (row.run_at or row.delay_ms))}
+        autocommit = self.dialect.connector.driver_autocommits(conn.connection.dbapi_connection)
+        with db.notify_throttle.inserting(due, autocommit=autocommit) as queues:
+            columns = ["token", "id"]
+            if queues:
+                statement += sql.AND_NOTIFY
+                columns.append("count")
+                params |= {"notify": sql.array_text(queues), "channel": channel_of(db)}
+            made = fetch(conn, sql.cached_text(statement, *columns), params)
+        return [Inserted(row[0], row[1]) for row in made]
+
+    def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
+        rows = fetch(conn, sql.cached_text(sql.FIND_ACTIVE), {"jobs": list(jobs), "keys": list(keys)})
+        return [(row[0], row[1], row[2]) for row in rows]
+
+    def find_recent(
+        self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str], window_ms: int
+    ) -> Found:
+        params = {"jobs": list(jobs), "keys": list(keys), "window_ms": window_ms} | db.now_params()
+        rows = fetch(conn, sql.cached_text(sql.find_recent(self.dialect.now(db))), params)
+        return [(row[0], row[1], row[2]) for row in rows]
+
+    def is_blind(self, conn: Connection) -> bool:
+        return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
+
+    def reserve_keys(self, conn: Connection, db: DbLike, job: str, keys: Sequence[str]) -> None:
+        if not db.in_transaction(conn):  # Rowlock's own: its waits end at a bound, and nothing of a caller's with them
+            sql.reserve_keys(conn, job, keys, db.wait_ms, installation_id(self.dialect, db))
+
+    def place(self, conn: Connection, db: DbLike) -> object:
+        return conn.exec_driver_sql(f"SELECT {installation_id(self.dialect, db)}").scalar_one()

@@ -1,0 +1,45 @@
+"""Classify driver errors on PostgreSQL."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from rowlock.store.dialects.errors import ErrorsHooks
+from rowlock.store.types import (
+    driver_error,
+)
+
+UNDEFINED_TABLE = "42P01"
+FAILED_TRANSACTION = "25P02"
+OUTAGE_CLASSES = ("08", "53", "57", "58")
+READ_ONLY = "25006"
+CANCELLED = "57014"
+"""A statement was cancelled, for example by a handler's own statement_timeout."""
+
+
+class PostgreSQLErrors(ErrorsHooks):
+    """`dialect.errors` for PostgreSQL."""
+
+    conflicts: ClassVar[frozenset[int | str]] = frozenset({"40001", "40P01"})
+    lock_timeouts: ClassVar[frozenset[int | str]] = frozenset({"55P03"})
+
+    def code(self, error: BaseException) -> str | None:
+        original = driver_error(error)
+        return getattr(original, "sqlstate", None) or getattr(original, "pgcode", None)
+
+    def is_missing_table(self, error: BaseException) -> bool:
+        return self.code(error) == UNDEFINED_TABLE
+
+    def is_failed_transaction(self, error: BaseException) -> bool:
+        return self.code(error) == FAILED_TRANSACTION
+
+    def is_failing(self, error: BaseException) -> bool:
+        state = self.code(error) or ""
+        return self.is_read_only(error) or (state.startswith(OUTAGE_CLASSES) and state != CANCELLED)
+
+    def is_read_only(self, error: BaseException) -> bool:
+        return self.code(error) == READ_ONLY
+
+    def is_statement_fault(self, error: BaseException) -> bool:
+        state = self.code(error)
+        return state is not None and state != READ_ONLY and not state.startswith(OUTAGE_CLASSES)

@@ -1,0 +1,80 @@
+"""Open and configure connections on SQLite."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from rowlock.errors import MissingDriver, UnsupportedDatabase
+from rowlock.store.dialects.base import DialectPart
+from rowlock.store.dialects.connector import ConnectorHooks, EngineRecipe
+from rowlock.store.dialects.sqlite import file
+from rowlock.store.dialects.sqlite import invalid_text as texts
+from rowlock.store.dialects.sqlite import queries as sql
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+class SQLiteConnector(DialectPart, ConnectorHooks):
+    """`dialect.connector` for SQLite."""
+
+    drivers: ClassVar[tuple[str, ...]] = ("pysqlite", "aiosqlite")
+
+    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+        if not file.path_of(db.url):
+            raise UnsupportedDatabase(
+                "an in-memory SQLite database lives in one connection and dies with it; Rowlock needs a file: "
+                "write sqlite:///file.db"
+            )
+        # Only for handlers: Rowlock's own async work runs on one thread (`WriterThread`).
+        if is_async and importlib.util.find_spec("aiosqlite") is None:
+            raise MissingDriver(
+                "on SQLite an async handler in a transaction needs a driver that is not installed: aiosqlite; "
+                "pip install 'rowlock[sqlite-async]', or write the handler as a plain def"
+            )
+        url = db.url.set(drivername="sqlite+aiosqlite" if is_async else "sqlite+pysqlite")
+        return EngineRecipe(url, {"timeout": db.wait_ms / 1000, "check_same_thread": False})
+
+    def meet(self, connection: Any) -> str:
+        if sqlite3.sqlite_version_info < (3, 35):
+            raise UnsupportedDatabase(
+                f"this Python has SQLite {sqlite3.sqlite_version}; Rowlock needs 3.35 or newer: use a newer Python"
+            )
+        return self.dialect.name
+
+    def on_connect(self, connection: Any, db: DbLike) -> None:
+        with closing(connection.cursor()) as cursor:  # an open cursor would keep the file open after an error
+            cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
+            if cursor.execute("PRAGMA page_count").fetchone()[0] == 0:
+                cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")  # a new file; later it takes a VACUUM (N10)
+            mode = file.write_ahead(cursor, db.wait_ms)
+            if str(mode).lower() != "wal":
+                path = cursor.execute("PRAGMA database_list").fetchone()[2]
+                raise UnsupportedDatabase(
+                    f"the SQLite file {path!r} can't use write-ahead logging (its journal mode stays {mode!r}): "
+                    f"network and some shared file systems lock wrongly; put the file on a local disk"
+                )
+            cursor.execute("PRAGMA synchronous = FULL")
+            # As the other databases do, whatever the program's own connections say: no sweep leaves orphans (N3).
+            cursor.execute("PRAGMA foreign_keys = ON")
+            cursor.connection.text_factory = texts.shown
+            self.add_functions(cursor)
+
+    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+        # Handlers read the user's tables, so texts come as they always do.
+        cursor = connection.cursor()
+        cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
+        cursor.execute("PRAGMA journal_mode = WAL")  # it has that already
+        cursor.execute("PRAGMA synchronous = FULL")
+        cursor.close()
+
+    def place_of_handlers(self, db: DbLike) -> Path | None:
+        return Path(f"{os.path.realpath(str(db.url.database))}-rowlock-place")
+
+    def add_functions(self, cursor: Any) -> None:
+        cursor.connection.create_function("rowlock_plus_ms", 2, sql.plus_ms, deterministic=True)

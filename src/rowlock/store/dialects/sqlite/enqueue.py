@@ -1,0 +1,85 @@
+"""Insert jobs and look up their keys on SQLite."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.store.dialects.enqueue import EnqueueHooks
+from rowlock.store.dialects.sqlite import queries as sql
+from rowlock.store.types import (
+    Found,
+    Inserted,
+    Row,
+)
+from rowlock.store.utc_datetime import to_text
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+def _due(row: Row, now: datetime, now_text: str) -> str:
+    if row.delay_ms is not None:
+        return to_text(now + timedelta(milliseconds=row.delay_ms))
+    return now_text if row.run_at is None or (row.run_at <= now and not row.exact) else to_text(row.run_at)
+
+
+class SQLiteEnqueue(EnqueueHooks):
+    """`dialect.enqueue` for SQLite."""
+
+    def insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> list[Inserted]:
+        now = db.clock.host_now()
+        at = to_text(now)
+        limited = any(row.is_limited for row in rows)
+        params = [
+            (*row[:6], _due(row, now, at), *row[8:12], at, *((*row[13:], row.wait_key) if limited else ()))
+            for row in rows
+        ]
+        statement = sql.insert(one=len(rows) == 1, limited=limited)
+        if len(rows) == 1:
+            made = conn.exec_driver_sql(statement, params[0]).first()
+            return [] if made is None else [Inserted(made[0], made[1])]
+        before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()
+        conn.exec_driver_sql(statement, params)
+        if rows[0].key is None and getattr(conn.connection.dbapi_connection, "in_transaction", False):
+            last = conn.exec_driver_sql("SELECT last_insert_rowid()").scalar_one()
+            first = last - len(rows) + 1  # one writer: what a transaction inserts at once is consecutive
+            return [Inserted(row.nonce, first + n) for n, row in enumerate(rows)]
+        # In autocommit mode another process's rows may stand between these.
+        mine = {row.nonce for row in rows}
+        made_rows = conn.exec_driver_sql("SELECT token, id FROM rowlock_job WHERE id > ?", (before,))
+        return [Inserted(row[0], row[1]) for row in made_rows if row[0] in mine]
+
+    def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
+        found: Found = []
+        for start in range(0, len(keys), 500):
+            part = keys[start : start + 500]
+            marks = [",".join("?" * len(jobs)), ",".join("?" * len(part))]
+            rows = conn.exec_driver_sql(
+                f"SELECT key, id, state FROM rowlock_job WHERE job IN ({marks[0]}) AND key IN ({marks[1]})"
+                " AND state IN ('pending', 'running') AND key IS NOT NULL",
+                (*jobs, *part),
+            )
+            found += [(row[0], row[1], row[2]) for row in rows]
+        return found
+
+    def find_recent(
+        self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str], window_ms: int
+    ) -> Found:
+        after = to_text(db.clock.host_now() - timedelta(milliseconds=window_ms))
+        found: Found = []
+        for job in jobs:
+            for start in range(0, len(keys), 500):
+                part = keys[start : start + 500]
+                rows = conn.exec_driver_sql(sql.find_recent(len(part)), (*part, job, after))
+                found += [(row[0], row[1], "succeeded") for row in rows if row[1] is not None]
+        return found
+
+    def is_autocommit(self, conn: Connection) -> bool:
+        raw: Any = conn.connection.dbapi_connection
+        # SQLAlchemy's event may have said BEGIN where the driver says none.
+        inside = getattr(raw.driver_connection if hasattr(raw, "driver_connection") else raw, "in_transaction", False)
+        return not inside and super().is_autocommit(conn)

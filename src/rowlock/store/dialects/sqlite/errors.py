@@ -1,0 +1,38 @@
+"""Classify driver errors on SQLite."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar
+
+from rowlock.store.dialects.errors import ErrorsHooks
+from rowlock.store.dialects.sqlite import file
+from rowlock.store.types import (
+    driver_error,
+)
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DbLike
+
+
+class SQLiteErrors(ErrorsHooks):
+    """`dialect.errors` for SQLite."""
+
+    conflicts: ClassVar[frozenset[int | str]] = frozenset({"SQLITE_BUSY_SNAPSHOT"})
+    lock_timeouts: ClassVar[frozenset[int | str]] = frozenset({"SQLITE_BUSY", "SQLITE_LOCKED"})
+
+    def code(self, error: BaseException) -> str:
+        return getattr(driver_error(error), "sqlite_errorname", "")
+
+    def is_missing_table(self, error: BaseException) -> bool:
+        return "no such table: rowlock_" in str(driver_error(error))
+
+    def refusal(self, db: DbLike, error: BaseException) -> str | None:
+        name = self.code(error)
+        known = name.startswith(("SQLITE_CANTOPEN", "SQLITE_READONLY", "SQLITE_NOTADB"))
+        return file.unusable(db.url, name) if known else None
+
+    def remedy(self, db: DbLike) -> str:
+        return file.not_there(db.url)
+
+    def is_statement_fault(self, error: BaseException) -> bool:
+        return self.code(error) in {"SQLITE_ERROR", "SQLITE_CONSTRAINT", "SQLITE_MISMATCH", "SQLITE_RANGE"}
