@@ -74,7 +74,6 @@ class Settled:
         self.given: list[Settlement] = []
         self.forgotten: list[Any] = []
         self.backlog = 0
-        self.on_room = lambda: None
 
     def add(self, _attempt: Any, settlement: Settlement) -> None:
         self.given.append(settlement)

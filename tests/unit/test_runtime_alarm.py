@@ -41,10 +41,10 @@ def now(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 
 def attempt(deadline: float, told: list[float]) -> Any:
-    made = SimpleNamespace(deadline=deadline, watched=True)
+    made = SimpleNamespace(check_at=deadline)
 
     def on_deadline() -> None:
-        made.watched = False
+        made.check_at = float("inf")
         told.append(deadline)
 
     made.on_deadline = on_deadline
@@ -57,7 +57,7 @@ def test_it_is_set_to_the_earliest_and_rings_for_those_that_are_due(now: list[fl
     running = {str(deadline): attempt(deadline, told) for deadline in (130.0, 110.0, 110.0004, 120.0)}
     alarm = DeadlineTimer(loop, running)  # type: ignore[arg-type]
     for one in running.values():
-        alarm.set(one.deadline)
+        alarm.set(one.check_at)
     assert [timer.delay for timer in loop.armed] == [10.0]
     now[0] = 110.0
     loop.armed[0].ring()

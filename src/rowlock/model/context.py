@@ -222,6 +222,12 @@ class Context:
             )
         return self._transaction
 
+    def _connect(
+        self, on_attach: Callable[[Attachment], None] | None, is_held: Callable[[], bool] | None = None
+    ) -> None:
+        """Say where attachments go, and how to check the lease. The worker calls this."""
+        self._on_attach, self._is_held = on_attach, is_held
+
     def _join(self, transaction: Transaction) -> None:
         """Give the handler its transaction. The worker calls this."""
         self._transaction = transaction

@@ -19,9 +19,9 @@ from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef
 from rowlock.testing.clock import StandingClock
+from rowlock.worker.attempts.states import AttemptState
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import brief, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from rowlock.worker.settler import Settler
@@ -50,7 +50,7 @@ class AtWork:
         """Add the current attempt. Called on its thread or task, just before its handler."""
         attempt = cast("Attempt", current.get())
         for part in attempt.parts:
-            part.renewed_at = math.inf  # only the case's clock ends its lease
+            part.renewed(math.inf)  # only the case's clock ends its lease
         self._running[attempt.token] = _Running(attempt, context, self._clock.now())
 
     def end(self, _context: Context) -> None:
@@ -72,7 +72,7 @@ class AtWork:
             for running in tuple(self._running.values()):
                 attempt = running.attempt
                 _look_for_cancel(attempt)
-                if running.context.deadline <= target and not (attempt.lost or attempt.timed_out):
+                if running.context.deadline <= target and attempt.state is AttemptState.OPEN:
                     _time_out(attempt)
 
     def _renew(self, running: _Running, target: datetime) -> list[Attempt]:
@@ -116,7 +116,7 @@ def _look_for_cancel(attempt: Attempt) -> None:
 
 def _time_out(attempt: Attempt) -> None:
     """Do what a worker's timer does at the deadline, from any thread."""
-    attempt.deadline = monotonic()  # so the handler is late, even if it ends before the loop hears of this
+    attempt.expire()  # so the handler is late, even if it ends before the loop hears of this
     resources = attempt.owner.resources
     if threading.get_ident() == resources.thread:
         attempt.on_deadline()

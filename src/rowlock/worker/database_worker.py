@@ -106,20 +106,28 @@ class DatabaseWorker:
 
         table = next(iter(sources.values()))  # each of them can settle and renew the whole table's
         settler = Settler(db, guard("settler"), table)
-        settler.on_room = self._room
-        hooks = JobHooks(self._attachments)
+        settler.on_written(self._room)
+        hooks = JobHooks(self._attachments, processes=self._processes, on_limit_freed=self._freed)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
-            slots = Slots(
-                resources, registry, self.held, settler, transactions, queue=queue, size=queues[queue], hooks=hooks
-            )
-            slots.processes = self._processes
+            writer = None
             if registry.transactional:
                 apart[queue] = tuple(map(JobLeases, registry.sources_apart(queue)))
-                slots.writer = self._handling.alone(*apart[queue])
+                writer = self._handling.alone(*apart[queue])
+            size = queues[queue]
+            slots = Slots(
+                resources,
+                registry,
+                self.held,
+                settler,
+                transactions,
+                queue=queue,
+                size=size,
+                hooks=hooks,
+                writer=writer,
+            )
             claiming = guard(f"claim:{queue}")
             claimer = JobClaimer(slots, claiming, source, settler)
-            slots.on_freed = self._freed
             self.producers.append(Producer(slots, claimer, claiming, poll_s=poll_s))
         self.kept.append(RenewedLeases(db, guard("renewer"), self.held, lease_s, table, self._attachments))
         self._serving.append(Canceller(db, guard("canceller"), self.held, poll_s=poll_s))
@@ -253,7 +261,7 @@ class DatabaseWorker:
         """Look for records that waited for a lock or a limit, in any queue."""
         for producer in self.producers:
             if isinstance(producer.claimer, JobClaimer):
-                producer.claimer.limited = True
+                producer.claimer.expect_limited()
                 producer.call()
 
     def _guard(self, service: str) -> ServiceHealth:

@@ -124,7 +124,7 @@ class RenewedLeases(Service):
         answer = await self._ask_soon(batch, self.db.arun(self._source.renew, holds))
         for hold in batch:
             if hold.id in answer.renewed:
-                hold.renewed_at = sent
+                hold.renewed(sent)
             elif hold.id in answer.busy and len(self.singles) < self._most_singles:
                 self._renew_singly(hold)
         self._lost_of(batch, answer.lost)
@@ -151,7 +151,7 @@ class RenewedLeases(Service):
         except DATABASE_FAILURES:
             return  # the next round tries again, and reports the failure if it lasts
         if renewed:
-            hold.renewed_at = max(hold.renewed_at, sent)
+            hold.renewed(sent)
         else:
             self._lost(hold)
 

@@ -73,8 +73,11 @@ class Settler(Service):
         self._lent = 0
         self._closed = False
         self._empty = asyncio.Event()
-        self.on_room: Callable[[], None] = lambda: None
-        """Called when settlements were written."""
+        self._on_written: Callable[[], None] = lambda: None
+
+    def on_written(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever settlements were written."""
+        self._on_written = callback
 
     @property
     def backlog(self) -> int:
@@ -156,7 +159,7 @@ class Settler(Service):
                 self._wait_singly(entry)
             else:
                 self._answer(entry, verdict)
-        self.on_room()
+        self._on_written()
         return 0.0
 
     def _take(self) -> list[Entry]:
@@ -249,7 +252,7 @@ class Settler(Service):
                 self._answer(entry, SettleResult.LOST)
             if not self.backlog:
                 self._empty.set()
-            self.on_room()
+            self._on_written()
 
         task.add_done_callback(done)
 

@@ -75,7 +75,7 @@ class SubscriptionWorker:
         self.producer = Producer(
             self.slots, claimer, self._claiming, poll_s=rows.given.poll_ms / 1000, excludes=bool(feed.lanes)
         )
-        self.slots.settler.on_room = self.producer.room
+        self.slots.settler.on_written(self.producer.room)
         self.exhausted: ExhaustedRows | None = None
         """The service for rows without attempts left. None if there can't be any."""
         if subscription.max_attempts is not None and feed.column("attempt") is not None:
@@ -86,9 +86,10 @@ class SubscriptionWorker:
         db, name = self._rows.db, self._rows.subscription.name
         settler = Settler(db, self._guard(f"settler:{name}"), source)
         transactions = PooledTransactions(self._handling, source)
-        slots = Slots(self._resources, self._rows, self.held, settler, transactions, queue=name, size=size)
-        if self._rows.subscription.transactional:
-            slots.writer = self._handling.alone(source, None)
+        writer = self._handling.alone(source, None) if self._rows.subscription.transactional else None
+        slots = Slots(
+            self._resources, self._rows, self.held, settler, transactions, queue=name, size=size, writer=writer
+        )
 
         async def bury(limit: int) -> list[Rescued]:
             return await self._claiming.ask(db.arun_if_due(source.bury_exhausted, limit))

@@ -63,7 +63,7 @@ class Handlers:
                     await conn.run_sync(lambda _: transaction.begin())
             yield transaction
         except (asyncio.CancelledError, TimeoutError):
-            transaction.dropped = True
+            transaction.mark_dropped()
             raise
         finally:
             await self._end(transaction, conn, patience_s)
@@ -82,7 +82,7 @@ class Handlers:
                 async with self.within(patience_s):
                     await conn.run_sync(end)
             except TimeoutError:
-                transaction.dropped = True
+                transaction.mark_dropped()
         if transaction.dropped:
             transaction.forget()
             await engines.drop(conn)

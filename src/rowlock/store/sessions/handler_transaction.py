@@ -230,6 +230,10 @@ class HandlerTransaction:
         if session is not None:
             session.expunge_all()
 
+    def mark_dropped(self) -> None:
+        """Keep the connection from being used again, because a reply may still be on its way."""
+        self.dropped = True
+
     def cut_off(self) -> None:
         """Shut down the connection's socket from another thread, so that a wait for an answer ends with an error.
 

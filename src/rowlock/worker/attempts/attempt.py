@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import signal
 import threading
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from concurrent.futures import BrokenExecutor
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from subprocess import CalledProcessError
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rowlock.model.context import Context, ProcessContext, StopReason
 from rowlock.model.outcomes import Ack, Dead, Drop
@@ -30,6 +32,8 @@ from rowlock.store.sessions.protocols import NO_CAP
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts import middleware
 from rowlock.worker.attempts.deadlines import CLOSE_S
+from rowlock.worker.attempts.handler import decode
+from rowlock.worker.attempts.states import CLOSED_STATES, HELD_STATES, LOST_STATES, TRANSITIONS, AttemptState, Trigger
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.clock import monotonic
 from rowlock.worker.forks import exit_if_forked
@@ -39,122 +43,67 @@ from rowlock.worker.threads import RETRY_S
 
 if TYPE_CHECKING:
     from rowlock.model.settlement import Settlement
-    from rowlock.store.database import Database
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
     from rowlock.store.types import Claimed
-    from rowlock.worker.attempts.deadlines import DeadlineTimer
     from rowlock.worker.attempts.handler import HandlerSpec
-    from rowlock.worker.job_hooks import JobHooks
-    from rowlock.worker.resources import WorkerResources
+    from rowlock.worker.attempts.owner import Owner
+    from rowlock.worker.threads import Work
 
-_gate = threading.Lock()
-"""Decides which came first: the loss of a record, or the settlement in its handler's own transaction."""
+_state_lock = threading.RLock()
+"""Makes transitions atomic. The event loop, the handler's thread and the lease renewer all trigger them."""
 
 
-class Owner(Protocol):
-    """The part of a queue's `Slots` that an attempt uses."""
+class Cause(NamedTuple):
+    """The exception that ends a job, kept for the `dead` event."""
 
-    @property
-    def db(self) -> Database:
-        """The database that the record is in."""
-        ...
+    error: BaseException | None = None
+    logged: bool = False
+    """Whether the log already says that the job is dead."""
 
-    @property
-    def resources(self) -> WorkerResources:
-        """The worker's loop, threads, hooks and events."""
-        ...
 
-    @property
-    def alarm(self) -> DeadlineTimer:
-        """The timer of all deadlines."""
-        ...
-
-    @property
-    def hooks(self) -> JobHooks:
-        """What features have registered."""
-        ...
-
-    def settlement(self, attempt: Attempt, end: End) -> Settlement:
-        """Return what the attempt's end means for its record."""
-        ...
-
-    def is_final(self, attempt: Attempt, end: End) -> bool:
-        """Return whether the record would be dead after this end."""
-        ...
-
-    def end(self, attempt: Attempt, end: End) -> None:
-        """Write the outcome to the database. The attempt calls this once, as soon as the outcome is fixed."""
-        ...
-
-    def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
-        """Take the database's answer to a settlement."""
-        ...
-
-    def lost(self, attempt: Attempt) -> None:
-        """Give up the record. The attempt has lost it, and another worker may run it now."""
-        ...
-
-    def overran(self, attempt: Attempt) -> None:
-        """Count a handler that still runs, although its attempt was settled."""
-        ...
-
-    def leave(self, attempt: Attempt) -> None:
-        """Free the slot. The handler has ended, or will never start."""
-        ...
+NO_CAUSE = Cause()
 
 
 class Attempt:
     """One run of a handler for one record.
 
-    All methods run on the worker's event loop, except where they say otherwise.
+    The numbered sections are the normal path, in order. `states.py` has the states and their transitions.
+    All methods run on the worker's event loop, except where they say otherwise. All times are monotonic seconds.
     """
+
+    state = AttemptState.OPEN
 
     plan: HandlerSpec
     input: Any
-    arguments: tuple[Any, ...]
-
     task: asyncio.Task[None] | None = None
     begun: float | None = None
-    """When the handler started (monotonic, like all times here)."""
+    """When the handler started."""
     ended: float | None = None
     deadline = 0.0
-    watched = False
-    """Whether the deadline is still to come."""
+    check_at = math.inf
+    """When the deadline timer calls `on_deadline` next."""
     end: End | None = None
     """How the handler ended. None while it runs, and if its end doesn't count."""
-
-    closed = False
-    """The outcome is fixed: it was handed over to be written, or the record is lost."""
-    left = False
-    """The handler has ended, and its slot is free."""
-    lost = False
-    cancelled = False
-    """Somebody asked to cancel the record, and this attempt knows it."""
-    timed_out = False
-    overran = False
     stop: StopReason | None = None
-    cause: BaseException | None = None
-    """The exception that ends the job, kept for the `dead` event."""
-    death_logged = False
-    stray: BaseException | None = None
-    """SystemExit or KeyboardInterrupt from a task that the handler started."""
+    """Why the handler was asked to stop."""
+    cancelled = False
+    """Whether a cancel request has arrived. That can happen in any state."""
 
     # These belong to a transactional handler. See `transactional.py`.
     transaction: HandlerTransaction | None = None
     settled: Sequence[Settlement] | None = None
     """The settlements that were committed together with the handler's work."""
-    settling = False
-    """The handler's transaction is being committed, and decides whether the record is still held."""
     unsure = False
     """A commit got no answer. The next settlement finds out whether it took effect."""
-    unreported: BaseException | None = None
-    """Why it failed, until its work is undone. Before that, a hook that writes could wait for the handler's locks."""
+    _unreported: tuple[BaseException, End] | None = None
+    """The failure, until the rollback. Before that, a hook that writes could wait for the handler's locks."""
 
-    call: Callable[[Attempt], Awaitable[Any]] | None = None
-    """Runs the handler in another process. If this is None, it runs here."""
-    on_stop: Callable[[StopReason | None], None] | None = None
-    """Called when the handler should stop, if it is in another process. From any thread."""
-
+    _arguments: tuple[Any, ...]
+    _remote: Callable[[Attempt], Awaitable[Any]] | None = None
+    _on_stop: Callable[[StopReason | None], None] | None = None
+    _cause = NO_CAUSE
+    _stray: BaseException | None = None
+    """SystemExit or KeyboardInterrupt from a task that the handler started."""
     _context: Context | None = None
     _timer: asyncio.TimerHandle | None = None
 
@@ -170,29 +119,68 @@ class Attempt:
         # The lease is renewed until then at most. A handler that hasn't started yet gets one lease more.
         self.limit = claimed_at + self.lease_s * 2 + record.timeout_ms / 1000
 
-    # --- running ------------------------------------------------------------------------------------------
+    @property
+    def closed(self) -> bool:
+        """Whether the outcome is fixed."""
+        return self.state in CLOSED_STATES
 
-    async def arun(self) -> None:
-        """Run an async handler, as its task. This doesn't raise."""
+    @property
+    def lost(self) -> bool:
+        """Whether the record was found lost."""
+        return self.state in LOST_STATES
+
+    def transition(self, trigger: Trigger) -> AttemptState:
+        """Apply a trigger, and return the new state. From any thread."""
+        with _state_lock:
+            self.state = TRANSITIONS.get((self.state, trigger), self.state)
+            return self.state
+
+    # --- 1. start -------------------------------------------------------------------------------------------
+
+    def load(self, plan: HandlerSpec) -> None:
+        """Decode the record's input for this handler. Raises `Refused`."""
+        self.plan = plan
+        self.input = decode(plan, self.record.payload)
+
+    def bind_arguments(self) -> None:
+        """Create the arguments of a handler that runs in this process."""
+        self._arguments = (self.input, self.context() if self.plan.wants else None)
+
+    def start_task(self, run: Coroutine[Any, Any, None]) -> None:
+        """Start a coroutine that calls `arun`."""
+        # Not by the loop's task factory, which is for tasks that handlers start.
+        self.task = asyncio.Task(run, loop=self.owner.resources.loop, name=self.plan.name)
+
+    def start_thread(self, run: Work) -> None:
+        """Submit work that calls `in_thread` to the thread pool."""
+        self.check_at = monotonic() + self.record.timeout_ms / 1000  # the real deadline can only be later
+        self.owner.alarm.set(self.check_at)
+        if not self.owner.resources.threads.submit(run):
+            self.postpone()
+
+    # --- 2. run the handler ---------------------------------------------------------------------------------
+
+    async def arun(self, remote: Callable[[Attempt], Awaitable[Any]] | None = None) -> None:
+        """Run an async handler, as its task, or let `remote` run it in another process. This doesn't raise."""
+        self._remote = remote
         value: Any = None
         error: BaseException | None = None
         resources = self.owner.resources
         try:
             if self._begin():
-                self.watched = True
-                if self.deadline < self.owner.alarm.at:
-                    self.owner.alarm.set(self.deadline)
+                self.check_at = self.deadline
+                self.owner.alarm.set(self.deadline)
                 try:
                     current.set(self)
-                    if self.call is not None:  # the middleware runs in that process, too
-                        value = await self.call(self)
+                    if remote is not None:  # the middleware runs in that process, too
+                        value = await remote(self)
                     elif resources.middleware:
                         value = await middleware.acall(self._handle, resources.middleware, self.context())
                     else:
                         value = await self._handle()
                 except BaseException as raised:  # noqa: BLE001 - none of them may reach the event loop
-                    # What a process has sent says where it happened, and the way from there is none of the user's code.
-                    error = raised if self.call is None else raised.with_traceback(None)
+                    # A remote error brings its own traceback. The local one has none of the user's code.
+                    error = raised if remote is None else raised.with_traceback(None)
                 self.end = self._outcome(value, error)
         except BaseException:  # noqa: BLE001, S110 - a value that can't even be looked at: the attempt has no outcome
             pass
@@ -219,7 +207,7 @@ class Attempt:
         error = None
 
     def _handle(self) -> Any:
-        return self.plan.handler(*self.arguments)
+        return self.plan.handler(*self._arguments)
 
     def _begin(self) -> bool:
         """Start the clock of the handler. Return False if the handler must not start any more."""
@@ -237,6 +225,8 @@ class Attempt:
         self.begun = begun  # last: from then on the loop takes the deadline for the handler's own
         return True
 
+    # --- 3. decide the outcome ------------------------------------------------------------------------------
+
     def _outcome(self, value: Any, error: BaseException | None) -> End | None:
         """Return how the attempt ended. None if the outcome was fixed before, or the record is lost.
 
@@ -246,18 +236,18 @@ class Attempt:
         now = self.ended = monotonic()
         if not self.is_held():
             return None
-        late = self.timed_out or now >= self.deadline
+        late = self.state is AttemptState.TIMED_OUT or now >= self.deadline
         if self.cancelled:
             # If the handler didn't complete the work, the record is cancelled, whatever stopped the handler.
-            return Cancelled() if late or self.stray is not None else _completed(value, error) or Cancelled()
+            return Cancelled() if late or self._stray is not None else _completed(value, error) or Cancelled()
         if self.stop is StopReason.SHUTDOWN and error is not None and not is_outcome(error):
             return GivenBack(started=True)
         if late:
-            self.timed_out = True
-            self.report_failure(self._timeout_error(error))
+            self.transition(Trigger.TIME_OUT)
+            self.report_failure(self._timeout_error(error), TimedOut())
             return TimedOut(error)
-        if self.stray is not None:
-            error = self.stray
+        if self._stray is not None:
+            error = self._stray
         if error is None:
             if value is not None and not self.understands(value):
                 self.report_failure(not_an_outcome(value))
@@ -267,74 +257,74 @@ class Attempt:
                 return GivenBack(started=True)
             self.report_failure(error)
         else:
-            self.cause = error
+            self._cause = Cause(error)
         return Raised(error)
+
+    # --- 4. settle, and free the slot -----------------------------------------------------------------------
 
     def on_loop(self) -> None:
         """Hand over the outcome, if it still counts, and free the slot. The handler has ended."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if not self.closed:
-            if self.settled is not None:
-                for part, settlement in zip(self.parts, self.settled, strict=True):
-                    part.ended = self.ended
-                    part.owner.settled(part, settlement, SettleResult.SETTLED)
-                self.closed = True
-            elif self.end is not None:
-                self.close(self.end)
-            else:  # the thread that renews leases found out first
-                self.lose()
-                self._report_dropped()
-        else:
+        if self.closed:
+            self._report_dropped()
+        elif self.settled is not None:
+            self._close_committed(self.settled)
+        elif self.end is not None:
+            self.close(self.end)
+        else:  # another thread found the record lost
+            self.lose()
             self._report_dropped()
         self.end = None
         # The task's context leads back here (`current`). Without this cycle, everything is freed now and not by the
         # garbage collector, which took a third of a short handler's time. The handler's context leads here, too.
         self.task = self._context = None
-        self.leave()
+        self.owner.leave(self)
 
     def close(self, end: End) -> None:
-        """Fix the outcome."""
-        self.closed = True
+        """Fix the outcome, and pass it to the settler."""
+        self.transition(Trigger.CLOSE)
         self.owner.end(self, end)
 
-    def leave(self) -> None:
-        """Free the slot, once."""
-        if not self.left:
-            self.left = True
-            self.owner.leave(self)
+    def _close_committed(self, settlements: Sequence[Settlement]) -> None:
+        for part, settlement in zip(self.parts, settlements, strict=True):
+            self.owner.settled(part, settlement, SettleResult.SETTLED)
+        self.transition(Trigger.CLOSE)
 
-    # --- being stopped ------------------------------------------------------------------------------------
+    def pop_cause(self) -> Cause:
+        """Return the exception that ends the job, and forget it, because its traceback refers to this attempt."""
+        cause, self._cause = self._cause, NO_CAUSE
+        return cause
+
+    # --- timeout, cancellation and shutdown -----------------------------------------------------------------
 
     def on_deadline(self) -> None:
-        """Fix the outcome as timed out, and stop the handler. It has its overrun to end."""
-        if self.closed or self.ended is not None or self.timed_out:  # it ended in time, and the loop doesn't know yet
-            self.watched = False
+        """Stop the handler if its deadline has passed. It then has its overrun to end."""
+        self.check_at = math.inf
+        if self.closed or self.ended is not None or self.state is AttemptState.TIMED_OUT:
             return
         if self.begun is None:  # it still waits for a thread, and its time begins then
-            self.deadline = monotonic() + self.record.timeout_ms / 1000
-            return
-        if not self.is_held():  # the process stood still: say that, and not that the handler took too long
-            self.watched = False
+            self.check_at = monotonic() + self.record.timeout_ms / 1000
+        elif self.deadline > monotonic() + CLOSE_S:  # it had to wait for a thread
+            self.check_at = self.deadline
+        elif not self.is_held():  # the process was suspended: report that, and not a slow handler
             for part in self.parts:
                 part.lose()
-            return
-        if self.deadline > monotonic() + CLOSE_S:  # a thread started it at this moment
-            return
-        self.watched = False
-        if self.stop is StopReason.SHUTDOWN:
-            return  # it was cancelled for that already
-        self.timed_out = True
-        self.ask_to_stop(StopReason.DEADLINE)
-        self._timer = self.owner.resources.loop.call_later(self.plan.overrun_s, self._on_overrun)
+        elif self.stop is not StopReason.SHUTDOWN:
+            self.transition(Trigger.TIME_OUT)
+            self.ask_to_stop(StopReason.DEADLINE)
+            self._timer = self.owner.resources.loop.call_later(self.plan.overrun_s, self._on_overrun)
+
+    def expire(self) -> None:
+        """Move the deadline to now. From any thread."""
+        self.deadline = monotonic()
 
     def _on_overrun(self) -> None:
         """Settle now, while the lease is held. The slot stays taken until the handler ends."""
         if self.closed or self.ended is not None:
             return
-        self.overran = True
-        self.report_failure(self._timeout_error(), still_runs=True)
+        self._report(self._timeout_error(), TimedOut(), still_runs=True)
         self.close(Cancelled() if self.cancelled else TimedOut())
         self.owner.overran(self)
 
@@ -350,41 +340,23 @@ class Attempt:
         """Show in the handler's context that it should stop. From any thread."""
         if self._context is not None:
             self._context._stop(reason)  # noqa: SLF001
-        if (on_stop := self.on_stop) is not None:
+        if (on_stop := self._on_stop) is not None:
             on_stop(reason)
+
+    @contextmanager
+    def forwarding_stop(self, callback: Callable[[StopReason | None], None]) -> Generator[None]:
+        """Pass stop requests to `callback` during the block, for a handler in another process."""
+        self._on_stop = callback
+        try:
+            yield
+        finally:
+            self._on_stop = None
 
     def cancel(self) -> None:
         """Stop the handler because somebody cancelled the record. One that was stopped already can clean up."""
         self.cancelled = True
         if self.stop is None and not self.closed and self.ended is None:
             self.ask_to_stop(StopReason.CANCELLED)
-
-    def is_held(self) -> bool:
-        """Return whether the record still belongs to this attempt. From any thread.
-
-        This looks at the clock, because the process may have stood still for longer than the lease.
-        """
-        if self.plan.leased and not self.lost and monotonic() - self.renewed_at >= self.lease_s:
-            self.say_lost_early()
-        return not (self.closed or self.lost)
-
-    def say_lost_early(self) -> None:
-        """Mark the record as lost, from another thread. A sync handler sees it in its context at once."""
-        self.lost = True
-        self.show_stop(StopReason.LOST)
-
-    def lose(self) -> None:
-        """Cancel the handler because the record is lost. Nothing that it does afterwards counts."""
-        with _gate:
-            self.lost = True
-            if self.settling:  # the answer to its own transaction counts, if there is one
-                if self.transaction is not None:
-                    self.owner.resources.loop.call_later(outage.FIRST_PATIENCE_S, self.transaction.cut_off)
-                return
-        self.owner.lost(self)
-        if not self.closed:
-            self.closed = True
-            self.ask_to_stop(StopReason.LOST)
 
     def postpone(self) -> None:
         """Requeue the record after a pause, because the system has no thread or process for its handler.
@@ -396,13 +368,44 @@ class Attempt:
 
     def abandon_unstarted(self) -> None:
         """Give the record back if somebody cancelled the task before its first step."""
-        if not self.left and self.begun is None and self.task is not None and self.task.done():
+        if self.begun is None and self.task is not None and self.task.done():
             self.end = GivenBack()
             self.on_loop()
 
     def blame(self, error: BaseException) -> None:
         """Let the attempt fail with what one of the handler's tasks raised. It would have ended the event loop."""
-        self.stray = error
+        self._stray = error
+
+    # --- the lease ------------------------------------------------------------------------------------------
+
+    def renewed(self, sent: float) -> None:
+        """Record a successful renewal that was sent at this time. On the lease renewer's thread."""
+        self.renewed_at = max(self.renewed_at, sent)
+
+    def is_held(self) -> bool:
+        """Return whether the record still belongs to this attempt. From any thread.
+
+        This checks the clock, because the process may have been suspended for longer than the lease.
+        """
+        if self.plan.leased and monotonic() - self.renewed_at >= self.lease_s and not self.lost:
+            self.say_lost_early()
+        return self.state in HELD_STATES
+
+    def say_lost_early(self) -> None:
+        """Mark the record as lost, from any thread. A sync handler sees it in its context at once."""
+        self.transition(Trigger.LOSE)
+        self.show_stop(StopReason.LOST)
+
+    def lose(self) -> None:
+        """Cancel the handler because the record is lost. Nothing that it does afterwards counts."""
+        if self.transition(Trigger.LOSE) is AttemptState.COMMITTING_LOST:
+            if self.transaction is not None:  # the commit's answer decides, but it may never come
+                self.owner.resources.loop.call_later(outage.FIRST_PATIENCE_S, self.transaction.cut_off)
+            return
+        self.owner.lost(self)
+        if not self.closed:
+            self.transition(Trigger.CLOSE)
+            self.ask_to_stop(StopReason.LOST)
 
     # --- for a transactional handler ------------------------------------------------------------------------
 
@@ -422,20 +425,26 @@ class Attempt:
         )  # fmt: skip
         return True
 
-    def begin_settling(self) -> bool:
+    def begin_commit(self) -> bool:
         """From now on, let the commit decide whether the record is still held. Return False if it is lost already."""
-        with _gate:
-            self.settling = not (self.closed or self.lost)
-            return self.settling
+        return self.transition(Trigger.BEGIN_COMMIT) is AttemptState.COMMITTING
 
-    def stop_settling(self) -> None:
-        """Go on without the commit, which failed or wasn't tried."""
-        self.settling = False
+    def commit(self, settlements: Sequence[Settlement]) -> None:
+        """Commit the handler's transaction, which has written these settlements."""
+        assert self.transaction is not None
+        self.unsure = True
+        self.transaction.commit()
+        self.unsure = False
+        self.settled = settlements
+
+    def abort_commit(self, end: End | None) -> None:
+        """Replace the outcome with `end`, because the commit failed or wasn't tried."""
+        self.end = end
+        self.transition(Trigger.ABORT_COMMIT)
 
     def undone(self) -> None:
         """Drop the outcome, because the record is lost and the handler's work was rolled back."""
-        self.end = None
-        self.stop_settling()
+        self.abort_commit(None)
 
     # --- what is different in a batch -------------------------------------------------------------------------
 
@@ -476,9 +485,9 @@ class Attempt:
                 state=self.owner.resources.state,
                 database=db.name,
             )
-            self._context._is_held = self.is_held  # noqa: SLF001
-            if (buffer := self.owner.hooks.attachments) is not None:
-                self._context._on_attach = partial(buffer.add, self.id, self.token)  # noqa: SLF001
+            buffer = self.owner.hooks.attachments
+            on_attach = None if buffer is None else partial(buffer.add, self.id, self.token)
+            self._context._connect(on_attach, self.is_held)  # noqa: SLF001
             if self.transaction is not None:
                 self.join(self.transaction)
             if self.stop is not None or self.owner.resources.draining:
@@ -487,35 +496,39 @@ class Attempt:
 
     # --- log lines ----------------------------------------------------------------------------------------------
 
-    def report_failure(self, error: BaseException, *, still_runs: bool = False) -> None:
+    def report_failure(self, error: BaseException, end: TimedOut | None = None) -> None:
         """Log the failure, then call the `on_failure` hooks with the live exception.
 
         It is an error if the job dies of it, else a warning. If the handler has a transaction, this
         happens after its end, in `report_undone`.
         """
-        if self.transaction is not None and not still_runs:
-            self.unreported = error
+        failure = error, Raised(error) if end is None else end
+        if self.transaction is None:
+            self._report(*failure)
         else:
-            self._report(error, still_runs=still_runs)
+            self._unreported = failure
 
     def report_undone(self) -> None:
         """Report why the attempt failed, if it did. Its transaction has ended."""
-        if (error := self.unreported) is not None:
-            self.unreported = None
-            self._report(error)
+        if (failure := self._unreported) is not None:
+            self._unreported = None
+            self._report(*failure)
 
-    def _report(self, error: BaseException, *, still_runs: bool = False) -> None:
+    def dies_of(self, cause: Cause) -> None:
+        """Remember the exception for the `dead` event."""
+        self._cause = cause
+
+    def _report(self, error: BaseException, end: End, *, still_runs: bool = False) -> None:
         record, resources = self.record, self.owner.resources
-        most = "" if record.max_attempts == NO_CAP else f" of {record.max_attempts}"
-        end = TimedOut() if self.timed_out else Raised(error)
+        of_max = "" if record.max_attempts == NO_CAP else f" of {record.max_attempts}"
         for part in self.parts:
             if not self.cancelled and self.owner.is_final(part, end):
-                part.cause = error
-        last = self.death_logged = self.cause is not None  # the rows of a batch get a line each when they are settled
+                part.dies_of(Cause(error, logged=part is self))  # the rows of a batch are logged when they are settled
+        last = self._cause.logged
         state = {"rowlock_state": "dead"} if last else {}
         log_failure(
             error, "job %s (%r): attempt %d%s failed%s%s",
-            record.id, record.job, record.attempt, most, ", and its handler still runs" if still_runs else "",
+            record.id, record.job, record.attempt, of_max, ", and its handler still runs" if still_runs else "",
             "; the job is dead" if last else "",
             level=logging.ERROR if last else logging.WARNING,
             extra={"rowlock_job": record.job, "rowlock_job_id": record.id, **state},
@@ -527,16 +540,16 @@ class Attempt:
                 resources.events.complain(hook, raised, "on_failure hook")
 
     def _timeout_error(self, stopped: BaseException | None = None) -> TimeoutError:
-        killed = "" if self.call is None else ", so its process was killed"
+        killed = "" if self._remote is None else ", so its process was killed"
         error = TimeoutError(
             f"the handler of job {self.record.job!r} did not end within {self.record.timeout_ms} ms{killed}"
         )
-        if self.call is None:
+        if self._remote is None:
             error.__cause__ = stopped  # its traceback shows where the handler was
         return error
 
     def _report_dropped(self) -> None:
-        if self.begun is None or self.left:
+        if self.begun is None:
             return
         record = self.record
         why = "another worker can have the job" if self.lost else "it had been settled as timed out"

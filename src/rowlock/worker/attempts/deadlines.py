@@ -9,24 +9,23 @@ from typing import Protocol
 from rowlock.worker.clock import monotonic
 
 CLOSE_S = 0.0005
-"""Timers can ring a little early. A deadline that is so close has come."""
+"""Timers can fire a little early. A deadline that is so close has come."""
 
 
 class Timed(Protocol):
     """An attempt, as far as its deadline is concerned."""
 
-    deadline: float
-    watched: bool
-    """Whether the deadline is still to come."""
+    check_at: float
+    """When to call `on_deadline` (monotonic). Infinite if there is no deadline to watch."""
 
     def on_deadline(self) -> None:
         """The deadline has come."""
 
 
 class DeadlineTimer:
-    """Rings at the earliest deadline of the attempts that run. Use it only on the event loop.
+    """A timer that fires at the earliest deadline of the attempts that run. Use it only on the event loop.
 
-    A new attempt can make it ring earlier, but one that ends leaves it as it is. If it then rings for nobody, it is set
+    A new attempt can make it fire earlier, but one that ends leaves it as it is. If it then fires for nobody, it is set
     to the earliest deadline that is left.
     """
 
@@ -37,26 +36,26 @@ class DeadlineTimer:
         self._running = running
         self._timer: asyncio.TimerHandle | None = None
         self.at = float("inf")
-        """When it rings (monotonic)."""
+        """When it fires (monotonic)."""
 
     def set(self, deadline: float) -> None:
-        """Ring at `deadline`, or before."""
+        """Fire at `deadline`, or before."""
         if deadline < self.at:
             self.stop()
             self.at = deadline
-            self._timer = self._loop.call_later(max(0.0, deadline - monotonic()), self._ring)
+            self._timer = self._loop.call_later(max(0.0, deadline - monotonic()), self._fire)
 
     def stop(self) -> None:
-        """Don't ring any more."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self.at = float("inf")
 
-    def _ring(self) -> None:
+    def _fire(self) -> None:
         self.stop()
         due = monotonic() + CLOSE_S
         for attempt in list(self._running.values()):
-            if attempt.watched and attempt.deadline <= due:
+            if attempt.check_at <= due:
                 attempt.on_deadline()
-        self.set(min((each.deadline for each in self._running.values() if each.watched), default=float("inf")))
+        self.set(min((each.check_at for each in self._running.values()), default=float("inf")))

@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
 from rowlock.model.context import StopReason
-from rowlock.model.settlement import End, GivenBack, Returned, is_outcome
+from rowlock.model.settlement import End, GivenBack, Returned, Settlement, is_outcome
 from rowlock.worker.attempts.attempt import Attempt
+from rowlock.worker.attempts.states import Trigger
 
 if TYPE_CHECKING:
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
@@ -21,13 +22,18 @@ class RowAttempt(Attempt):
 
     batch: MultiRowAttempt
 
+    def follow(self, batch: MultiRowAttempt) -> None:
+        """Copy the times and the commit status from the attempt that runs the handler."""
+        self.batch = batch
+        self.begun, self.ended, self.limit, self.unsure = batch.begun, batch.ended, batch.limit, batch.unsure
+
     def ask_to_stop(self, reason: StopReason) -> None:
         """Stop the handler if none of its records is left. Else it goes on with the others."""
         if self.stop is None or reason is StopReason.LOST:
             self.stop = reason
         batch = self.batch
         if all(member.closed for member in batch.members) and not batch.closed:
-            batch.lost = True
+            batch.transition(Trigger.LOSE)
             batch.ask_to_stop(reason)
 
 
@@ -38,9 +44,10 @@ class MultiRowAttempt(Attempt):
         first = members[0]
         super().__init__(first.owner, first.record._replace(token=f"{first.token} batch"), claimed_at)
         self.plan = first.plan
+        self.input = [member.input for member in members]
         self.members = members
         for member in members:
-            member.batch = self
+            member.follow(self)
 
     @property
     def parts(self) -> Sequence[Attempt]:
@@ -63,15 +70,20 @@ class MultiRowAttempt(Attempt):
 
     def close(self, end: End) -> None:
         """Fix the outcome of each record that isn't lost."""
-        self.closed = True
+        self.transition(Trigger.CLOSE)
         for member, own in zip(self.members, self.ends(end), strict=True):
             if member.closed:
                 continue
             if member.lost and not self.unsure:
                 member.lose()
             else:
-                member.ended, member.unsure = self.ended, self.unsure
+                member.follow(self)
                 member.close(own)
+
+    def _close_committed(self, settlements: Sequence[Settlement]) -> None:
+        for member in self.members:
+            member.follow(self)
+        super()._close_committed(settlements)
 
     def is_held(self) -> bool:
         """Return whether any of its records still belongs to it."""
@@ -80,12 +92,12 @@ class MultiRowAttempt(Attempt):
 
     def lose(self) -> None:
         """Do nothing more. Each of its records has been told that it is lost."""
-        self.closed = True
+        self.transition(Trigger.CLOSE)
 
     def _begin(self) -> bool:
         begins = super()._begin()
         for member in self.members:  # until then their leases are renewed
-            member.begun, member.limit = self.begun, self.limit
+            member.follow(self)
         return begins
 
     # --- for a transactional handler ------------------------------------------------------------------------
@@ -94,23 +106,22 @@ class MultiRowAttempt(Attempt):
         """Give the handler its transaction. If a record is lost, its attempt has to end it, too."""
         super().join(transaction)
         for member in self.members:
-            member.transaction = transaction
+            member.join(transaction)
 
-    def begin_settling(self) -> bool:
+    def begin_commit(self) -> bool:
         """Let its own transaction decide whether all of its records are held. Return False if one is lost already."""
-        held = [member.begin_settling() for member in self.members]
+        held = [member.begin_commit() for member in self.members]
         if all(held):
-            return super().begin_settling()
-        self.stop_settling()
+            return super().begin_commit()
+        self.abort_commit(self.end)
         return False
 
-    def stop_settling(self) -> None:
-        """Go on without the commit, which failed or wasn't tried."""
+    def abort_commit(self, end: End | None) -> None:
+        """Replace the outcome with `end`, because the commit failed or wasn't tried."""
         for member in self.members:
-            member.stop_settling()
-        super().stop_settling()
+            member.transition(Trigger.ABORT_COMMIT)
+        super().abort_commit(end)
 
     def undone(self) -> None:
         """Give back the records that aren't lost. Their work was undone together with the others'."""
-        self.end = GivenBack()
-        self.stop_settling()
+        self.abort_commit(GivenBack())

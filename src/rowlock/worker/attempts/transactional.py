@@ -12,6 +12,7 @@ from rowlock.errors import MissingDriver
 from rowlock.model.settlement import Cancelled, GivenBack, Raised, Returned, Settlement, is_outcome
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
+from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import log_failure
@@ -94,12 +95,12 @@ class TransactionalRun:
                 except BaseException:
                     if attempt.ended is None:  # else it is the handler's GeneratorExit, raised once more
                         raise
-                transaction.dropped = attempt.stop is not None
+                if attempt.stop is not None:
+                    transaction.mark_dropped()
                 settlements = self._committed_with()
                 if settlements and transaction.dropped:
                     # The handler completed its work all the same. But the cancellation may have hit a statement.
-                    attempt.end = Cancelled() if attempt.cancelled else GivenBack(started=True)
-                    attempt.stop_settling()
+                    attempt.abort_commit(Cancelled() if attempt.cancelled else GivenBack(started=True))
                 elif settlements:
                     # Without a limit, an answer that the network has swallowed would hold the slot for ever.
                     left_s = max(0.0, attempt.limit - monotonic())
@@ -131,7 +132,7 @@ class TransactionalRun:
         answers_each = isinstance(end, Returned) and isinstance(end.value, list)
         if not (answers_each or all(settlement.outcome in FINISHING for settlement in settlements)):
             return []
-        if not attempt.begin_settling():  # a record is lost already
+        if not attempt.begin_commit():  # a record is lost already
             attempt.undone()
             return []
         return settlements
@@ -151,13 +152,11 @@ class TransactionalRun:
             yield True
         if any(verdict is not SettleResult.SETTLED for verdict in verdicts):
             for part, verdict in zip(attempt.parts, verdicts, strict=True):
-                part.lost = part.lost or verdict is SettleResult.LOST
+                if verdict is SettleResult.LOST:
+                    part.transition(Trigger.LOSE)
             attempt.undone()
             return
-        attempt.unsure = True
-        transaction.commit()
-        attempt.unsure = False
-        attempt.settled = settlements
+        attempt.commit(settlements)
 
     def _failed(self, error: BaseException) -> float:
         """Report that the transaction failed. Return how many seconds to wait before the record is given back."""
@@ -165,7 +164,7 @@ class TransactionalRun:
         if attempt.settled is not None:  # it was committed, and only giving the connection back failed
             return 0.0
         if attempt.begun is None and not isinstance(error, MissingDriver):  # without a driver it would go back for ever
-            attempt.end = GivenBack()
+            attempt.abort_commit(GivenBack())
             guard = self._transactions.guard
             if isinstance(error, DATABASE_FAILURES):
                 return guard.failed(error)
@@ -178,8 +177,7 @@ class TransactionalRun:
     def _fail(self, error: BaseException) -> None:
         attempt = self._attempt
         if attempt.broke_off(error):
-            attempt.end = GivenBack(started=True)
+            attempt.abort_commit(GivenBack(started=True))
         else:
             attempt.report_failure(error)
-            attempt.end = Raised(error)
-        attempt.stop_settling()
+            attempt.abort_commit(Raised(error))

@@ -63,9 +63,9 @@ class Producer(Service):
         """`call` came after the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
-        slots.on_room = self.room
+        slots.on_free_slot(self.room)
         if slots.writer is not None:
-            slots.writer.on_free = self.call
+            slots.writer.on_free(self.call)
 
     async def work(self) -> float:
         """Claim what is due. An idle round is one read."""
@@ -80,7 +80,7 @@ class Producer(Service):
             looked = monotonic()
             seen = await self.ask(self.claimer.peek())
             if not seen.due:
-                slots.nothing_due_at = looked
+                slots.found_nothing_due(looked)
                 self._is_sure = False
                 pause_s = soon_after(self._worked_at, self._poll_s)
                 return pause_s if seen.wait is None else min(pause_s, max(seen.wait, 0.001))
@@ -188,6 +188,10 @@ class JobClaimer(LeaseClaimer):
         self.limited = True
         """Jobs with a lock or a limit may be able to start. Claims look for them only then."""
         self._peek_at = monotonic() + PEEK_S
+
+    def expect_limited(self) -> None:
+        """Include jobs with a lock or a limit in the next claim."""
+        self.limited = True
 
     async def peek(self) -> Peek:
         """Ask whether something is due."""

@@ -26,8 +26,9 @@ from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.deadlines import DeadlineTimer
-from rowlock.worker.attempts.handler import Refused, decode
+from rowlock.worker.attempts.handler import Refused
 from rowlock.worker.attempts.multi_row import MultiRowAttempt, RowAttempt
+from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import JobHooks
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.handler import HandlerRegistry
     from rowlock.worker.claim.transaction_slots import WriterSlot
-    from rowlock.worker.handler_processes.pool import ProcessPool
     from rowlock.worker.resources import WorkerResources
 
 NOT_HERE_MS = 1_000
@@ -50,8 +50,9 @@ SHORT_S = 0.001
 class SettlementWriter(Protocol):
     """Writes how attempts ended. `Slots.settled` gets the answers."""
 
-    on_room: Callable[[], None]
-    """Called when settlements were written."""
+    def on_written(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever settlements were written."""
+        ...
 
     @property
     def backlog(self) -> int:
@@ -81,6 +82,7 @@ class Slots:
     def __init__(
         self, resources: WorkerResources, supply: HandlerRegistry, held: dict[str, Attempt], settler: SettlementWriter,
         transactions: Transactions, *, queue: str, size: int, hooks: JobHooks | None = None,
+        writer: WriterSlot | None = None,
     ) -> None:  # fmt: skip
         self.resources = resources
         self.supply = supply
@@ -97,22 +99,24 @@ class Slots:
         self.open = 0
         """How many records have no outcome yet."""
         self.alarm = DeadlineTimer(resources.loop, self.running)
-        self.writer: WriterSlot | None = None
+        self.writer = writer
         """On SQLite, the turn of one transactional handler at a time."""
         self.hooks = hooks or JobHooks()
-        self.processes: ProcessPool | None = None
-        """Where handlers run that want a process of their own. Without it, they run on threads."""
-        self.on_room: Callable[[], None] = lambda: None
-        """Called when a slot becomes free."""
-        self.on_freed: Callable[[], None] = lambda: None
-        """Called when a record with a lock or a limit is settled."""
-        self.nothing_due_at = float("-inf")
-        """When the last look found nothing due. What is claimed later became visible after that."""
-        self._overran = 0
+        self._on_free_slot: Callable[[], None] = lambda: None
+        self._nothing_due_at = float("-inf")
+        self._overran: set[Attempt] = set()
         self._short_in_a_row = 0
         self.here: dict[Any, Attempt] = {}
         """The attempts whose handlers run, by record id. Until one ends, its record isn't started here again."""
         self._changed: asyncio.Future[None] | None = None
+
+    def on_free_slot(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever a slot becomes free."""
+        self._on_free_slot = callback
+
+    def found_nothing_due(self, polled_at: float) -> None:
+        """Record an empty poll. The latency of later jobs counts from then at the earliest."""
+        self._nothing_due_at = polled_at
 
     # --- from the claim to the handler ----------------------------------------------------------------------
 
@@ -126,14 +130,14 @@ class Slots:
         for attempt in attempts:
             self.held[attempt.token] = attempt
         self.open += len(attempts)
-        unseen_s = monotonic() - self.nothing_due_at
+        unseen_s = monotonic() - self._nothing_due_at
         started, size = 0, self.batch or 1
         try:
             fault_points.hit("claimed")
             if self.batch is None:
                 for attempt in attempts:
                     if self._prepare(attempt, unseen_s):
-                        self._run(attempt, attempt.input)
+                        self._run(attempt)
                     started += 1
             else:
                 for first in range(0, len(attempts), size):
@@ -143,7 +147,7 @@ class Slots:
                         if isinstance(each, RowAttempt) and self._prepare(each, unseen_s)
                     ]
                     if members:
-                        self._run(MultiRowAttempt(members, sent), [member.input for member in members])
+                        self._run(MultiRowAttempt(members, sent))
                     started += size
         except BaseException as error:  # noqa: BLE001 - whatever it is, these records must not wait for their leases
             log.error("queue %r: %d claimed jobs could not be started, and go back (%s)",
@@ -187,35 +191,27 @@ class Slots:
         if self.resources.tell_claimed:
             self._tell("claimed", attempt, seconds=waited, state="running")
         try:
-            attempt.plan = self.supply.plan_of(record)
-            attempt.input = decode(attempt.plan, record.payload)
+            attempt.load(self.supply.plan_of(record))
         except Refused as refused:
             if isinstance(refused.end, Raised):
                 attempt.report_failure(refused.end.error)
             attempt.close(refused.end)
-            attempt.leave()
+            self.leave(attempt)
             return False
         return True
 
-    def _run(self, attempt: Attempt, value: Any) -> None:
-        """Start the handler, as a task or on a thread."""
+    def _run(self, attempt: Attempt) -> None:
+        """Start the handler: in another process, as a task, or on a thread."""
         plan = attempt.plan
-        if plan.in_process and self.processes is not None:
-            attempt.task = asyncio.Task(self.processes.run(attempt), loop=self.resources.loop, name=plan.name)
-            self.running[attempt.token] = attempt
-            return
-        attempt.arguments = (value, attempt.context() if plan.wants else None)
-        run = TransactionalRun(attempt, self.transactions) if plan.transactional else attempt
-        if plan.is_async:
-            # Not by the loop's task factory, which is for tasks that handlers start.
-            attempt.task = asyncio.Task(run.arun(), loop=self.resources.loop, name=plan.name)
+        if plan.in_process and self.hooks.processes is not None:
+            attempt.start_task(self.hooks.processes.run(attempt))
         else:
-            # When a thread starts the handler, its deadline can only become later.
-            attempt.deadline = monotonic() + attempt.record.timeout_ms / 1000
-            attempt.watched = True
-            self.alarm.set(attempt.deadline)
-            if not self.resources.threads.submit(run):
-                attempt.postpone()
+            attempt.bind_arguments()
+            run = TransactionalRun(attempt, self.transactions) if plan.transactional else attempt
+            if plan.is_async:
+                attempt.start_task(run.arun())
+            else:
+                attempt.start_thread(run)
         self.running[attempt.token] = attempt
 
     def _give_back(self, attempt: Attempt, delay_ms: int | None = None) -> None:
@@ -226,10 +222,10 @@ class Slots:
 
     def _settle_unstarted(self, attempt: Attempt, settlement: Settlement) -> None:
         if not attempt.closed:
-            attempt.closed = True
+            attempt.transition(Trigger.CLOSE)
             self.open -= 1
             self.settler.add(attempt, settlement)
-            attempt.leave()
+            self.leave(attempt)
 
     # --- what attempts call -----------------------------------------------------------------------------------
 
@@ -255,14 +251,15 @@ class Slots:
         """Count the settlement, and tell listeners. The database has answered."""
         if not attempt.closed:  # it was committed together with the handler's work
             self.settler.drop(attempt)
-            attempt.closed = True
+            attempt.transition(Trigger.CLOSE)
             self.open -= 1
             self._tell_change()
         self.held.pop(settlement.token, None)
+        cause = attempt.pop_cause()
         if attempt.record.limited:
-            self.on_freed()
+            self.hooks.on_limit_freed()
         if verdict is SettleResult.LOST:
-            attempt.lost = True
+            attempt.transition(Trigger.LOSE)
             self._say_lost(attempt)
             return
         if verdict is SettleResult.REFUSED:
@@ -280,9 +277,8 @@ class Slots:
         if state is State.DEAD or state is State.BLOCKED:
             record = attempt.record
             about = (record.id, record.job, record.queue, record.attempt, settlement.category)
-            event = Event(state.value, *about, state=state, database=self.db.name, error=attempt.cause)
-            self.resources.events.gave_up(event, settlement.summary, logged=attempt.death_logged)
-        attempt.cause = None  # its traceback refers to the attempt
+            event = Event(state.value, *about, state=state, database=self.db.name, error=cause.error)
+            self.resources.events.gave_up(event, settlement.summary, logged=cause.logged)
 
     def lost(self, attempt: Attempt) -> None:
         """Forget a record that another worker can have. Its handler may still run."""
@@ -295,8 +291,8 @@ class Slots:
 
     def overran(self, attempt: Attempt) -> None:
         """Count a handler that keeps its slot beyond its overrun. If all slots are like that, the worker is stuck."""
-        self._overran += 1
-        if self._overran >= self.size:
+        self._overran.add(attempt)
+        if len(self._overran) >= self.size:
             self.resources.on_stuck(
                 f"every slot of queue {self.queue!r} is taken by a handler that did not end within its overrun, "
                 f"the last by job {attempt.record.job!r}"
@@ -309,14 +305,13 @@ class Slots:
             seconds = (attempt.ended or attempt.begun) - attempt.begun
             attempt.series.seconds.observe(seconds)
             self._short_in_a_row = self._short_in_a_row + 1 if seconds < SHORT_S else 0
-        if attempt.overran:
-            self._overran -= 1
+        self._overran.discard(attempt)
         for part in attempt.parts:
             if self.here.get(part.id) is part:
                 del self.here[part.id]
             if self.writer is not None and self.writer.token == part.token:
                 self.writer.leave(self.resources.loop)
-        self.on_room()
+        self._on_free_slot()
         if self._changed is not None:
             self._tell_change()
 

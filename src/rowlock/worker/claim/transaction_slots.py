@@ -81,8 +81,7 @@ class WriterSlot:
         self.others = others
         self.token: str | None = None
         """The token of the record whose handler has the turn."""
-        self.on_free: Callable[[], None] = lambda: None
-        """Called when the turn is over."""
+        self._on_free: Callable[[], None] = lambda: None
         self.skip_others_until = 0.0
         """Claims leave out `others` until then (monotonic)."""
         self.goes_first_at = math.inf
@@ -91,6 +90,10 @@ class WriterSlot:
         self._place = place
         self._since = 0.0
         self._gap: asyncio.TimerHandle | None = None
+
+    def on_free(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever the writer slot becomes free."""
+        self._on_free = callback
 
     def take(self) -> bool:
         """Take the turn, if no handler of any process has it. This never waits."""
@@ -134,4 +137,4 @@ class WriterSlot:
     def _free(self) -> None:
         self._gap = None
         self._place.give_back()
-        self.on_free()
+        self._on_free()

@@ -100,7 +100,7 @@ class Handlers:
         result_max = app.settings.job.payload_max
         context = self._context
         assert context is not None
-        context._on_attach = lambda attachment: self._forward(context, attachment)  # noqa: SLF001
+        context._connect(lambda attachment: self._forward(context, attachment))  # noqa: SLF001
         record = SimpleNamespace(job=call.record_job, id=context.id)
         here: Any = SimpleNamespace(record=record, transaction=None, ended=None, context=lambda: context)
         current.set(here)

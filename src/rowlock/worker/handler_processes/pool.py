@@ -43,10 +43,10 @@ class ProcessPool:
                 self._resources.shortage.report(error)
                 attempt.postpone()
                 return
-            attempt.call = partial(_raise, error)
+            remote = partial(_raise, error)
         else:
-            attempt.call = process.run
-        await attempt.arun()
+            remote = process.run
+        await attempt.arun(remote)
         if process is not None:  # before anybody else can take the free slot
             self._give_back(process)
 
@@ -84,14 +84,12 @@ class ProcessPool:
         process = HandlerProcess()
         self._all.add(process)
         self._watch()
-        attempt.on_stop = lambda _: process.kill()  # a shutdown doesn't wait for an import
         try:
-            await process.import_(self._modules)
+            with attempt.forwarding_stop(lambda _: process.kill()):  # a shutdown doesn't wait for an import
+                await process.import_(self._modules)
         except BaseException:
             self._end(process)
             raise
-        finally:
-            attempt.on_stop = None
         return process
 
     def _give_back(self, process: HandlerProcess) -> None:

@@ -82,13 +82,10 @@ class HandlerProcess:
         names = [name_of(each) for each in attempt.owner.resources.middleware]
         schema = attempt.owner.db.payload_schemas.get(record.fingerprint)
         schemas = {} if schema is None else {record.fingerprint: schema}
-        attempt.on_stop = self._tell_stop
-        try:
+        with attempt.forwarding_stop(self._tell_stop):
             await self._ask(
                 Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields, names), attempt
             )
-        finally:
-            attempt.on_stop = None
 
     async def flush(self) -> None:
         """Let an idle process run its `atexit` functions, which send buffered logs and error reports."""

@@ -56,8 +56,7 @@ class LockConnections:
         """The sessions that hold records. Another thread reads this, too."""
         self.on_outage: Callable[[Session], None] = lambda _: None
         """Called when a connection was lost together with the database."""
-        self.on_room: Callable[[], None] = lambda: None
-        """Called when a connection has become free."""
+        self._on_written: Callable[[], None] = lambda: None
         self._resources = resources
         self._handlers = handling.handlers
         self._claiming = guard
@@ -66,6 +65,10 @@ class LockConnections:
         self._by_token: dict[str, Session] = {}
         self._idle: list[Session] = []
         self._ending: set[asyncio.Task[object]] = set()
+
+    def on_written(self, callback: Callable[[], None]) -> None:
+        """Call `callback` whenever settlements were written."""
+        self._on_written = callback
 
     # --- a connection for a claim -----------------------------------------------------------------------------
 
@@ -251,7 +254,7 @@ class LockConnections:
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("database %r: a connection that held a row could not be closed in order (%s)",
                       self.db.name, brief(error))  # fmt: skip
-        self.on_room()
+        self._on_written()
 
     @property
     def unrest_s(self) -> float:

@@ -1,0 +1,57 @@
+"""The states of an attempt, and the transitions between them. Nearly all attempts go from OPEN straight to CLOSED."""
+
+from __future__ import annotations
+
+from enum import StrEnum, auto
+
+
+class AttemptState(StrEnum):
+    """How far an attempt is from its outcome. Its handler can outlive that, because a thread can't be killed."""
+
+    OPEN = auto()
+    """The handler waits or runs, and its result will count."""
+    TIMED_OUT = auto()
+    """The deadline has passed. The handler was asked to stop, and has its overrun to do so."""
+    COMMITTING = auto()
+    """A transactional handler has ended, and its transaction writes the settlement."""
+    COMMITTING_LOST = auto()
+    """The record looked lost during the commit. The commit itself can cause that, so its result decides."""
+    LOSING = auto()
+    """A thread has found the record lost, and the event loop hasn't closed the attempt yet."""
+    CLOSED = auto()
+    """The outcome is fixed. The settler has it, or it is written."""
+    LOST = auto()
+    """The attempt is closed, and another worker can have the record."""
+
+
+class Trigger(StrEnum):
+    """An event that can change an attempt's state."""
+
+    TIME_OUT = auto()
+    BEGIN_COMMIT = auto()
+    ABORT_COMMIT = auto()
+    LOSE = auto()
+    CLOSE = auto()
+
+
+TRANSITIONS = {
+    (AttemptState.OPEN, Trigger.CLOSE): AttemptState.CLOSED,
+    (AttemptState.OPEN, Trigger.TIME_OUT): AttemptState.TIMED_OUT,
+    (AttemptState.OPEN, Trigger.BEGIN_COMMIT): AttemptState.COMMITTING,
+    (AttemptState.OPEN, Trigger.LOSE): AttemptState.LOSING,
+    (AttemptState.TIMED_OUT, Trigger.CLOSE): AttemptState.CLOSED,
+    (AttemptState.TIMED_OUT, Trigger.BEGIN_COMMIT): AttemptState.COMMITTING,  # its thread ended just in time
+    (AttemptState.TIMED_OUT, Trigger.LOSE): AttemptState.LOSING,
+    (AttemptState.COMMITTING, Trigger.CLOSE): AttemptState.CLOSED,
+    (AttemptState.COMMITTING, Trigger.ABORT_COMMIT): AttemptState.OPEN,
+    (AttemptState.COMMITTING, Trigger.LOSE): AttemptState.COMMITTING_LOST,
+    (AttemptState.COMMITTING_LOST, Trigger.CLOSE): AttemptState.LOST,
+    (AttemptState.COMMITTING_LOST, Trigger.ABORT_COMMIT): AttemptState.LOSING,
+    (AttemptState.LOSING, Trigger.CLOSE): AttemptState.LOST,
+    (AttemptState.CLOSED, Trigger.LOSE): AttemptState.LOST,
+}
+"""Threads race to report events. A trigger that isn't listed for a state came too late, and changes nothing."""
+
+CLOSED_STATES = frozenset({AttemptState.CLOSED, AttemptState.LOST})
+LOST_STATES = frozenset({AttemptState.COMMITTING_LOST, AttemptState.LOSING, AttemptState.LOST})
+HELD_STATES = frozenset(AttemptState) - CLOSED_STATES - LOST_STATES
