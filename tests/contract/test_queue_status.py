@@ -13,11 +13,11 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Dead, Lease, Lifecycle, Outcome, QueueTable, Retention
 from rowlock.errors import ConnectionTypeError, EncodeError, StartRefused
+from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Returned
 from rowlock.testing import TestApp
-from rowlock.worker.registry import JobRegistry, rows_of
 from support.databases import Database
 from support.live import Live
 from support.queue_tables import FORMS, Hand, Instant, Queue, skip_missing
@@ -223,5 +223,5 @@ def test_a_lease_is_as_long_as_the_settings_say(live: Live) -> None:
     # contract: Q5; case: U26
     live.app.subscribe(Queue(live, "lease").described, timeout=5)(nothing)
     [subscription] = live.app.subscriptions
-    registry = JobRegistry(live.app, live.store)
-    assert rows_of(live.app, registry, subscription).given.lease_ms == live.app.settings.job.lease_ms == 60_000
+    registry = RowRegistry(live.store, subscription, live.app.settings.job, largest_lease=False)
+    assert registry.timing.lease_ms == live.app.settings.job.lease_ms == 60_000

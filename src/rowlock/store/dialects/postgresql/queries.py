@@ -303,8 +303,10 @@ def _hash(job: str, key: str) -> int:
 
 @lru_cache(maxsize=512)
 def cached_text(sql_text: str, *columns: str) -> Any:
-    """Return the statement for this SQL. Its parameters are parsed only once."""
-    """With the returned `columns`, in order, SQLAlchemy describes the result once instead of at each execution."""
+    """Return the statement for this SQL. Its parameters are parsed only once.
+
+    With the returned `columns`, in order, SQLAlchemy describes the result once instead of at each execution.
+    """
     if not columns:
         return text(sql_text)
     return text(sql_text).columns(*(sa.column(name, sa.types.NullType()) for name in columns))
