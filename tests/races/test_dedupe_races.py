@@ -46,7 +46,7 @@ class Passing:
             if self.left:
                 self.left -= 1
                 now = app.databases["default"].dialect.from_db(
-                    conn.execute(sa.text(f"SELECT {that.now(db)}"), db.now_params()).scalar_one()
+                    conn.execute(sa.text(f"SELECT {db.dialect.now(db)}"), db.now_params()).scalar_one()
                 )
                 with engine.begin() as other:
                     for key in keys:
