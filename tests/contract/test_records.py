@@ -112,7 +112,7 @@ async def test_one_is_shown_with_the_tables_names_and_without_its_payload(app: A
     record = await app.jobs.aget(hold.id)
     assert record == app.jobs.get(hold.id) == app.jobs.list().items[0] == (await app.jobs.alist()).items[0]
     names, more = set(type(record).__slots__), {"error_location", "progress", "result_expires_at", "batch"}
-    assert names == set(row._fields) - {"payload", "token", "handed_back"} | more
+    assert names == set(row._fields) - {"payload", "token", "handed_back", "wait_key"} | more
     assert {name: getattr(record, name) for name in names - more} == {name: row._mapping[name] for name in names - more}
     assert "secret" not in repr(record)
     assert hold.token not in repr(record)

@@ -426,7 +426,7 @@ def test_settings_show_what_holds_where_it_is_from_and_its_bounds(cli: Cli, fold
     found = document.json
     assert found["settings"]["job"]["lease_ms"] == 5000
     assert found["bounds"]["job.lease_ms"] == {"low": 100, "high": 172_800_000}
-    assert found["bounds"]["runtime.mode"] == {"words": ["api", "worker", "all"]}
+    assert found["bounds"]["runtime.mode"] == {"words": ["all", "api", "worker"]}
     assert "job.lease_ms" in found["given"]
 
 
