@@ -5,6 +5,7 @@
 #   make test-matrix  the oldest and newest Python, PostgreSQL, MySQL and dependencies; needs micromamba
 #   WORKERS=4       how many processes share the tests, a file each; 0 is one, for a debugger
 #   make check      formatting, lint, types, layers       make fmt        put the formatting right
+#   make lock       updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
 #   make demo       the newsroom; another folder of Markdown with INPUT=path
 #   make mutants    leaves out each condition of ownership in a copy, and shows which test notices
 #   make docs       the documentation as a site, in site/      make screenshots   the dashboard's pictures; needs Chromium
@@ -18,7 +19,7 @@ STAMP := $(VENV)/.installed
 # Images for containers often forbid to write bytecode. Then every process that a test starts compiles Rowlock anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv test test-rest test-kill test-lowest test-mysql test-matrix test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
+.PHONY: help venv lock test test-rest test-kill test-lowest test-mysql test-matrix test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
 .DEFAULT_GOAL := help
 
 help:
@@ -26,9 +27,13 @@ help:
 
 venv: $(STAMP)
 
-$(STAMP): pyproject.toml .ci/venv
+$(STAMP): pyproject.toml requirements-dev.txt .ci/venv
 	@bash .ci/venv $(VENV)
 	@touch $@
+
+lock:
+	$(BIN)/uv pip compile --quiet pyproject.toml --extra dev --extra dev-compiled --universal --python-version 3.11 \
+		--no-annotate --custom-compile-command "make lock" --output-file requirements-dev.txt $(ARGS)
 
 test: $(STAMP)
 	$(PYTEST) -m "not slow and not rest" $(ARGS)

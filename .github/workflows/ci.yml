@@ -1,0 +1,50 @@
+# This workflow is checked with actionlint. It hasn't run on GitHub yet.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    name: ${{ matrix.leg }}
+    runs-on: ubuntu-latest
+    # Debian 12 has the versions of PostgreSQL, MariaDB and SQLite that the README names.
+    container:
+      image: python:3.11-bookworm
+      # Tests kill process trees, keep throw-away servers in /dev/shm, and create namespaces and mounts.
+      options: --init --shm-size=4g --privileged
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        leg:
+          - all # .ci/run, which includes the lowest allowed dependencies
+          - python=3.11 # the Python legs use the newest dependencies, not the lock file
+          - python=3.15
+          - postgresql=13
+          - postgresql=18
+          - mysql=8.0.19
+          - mysql=8.4
+          - mysql=9.6
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Install the database servers
+        run: apt-get update -qq && apt-get install -y -qq postgresql mariadb-server pgbouncer redis-server
+      - if: matrix.leg == 'all'
+        run: bash .ci/run
+      - if: matrix.leg != 'all'
+        run: make test-matrix
+        env:
+          LEGS: ${{ matrix.leg }}
