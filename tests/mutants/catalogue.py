@@ -87,11 +87,11 @@ _MY_LEASE = (
     Change(MY, " = 'running' AND lease_expires_at <= {now}", " = 'none'"),
 )
 _MY_TOKEN = (
-    Change(MYSQL, "held = {row[0] for row in rows if wanted[row[0]] == row[1]}", "held = {row[0] for row in rows}"),
+    Change(MYSQL, "held = {id_ for id_, token in rows if wanted[id_] == token}", "held = {id_ for id_, token in rows}"),
     Change(MY, "AND (id, token) IN ({pairs}) AND", "AND"),
 )
 _MY_PAIRS = (
-    Change(MYSQL, "if wanted[row[0]] == row[1]}", "if row[1] in wanted.values()}"),
+    Change(MYSQL, "if wanted[id_] == token}", "if token in wanted.values()}"),
     Change(MARIADB, "if not wait and not db.in_transaction(conn):", "if False:"),
 )
 _MY_CLOCK = (
@@ -155,7 +155,7 @@ MUTANTS: list[Mutant] = [
     *_owning(),
     Mutant(
         "renew: what stands is told without the token",
-        EVERY, LEASE, (Change(_RENEW, " if tokens[row[0]] == row[1]}", "}"),),
+        EVERY, LEASE, (Change(_RENEW, " if tokens[row.id] == row.token}", "}"),),
     ),
     Mutant(
         "renew: what stands is told without the lease",
@@ -163,7 +163,7 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "settle: a repeated one knows its effect without the token",
-        EVERY, LEASE, (Change(_SETTLE, "for row in conn.execute(statement) if tokens[row[0]] == row[1]}", "for row in conn.execute(statement)}"),),  # noqa: E501
+        EVERY, LEASE, (Change(_SETTLE, "for row in conn.execute(statement) if tokens[row.id] == row.token}", "for row in conn.execute(statement)}"),),  # noqa: E501
     ),
     Mutant(
         "rescue: the deadline is not looked at again",

@@ -82,7 +82,7 @@ def delete_of(conn: Connection, db: Db, records: Sequence[int]) -> None:
     # By their ids: in a caller's transaction, MySQL would lock the gaps between records, too.
     rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
     if rows:
-        conn.execute(text(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row[0] for row in rows])}"))
+        conn.execute(text(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row.id for row in rows])}"))
 
 
 def last_of(conn: Connection, _db: Db, id: int, limit: int) -> list[FailedAttempt]:
@@ -96,4 +96,6 @@ def places_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:
     """Return where the last failure of each job happened, as far as it is known."""
     c = schema.attempt.c
     last = select(func.max(c.id)).where(c.job_id.in_(records), c.error_location.is_not(None)).group_by(c.job_id)
-    return {row[0]: row[1] for row in conn.execute(select(c.job_id, c.error_location).where(c.id.in_(last)))}
+    return {
+        row.job_id: row.error_location for row in conn.execute(select(c.job_id, c.error_location).where(c.id.in_(last)))
+    }

@@ -58,5 +58,5 @@ def history(conn: Connection, db: Db, quarters: int) -> list[Quarter]:
     last, c = quarter_of(database_now(conn, db)), schema.history.c
     times = [last - n * QUARTER for n in reversed(range(quarters))]
     sums = select(c.at, func.sum(c.succeeded), func.sum(c.failed)).where(c.at >= times[0]).group_by(c.at)
-    found = {row[0]: Quarter(row[0], int(row[1]), int(row[2])) for row in conn.execute(sums)}
+    found = {at: Quarter(at, int(succeeded), int(failed)) for at, succeeded, failed in conn.execute(sums)}
     return [found.get(at, Quarter(at, 0, 0)) for at in times]

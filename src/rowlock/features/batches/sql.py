@@ -150,7 +150,7 @@ SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.job_id)
 
 def end_ready(conn: Connection, db: Db, after: int, enqueue: EnqueueCallback) -> Look:
     """End the batches above the id `after` whose jobs have all ended. Enqueue the callback of each."""
-    ids = [row[0] for row in fetch(conn, text(_READY), {"after": after})]
+    ids = [row.id for row in fetch(conn, text(_READY), {"after": after})]
     ended: list[Then] = []
     for id in ids:
         with db.transaction(conn):
@@ -229,7 +229,7 @@ def _adopt_children(conn: Connection, id: int) -> bool:
 
 def _counts(conn: Connection, id: int) -> dict[str, _Count]:
     """Count a batch's jobs by state."""
-    return {row[0]: _Count(*row[1:]) for row in fetch(conn, text(_COUNTS), {"id": id})}
+    return {state: _Count(number, newest) for state, number, newest in fetch(conn, text(_COUNTS), {"id": id})}
 
 
 def let_go(conn: Connection, db: Db, records: Sequence[int]) -> None:

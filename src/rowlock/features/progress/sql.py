@@ -37,4 +37,4 @@ def of(conn: Connection, id: int) -> Progress | None:
     row = conn.execute(
         select(c.done, c.total, c.note, c.updated_at).join(schema.job, own).where(c.job_id == id)
     ).first()
-    return None if row is None else Progress(*row)
+    return None if row is None else Progress(done=row.done, total=row.total, note=row.note, updated_at=row.updated_at)

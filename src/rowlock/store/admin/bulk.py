@@ -210,7 +210,7 @@ def _page(change: Change, filter: Filter, after: int, conn: Connection) -> Page:
     fit: list[int] = []
     size = change.db.dialect.max_batch
     for start in range(0, len(ids), size):
-        fit += [row[0] for row in _rows(conn, change, ids[start : start + size], lock=False)]
+        fit += [row.id for row in _rows(conn, change, ids[start : start + size], lock=False)]
     return fit, following
 
 
@@ -240,4 +240,4 @@ def _rows(conn: Connection, change: Change, ids: list[int], *, lock: bool) -> li
     still, hint = dialect.is_still(*change.states), dialect.looking.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
     rows = fetch(conn, text(f"{statement} {dialect.skip_locked() if lock else ''}"))
-    return [(row.id, change.names(row), row.key) for row in rows if not change.why_not(row)]
+    return [Row(id=row.id, names=change.names(row), key=row.key) for row in rows if not change.why_not(row)]

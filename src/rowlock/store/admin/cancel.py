@@ -94,7 +94,7 @@ def _batch(db: Database, ids: list[int], told: Told, entry: int | None, *, dry_r
 
 def _states(conn: Connection, db: Database, ids: Sequence[int]) -> States:
     statement = text(f"SELECT id, state FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}")
-    return {row[0]: row[1] for row in fetch(conn, statement)}
+    return {row.id: row.state for row in fetch(conn, statement)}
 
 
 def at_once_or_beside(
@@ -124,7 +124,7 @@ def _locked(conn: Connection, db: Database, ids: set[int]) -> States:
         return {}
     condition = f"id {db.dialect.in_ids(sorted(ids))} ORDER BY id {db.dialect.skip_locked()}"
     return {
-        row[0]: row[1]
+        row.id: row.state
         for row in fetch(conn, text(f"SELECT id, state FROM rowlock_job {db.dialect.looking.by_id} WHERE {condition}"))
     }
 

@@ -123,7 +123,7 @@ def _end(conn: Connection, db: Db, state: State, order: str) -> list[int]:
 def _of_newest(conn: Connection, db: Db, state: State) -> Counter[str]:
     newest = f"SELECT queue FROM {table_of(db, state)} ORDER BY created_at DESC, id DESC LIMIT {_NEWEST}"
     rows = conn.exec_driver_sql(f"SELECT queue, COUNT(*) FROM ({newest}) AS newest GROUP BY queue")
-    return Counter({row[0]: int(row[1]) for row in rows})
+    return Counter({queue: int(count) for queue, count in rows})
 
 
 def table_of(db: Db, state: State) -> str:

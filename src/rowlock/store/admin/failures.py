@@ -54,7 +54,7 @@ def failures(conn: Connection, db: Db) -> list[Failure]:
         times = {"first": Instant, "last": Instant}
         columns: list[ColumnClause[Any]] = [column(name, times.get(name)) for name in names]
         found += fetch(conn, statement.columns(*columns))
-    records = {record.id: record for record in listed(conn, db, [row[-1] for row in found])}
+    records = {record.id: record for record in listed(conn, db, [row.id for row in found])}
     groups = [
         Failure(job, State(state), category, error, int(count), first, last, records[id])
         for job, state, category, error, count, first, last, id in found

@@ -50,7 +50,7 @@ def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
     """
     changed: list[str] = []
     c = schema.limit.c
-    known = {row[0]: tuple(row[1:]) for row in conn.execute(select(c.name, c.concurrency, c.rate, c.every_ms))}
+    known = {name: tuple(values) for name, *values in conn.execute(select(c.name, c.concurrency, c.rate, c.every_ms))}
     for limit in limits:
         every_ms = None if limit.every is None else whole_ms(limit.every)
         numbers = {"concurrency": limit.concurrency, "rate": limit.rate, "every_ms": every_ms}

@@ -79,7 +79,7 @@ class Purge(_OfDeadLetters):
 
     @override
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        ids = [row[0] for row in rows]
+        ids = [row.id for row in rows]
         if ids and not dry_run:
             dialect = self.db.dialect
             still = dialect.is_still(*DEAD_LETTERS)

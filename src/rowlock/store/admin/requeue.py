@@ -24,8 +24,16 @@ from rowlock.store.types import UNPARK
 if TYPE_CHECKING:
     from rowlock.store.db import Db
 
-Row = tuple[int, tuple[str, ...], str | None]
-"""A record: its id, the job names that share its key (its own job's first), and its key."""
+
+class Row(NamedTuple):
+    """A record to change."""
+
+    id: int
+    names: tuple[str, ...]
+    """The job names that share its key, with its own first."""
+    key: str | None
+
+
 Holders = dict[tuple[str, str], int]
 """The active record that has a key, by the job's name and the key."""
 _Active = list[tuple[str, int, str]]
@@ -79,7 +87,7 @@ class Requeue:
         free = self._free(conn, rows)
         made = self._made
         if self._dry_run or not free or self._update(conn, free):
-            made.ids.extend(row[0] for row in free)
+            made.ids.extend(row.id for row in free)
         else:
             for row in free:
                 self._singly(conn, row)
@@ -93,28 +101,28 @@ class Requeue:
             held |= {(names[0], key): id_ for key, id_, _ in self._db.dialect.enqueue.find_active(conn, names, keys)}
         free: list[Row] = []
         for row in sorted(rows):
-            key = None if row[2] is None else (row[1][0], row[2])
+            key = None if row.key is None else (row.names[0], row.key)
             if key is None:
                 free.append(row)
-            elif (holder := held.setdefault(key, row[0])) == row[0]:  # of several with one key, the oldest
-                self._made.keys[key] = row[0]
+            elif (holder := held.setdefault(key, row.id)) == row.id:  # of several with one key, the oldest
+                self._made.keys[key] = row.id
                 free.append(row)
             else:
-                self._made.conflicts[row[0]] = holder
+                self._made.conflicts[row.id] = holder
         return free
 
     def _singly(self, conn: Connection, row: Row) -> None:
         if self._update(conn, [row]):
-            self._made.ids.append(row[0])
+            self._made.ids.append(row.id)
             return
-        assert row[2] is not None
-        found = self._db.dialect.enqueue.find_active(conn, row[1], [row[2]])
-        self._made.conflicts[row[0]] = found[0][1] if found else UNSEEN
+        assert row.key is not None
+        found = self._db.dialect.enqueue.find_active(conn, row.names, [row.key])
+        self._made.conflicts[row.id] = next((id_ for _, id_, _ in found), UNSEEN)
 
     def _update(self, conn: Connection, rows: Sequence[Row]) -> bool:
         """Return False, and change nothing, if one of the keys is taken after all, or is being taken right now."""
         dialect = self._db.dialect
-        ids, still = dialect.in_ids([row[0] for row in rows]), dialect.is_still(State.BLOCKED, State.DEAD)
+        ids, still = dialect.in_ids([row.id for row in rows]), dialect.is_still(State.BLOCKED, State.DEAD)
         statement = _BACK.format(
             now=dialect.callers_now(self._db), ids=ids, still=still, more=self._more, hint=dialect.looking.by_id
         )
@@ -122,10 +130,10 @@ class Requeue:
             with _savepoint(conn, self._db):
                 conn.execute(text(statement), self._db.now_params())
                 # An earlier cancel that came too late must not end the record now.
-                forget(conn, self._db, cancel_requested(conn, self._db, [row[0] for row in rows]))
+                forget(conn, self._db, cancel_requested(conn, self._db, [row.id for row in rows]))
         except DBAPIError as error:
             if isinstance(error, IntegrityError) or (
-                dialect.errors.is_lock_timeout(error) and any(row[2] for row in rows)
+                dialect.errors.is_lock_timeout(error) and any(row.key for row in rows)
             ):
                 return False
             raise

@@ -40,7 +40,7 @@ class Carried(NamedTuple):
 def cancel_requested(conn: Connection, db: Db, ids: Collection[int]) -> set[int]:
     """Return those of the records that somebody asked to cancel. Reads without a lock."""
     statement = text(f"SELECT id FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}")
-    return {row[0] for row in fetch(conn, statement)}
+    return {row.id for row in fetch(conn, statement)}
 
 
 def forget(conn: Connection, db: Db, ids: Collection[int]) -> None:
@@ -58,13 +58,13 @@ def apply_cancels(conn: Connection, db: Db, after: int = 0) -> Carried:
     page = fetch(
         conn, text(f"SELECT id FROM rowlock_cancel WHERE id > :after ORDER BY id LIMIT {PAGE}"), {"after": after}
     )
-    ids = [row[0] for row in page]
+    ids = [row.id for row in page]
     following = ids[-1] if len(ids) == PAGE else None
     if not ids:
         return Carried([], None)
     # Whether it is held is asked of each row, not a condition: by that an optimizer might read all that is in work.
-    statement = f"SELECT id, {_held(db)} FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
-    held: dict[int, bool | None] = {row[0]: row[1] for row in fetch(conn, text(statement), db.now_params())}
+    statement = f"SELECT id, {_held(db)} AS is_held FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
+    held: dict[int, bool | None] = {row.id: row.is_held for row in fetch(conn, text(statement), db.now_params())}
     loose = [id_ for id_ in ids if not held.get(id_)]
     if not loose:
         return Carried([], following)
@@ -77,7 +77,7 @@ def _carry_out(conn: Connection, db: Db, loose: Sequence[int], there: set[int]) 
     # A cancel that is just being asked for once more is locked too, and would be waited for when it is dropped. The
     # record's own lock keeps it in the life that the cancel was meant for.
     skip, in_ids = db.dialect.skip_locked(), db.dialect.in_ids
-    ids = [row[0] for row in fetch(conn, text(f"SELECT id FROM rowlock_cancel WHERE id {in_ids(loose)} {skip}"))]
+    ids = [row.id for row in fetch(conn, text(f"SELECT id FROM rowlock_cancel WHERE id {in_ids(loose)} {skip}"))]
     if not ids:
         return []
     statement = (

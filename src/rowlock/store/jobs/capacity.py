@@ -103,7 +103,7 @@ class Capacity:
                 f" WHERE limit_hash IN ({','.join(map(repr, part))}) AND until > {self._db.dialect.scan_now(self._db)}"
                 " GROUP BY limit_hash"
             ), self._db.now_params())  # fmt: skip
-            self._starts |= {hashes[row[0]]: (int(row[1]), row[2]) for row in counted}
+            self._starts |= {hashes[limit_hash]: (int(starts), until) for limit_hash, starts, until in counted}
 
     def left(self, lock: str | None, limit: str | None) -> int:
         """Return how many more records with this lock and limit can start."""

@@ -46,4 +46,4 @@ def freed(conn: Connection, db: Db, ids: Collection[int]) -> set[int]:
     if not own:
         return own
     statement = f"SELECT id FROM rowlock_job WHERE id {db.dialect.in_ids(sorted(own))} AND state = 'cancelled'"
-    return {row[0] for row in fetch(conn, text(statement))}
+    return {row.id for row in fetch(conn, text(statement))}

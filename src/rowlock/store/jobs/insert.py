@@ -60,13 +60,24 @@ class Insertion:
         prefix = secrets.token_hex(12)
         self._rows = [
             Row(
-                job.name, each.fingerprint,
-                each.payload, each.key, each.queue, each.priority, each.run_at, each.delay_ms, job.max_attempts,
-                each.timeout_ms or job.timeout_ms, each.headers, f"{prefix}{number:08x}", exact=exact,
-                lock_name=each.lock, limit_name=each.limit,
+                job=job.name,
+                fingerprint=each.fingerprint,
+                payload=each.payload,
+                key=each.key,
+                queue=each.queue,
+                priority=each.priority,
+                run_at=each.run_at,
+                delay_ms=each.delay_ms,
+                max_attempts=job.max_attempts,
+                timeout_ms=each.timeout_ms or job.timeout_ms,
+                headers=each.headers,
+                nonce=f"{prefix}{number:08x}",
+                exact=exact,
+                lock_name=each.lock,
+                limit_name=each.limit,
             )
             for number, each in enumerate(requests)
-        ]  # fmt: skip
+        ]
         self._begin()
         self.windowed = bool(job.dedupe_ms and self._keyed)
         """Whether succeeded records count as duplicates, too, for as long as `dedupe_for` says."""
@@ -166,7 +177,7 @@ class Insertion:
     def _learn_outside(self, conn: Connection, active: Sequence[tuple[str, int, str]]) -> None:
         """`_learn`, except for records that the caller's transaction itself has ended."""
         own = freed(conn, self._db, [id_ for _, id_, _ in active])
-        self._learn([record for record in active if record[1] not in own])
+        self._learn([(key, id_, state) for key, id_, state in active if id_ not in own])
 
     def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[tuple[str, int, str]]:
         """Return the succeeded records that still count as duplicates."""

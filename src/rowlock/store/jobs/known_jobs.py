@@ -117,7 +117,7 @@ def _sentence(job: str, count: int, *, own: bool) -> str:
 def last_announced(conn: Connection, db: Db, pair: JobVersion) -> datetime | None:
     """When a serving process last said that it knows this pair; None if none has in the last 30 days."""
     row = conn.execute(select(schema.known_job.c.announced_at).where(schema.known_job.c.pair == _key(pair))).first()
-    return None if row is None else row[0]
+    return None if row is None else row.announced_at
 
 
 def runnable_blocked(conn: Connection, db: Db, jobs: Collection[str]) -> list[tuple[JobVersion, int]]:
@@ -130,13 +130,13 @@ def runnable_blocked(conn: Connection, db: Db, jobs: Collection[str]) -> list[tu
         .where(c.state == State.BLOCKED.value, c.error_category.in_(categories), c.job.in_(jobs))
         .group_by(c.job, c.fingerprint),
     )
-    return [(JobVersion(row[0], row[1]), row[2]) for row in rows]
+    return [(JobVersion(job, fingerprint), count) for job, fingerprint, count in rows]
 
 
 def _announced(conn: Connection, since: datetime, *, inclusive: bool) -> set[JobVersion]:
     c = schema.known_job.c
     recent = c.announced_at >= since if inclusive else c.announced_at > since
-    return {JobVersion(row[0], row[1]) for row in conn.execute(select(c.job, c.fingerprint).where(recent))}
+    return {JobVersion(row.job, row.fingerprint) for row in conn.execute(select(c.job, c.fingerprint).where(recent))}
 
 
 def _block(

@@ -43,7 +43,7 @@ def standing(conn: Connection, db: Db, pairs: Sequence[tuple[int, str]]) -> set[
     found: set[int] = set()
     for start in range(0, len(pairs), db.dialect.max_batch):
         ids = [id_ for id_, _ in pairs[start : start + db.dialect.max_batch]]
-        found |= {row[0] for row in _running(conn, db, ids) if tokens[row[0]] == row[1]}
+        found |= {row.id for row in _running(conn, db, ids) if tokens[row.id] == row.token}
     return found
 
 

@@ -36,11 +36,11 @@ def rescue(conn: Connection, db: Db, limit: int = 200, *, crashed: bool = True) 
         with db.transaction(conn):
             # The clock is read after the rows are held; what was renewed or settled meanwhile is left alone (L2).
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
-            back = [row for row in rows if row[3] < row[4]]
-            dead = [row for row in rows if row[3] >= row[4]]
+            back = [row for row in rows if row.attempt < row.max_attempts]
+            dead = [row for row in rows if row.attempt >= row.max_attempts]
             _move(conn, db, back, State.PENDING, None, mark="NULL" if crashed else "''")
             _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
-            keep(conn, db, [row[0] for row in rows], LOST)
+            keep(conn, db, [row.id for row in rows], LOST)
         if rows:
             return _rescued(back, State.PENDING, None) + _rescued(dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
     return []
@@ -52,7 +52,7 @@ def free(conn: Connection, db: Db, workers: Collection[str]) -> None:
     c = schema.job.c
     held = (c.state == State.RUNNING.value, c.claimed_by.in_(workers))
     # Read first: MySQL and MariaDB would lock every record in work. Somebody may have taken one over since.
-    if ids := [row[0] for row in fetch(conn, select(c.id).where(*held))]:
+    if ids := [row.id for row in fetch(conn, select(c.id).where(*held))]:
         conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
 
 
@@ -61,8 +61,8 @@ def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
     for ids in _pages(conn, db, db.dialect.exhausted(), limit):
         with db.transaction(conn):
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
-            invalid = [row for row in rows if not 1 <= row[4] <= MAX_ATTEMPTS]
-            dead = [row for row in rows if 1 <= row[4] <= MAX_ATTEMPTS]
+            invalid = [row for row in rows if not 1 <= row.max_attempts <= MAX_ATTEMPTS]
+            dead = [row for row in rows if 1 <= row.max_attempts <= MAX_ATTEMPTS]
             _move(conn, db, invalid, State.BLOCKED, ErrorCategory.INVALID_POLICY)
             _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
         if rows:
@@ -77,7 +77,7 @@ def _pages(conn: Connection, db: Db, condition: str, limit: int) -> Iterator[lis
     for page in range(MOST_PAGES):
         offset = f" OFFSET {page * limit}" if page else ""
         statement = text(f"SELECT id FROM rowlock_job WHERE {condition} LIMIT {limit}{offset}")
-        ids = [row[0] for row in conn.execute(statement, db.now_params())]
+        ids = [row.id for row in conn.execute(statement, db.now_params())]
         if ids:
             yield ids
         if len(ids) < limit:
@@ -102,10 +102,13 @@ def _move(
     statement = text(
         f"UPDATE rowlock_job {db.dialect.looking.by_id}"
         f" SET state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
-        f" WHERE id {db.dialect.in_ids([row[0] for row in rows])} AND {db.dialect.is_still('pending', 'running')}"
+        f" WHERE id {db.dialect.in_ids([row.id for row in rows])} AND {db.dialect.is_still('pending', 'running')}"
     )
     conn.execute(statement, db.now_params())
 
 
 def _rescued(rows: list[Any], state: State, category: ErrorCategory | None) -> list[Rescued]:
-    return [Rescued(row[0], row[1], row[2], row[3], state, category) for row in rows]
+    return [
+        Rescued(id=row.id, job=row.job, queue=row.queue, attempt=row.attempt, state=state, category=category)
+        for row in rows
+    ]

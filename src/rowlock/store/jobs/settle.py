@@ -217,4 +217,4 @@ def _own_effects(conn: Connection, db: Db, pairs: Sequence[tuple[int, str]]) -> 
     statement = text(
         f"SELECT id, token, state FROM rowlock_job WHERE id {db.dialect.in_ids(list(tokens))} AND state <> 'running'"
     )
-    return {row[0]: row[2] for row in conn.execute(statement) if tokens[row[0]] == row[1]}
+    return {row.id: row.state for row in conn.execute(statement) if tokens[row.id] == row.token}

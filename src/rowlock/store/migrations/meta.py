@@ -22,7 +22,7 @@ def read(conn: Connection, db: Db) -> dict[str, str]:
     """Return the values by name, or nothing without the table. Raises `NotMigrated` for an earlier build's tables."""
     if not db.dialect.catalog.has_table(conn, db, "rowlock_meta"):
         return {}
-    found = {row[0]: row[1] for row in conn.execute(select(schema.meta.c.name, schema.meta.c.value))}
+    found = {row.name: row.value for row in conn.execute(select(schema.meta.c.name, schema.meta.c.value))}
     if "level" in found:
         raise NotMigrated(
             f"database {db.name!r} ({where(db)}) has the tables of an earlier build of Rowlock, which can't be "

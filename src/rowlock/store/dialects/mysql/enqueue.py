@@ -59,14 +59,14 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 return []
             raise
         if self.returning:
-            return [Inserted(row[0], row[1]) for row in result]
+            return [Inserted(nonce, id_) for nonce, id_ in result]
         if len(rows) == 1:
             return [Inserted(rows[0].nonce, result.lastrowid)]
         made = conn.exec_driver_sql(
             "SELECT token, id FROM rowlock_job WHERE id >= %s AND token >= %s AND token <= %s ORDER BY id LIMIT %s",
             (result.lastrowid, min(row.nonce for row in rows), max(row.nonce for row in rows), len(rows)),
         )
-        return [Inserted(row[0], row[1]) for row in made]
+        return [Inserted(nonce, id_) for nonce, id_ in made]
 
     def _insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> tuple[str, dict[str, Any]]:
         statement, params = sql.insert(
@@ -112,7 +112,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 tuple(active),
             )
             # Not the text of the key: a session of an older character set answers question marks.
-            found += [(server.key_of(row[0]), row[1], row[2]) for row in rows]
+            found += [(server.key_of(key), id_, state) for key, id_, state in rows]
         return found
 
     def find_recent(
@@ -124,7 +124,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             part = wanted[start : start + MOST_PROBES]
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}
             rows = run(conn, sql.find_recent(len(part), self.dialect.now(db)), params | db.now_params())
-            found += [(server.key_of(row[0]), row[1], row[2]) for row in rows]
+            found += [(server.key_of(key), id_, state) for key, id_, state in rows]
         return found
 
     def look_outside(self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str]) -> Found:

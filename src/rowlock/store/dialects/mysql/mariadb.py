@@ -73,4 +73,4 @@ class MariaDB(MySQL):
         if changed in {0, len(records)}:
             return {record["id"] for record in records} if changed else set()
         # A hold ended between the two halves of the statement.
-        return {row[0] for row in run(conn, sql.changed_of(ids, pairs, self.now(db)), params)}
+        return {row.id for row in run(conn, sql.changed_of(ids, pairs, self.now(db)), params)}

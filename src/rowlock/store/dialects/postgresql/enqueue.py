@@ -47,18 +47,18 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
                 columns.append("count")
                 params |= {"notify": sql.array_text(queues), "channel": channel_of(db)}
             made = fetch(conn, sql.cached_text(statement, *columns), params)
-        return [Inserted(row[0], row[1]) for row in made]
+        return [Inserted(nonce, id_) for nonce, id_, *_ in made]
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         rows = fetch(conn, sql.cached_text(sql.FIND_ACTIVE), {"jobs": list(jobs), "keys": list(keys)})
-        return [(row[0], row[1], row[2]) for row in rows]
+        return [(key, id_, state) for key, id_, state in rows]
 
     def find_recent(
         self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
         params = {"jobs": list(jobs), "keys": list(keys), "window_ms": window_ms} | db.now_params()
         rows = fetch(conn, sql.cached_text(sql.find_recent(self.dialect.now(db))), params)
-        return [(row[0], row[1], row[2]) for row in rows]
+        return [(key, id_, state) for key, id_, state in rows]
 
     def is_blind(self, conn: Connection) -> bool:
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}

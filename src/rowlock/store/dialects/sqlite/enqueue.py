@@ -35,13 +35,27 @@ class SQLiteEnqueue(EnqueueHooks):
         at = to_text(now)
         limited = any(row.is_limited for row in rows)
         params = [
-            (*row[:6], _due(row, now, at), *row[8:12], at, *((*row[13:], row.wait_key) if limited else ()))
+            (
+                row.job,
+                row.fingerprint,
+                row.payload,
+                row.key,
+                row.queue,
+                row.priority,
+                _due(row, now, at),
+                row.max_attempts,
+                row.timeout_ms,
+                row.headers,
+                row.nonce,
+                at,
+                *((row.lock_name, row.limit_name, row.wait_key) if limited else ()),
+            )
             for row in rows
         ]
         statement = sql.insert(one=len(rows) == 1, limited=limited)
         if len(rows) == 1:
             made = conn.exec_driver_sql(statement, params[0]).first()
-            return [] if made is None else [Inserted(made[0], made[1])]
+            return [] if made is None else [Inserted(made.token, made.id)]
         before = conn.exec_driver_sql("SELECT coalesce(max(id), 0) FROM rowlock_job").scalar_one()
         conn.exec_driver_sql(statement, params)
         if rows[0].key is None and getattr(conn.connection.dbapi_connection, "in_transaction", False):
@@ -51,7 +65,7 @@ class SQLiteEnqueue(EnqueueHooks):
         # In autocommit mode another process's rows may stand between these.
         mine = {row.nonce for row in rows}
         made_rows = conn.exec_driver_sql("SELECT token, id FROM rowlock_job WHERE id > ?", (before,))
-        return [Inserted(row[0], row[1]) for row in made_rows if row[0] in mine]
+        return [Inserted(nonce, id_) for nonce, id_ in made_rows if nonce in mine]
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         found: Found = []
@@ -63,7 +77,7 @@ class SQLiteEnqueue(EnqueueHooks):
                 " AND state IN ('pending', 'running') AND key IS NOT NULL",
                 (*jobs, *part),
             )
-            found += [(row[0], row[1], row[2]) for row in rows]
+            found += [(key, id_, state) for key, id_, state in rows]
         return found
 
     def find_recent(
@@ -75,7 +89,7 @@ class SQLiteEnqueue(EnqueueHooks):
             for start in range(0, len(keys), 500):
                 part = keys[start : start + 500]
                 rows = conn.exec_driver_sql(sql.find_recent(len(part)), (*part, job, after))
-                found += [(row[0], row[1], "succeeded") for row in rows if row[1] is not None]
+                found += [(key, id_, "succeeded") for key, id_ in rows if id_ is not None]
         return found
 
     def is_autocommit(self, conn: Connection) -> bool:
