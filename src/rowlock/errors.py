@@ -131,6 +131,13 @@ class TransactionMisuse(RowlockError):
 class CorruptPayload(RowlockError):
     """A stored payload doesn't fit the declared type. The message has a path, never a value."""
 
+    def __init__(self, subject: str, problem: str = "", advice: str = "") -> None:
+        self.problem = problem
+        """What is wrong, for example "doesn't fit its type: …"."""
+        self.reason = f"{subject} {problem}" if problem else subject
+        """The message without its advice."""
+        super().__init__(f"{self.reason}; {advice}" if advice else self.reason)
+
 
 class SafeError(RowlockError):
     """A failure whose text is safe to store. The job keeps it as its error summary.

@@ -46,12 +46,14 @@ def show(span: timedelta) -> str:
 
 
 def about(span: timedelta) -> str:
-    """Return about how long this is, for people: `3 d`, `5 h`, `12 min`, `4.2 s`."""
-    seconds = span.total_seconds()
+    """Return about how long this is, for people: `3 d`, `5 h`, `12 min`, `4.2 s`, `250 ms`."""
+    seconds = max(span.total_seconds(), 0)
     for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
+    if seconds < 1:
+        return f"{seconds * 1000:.0f} ms"
+    return f"{round(seconds, 1):g} s" if seconds < 10 else f"{seconds:.0f} s"
 
 
 def whole_ms(span: timedelta) -> int:

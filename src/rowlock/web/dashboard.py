@@ -21,6 +21,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rowlock.errors import DatabaseError, DeclarationError, NotFound, NotMigrated, RowlockError, SettingsError
+from rowlock.model.durations import about
 from rowlock.web import pages, words
 from rowlock.web.access import Access, Authorize
 from rowlock.web.guards import LOGIN, LOGIN_S, PasswordGuard, TokenGuard, check_sender
@@ -62,7 +63,7 @@ class _Dashboard:
             loader=FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=StrictUndefined,
             trim_blocks=True, lstrip_blocks=True,
         )  # fmt: skip
-        named = (words.ago, words.since, words.exact, words.span, words.number, words.job_count)
+        named = (words.ago, words.since, words.exact, about, words.number, words.job_count)
         environment.filters.update({function.__name__: function for function in named})
         environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
         parts: Any = environment.get_template("parts.html").module

@@ -40,4 +40,5 @@ def visible_explanation(access: Access, why: Explanation) -> Explanation:
     if access.payloads or why.reason not in {Reason.LOCKED, Reason.LIMITED}:
         return why
     what = f"lock, which job {why.facts['holder']} has now" if why.reason is Reason.LOCKED else "limit"
-    return replace(why, sentence=f"it is due, and waits for its {what}", facts={})
+    sentence = f"it is due, and waits for its {what}"
+    return replace(why, sentence=sentence, clauses=(sentence,), facts={})

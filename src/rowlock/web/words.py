@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
 from datetime import UTC, datetime, timedelta
 
+from rowlock.model.durations import about
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
@@ -36,19 +36,6 @@ FIELDS = {
     "state": "State", "job": "Job", "queue": "Queue", "category": "Reason", "error": "Error", "key": "Key",
     "older_than": "Older than",
 }  # fmt: skip
-_ELSEWHERE = re.compile(r"[;:] `rowlock [^`]*`(, or purge it)?|, and holds it until \S+ \S+ or renews that")
-"""What `explain` says for the command line. A page has buttons, and refreshes itself."""
-
-
-def span(time: timedelta) -> str:
-    """Return a span in its largest unit: "4 s", "12 min"."""
-    seconds = max(time.total_seconds(), 0)
-    for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= size * 1.5:
-            return f"{seconds / size:.0f} {unit}"
-    if seconds < 1:
-        return f"{seconds * 1000:.0f} ms"
-    return f"{seconds:.0f} s" if seconds >= 10 else f"{seconds:.1f} s".replace(".0", "")
 
 
 def ago(then: datetime) -> str:
@@ -56,7 +43,7 @@ def ago(then: datetime) -> str:
     passed = datetime.now(UTC) - then
     if abs(passed) < timedelta(seconds=2):
         return "just now"
-    return f"in {span(_whole(-passed))}" if passed < timedelta(0) else f"{span(_whole(passed))} ago"
+    return f"in {about(_whole(-passed))}" if passed < timedelta(0) else f"{about(_whole(passed))} ago"
 
 
 def _whole(time: timedelta) -> timedelta:
@@ -65,7 +52,7 @@ def _whole(time: timedelta) -> timedelta:
 
 def since(then: datetime) -> str:
     """Return how long that has lasted."""
-    return span(_whole(datetime.now(UTC) - then))
+    return about(_whole(datetime.now(UTC) - then))
 
 
 def exact(then: datetime) -> str:
@@ -98,7 +85,8 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
         last = f"The last time: {cause}{f' in {place}' if place else ''}"
         return f"{how}, and won't run again by itself.", ": ".join(filter(None, (last, record.error_summary)))
     worker = "worker " if why.state is State.RUNNING else ""
-    sentence, _, more = _ELSEWHERE.sub("", worker + why.sentence).partition("; ")
+    summary, *details = why.clauses
+    sentence, more = worker + summary, "; ".join(details)
     return f"{sentence[:1].upper()}{sentence[1:]}.", f"{more[:1].upper()}{more[1:]}"
 
 

@@ -42,7 +42,7 @@ class ThreadCall(Generic[T]):
         self._threads = threads
         self._function = function
         self._unwanted = unwanted
-        self._future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._result: Any = None
         self._error: BaseException | None = None
 
@@ -50,11 +50,14 @@ class ThreadCall(Generic[T]):
         while not self._threads.submit(self):
             yield from asyncio.sleep(RETRY_S).__await__()
         try:
-            return (yield from self._future)
+            yield from self._future
         except asyncio.CancelledError:
             if not self._future.cancelled():  # the result came at the same moment
                 self.on_loop()
             raise
+        if self._error is not None:
+            raise self._error  # not through the future, which refuses StopIteration
+        return self._result
 
     def in_thread(self) -> None:
         """Run the function."""
@@ -68,16 +71,15 @@ class ThreadCall(Generic[T]):
         if self._future.done():
             if self._unwanted is not None and self._error is None:
                 self._unwanted(self._result)
-        elif self._error is not None:
-            self._future.set_exception(self._error)
         else:
-            self._future.set_result(self._result)
+            self._future.set_result(None)
 
 
 class Threads:
     """A pool that grows to as many threads as were ever needed at once, at most `most`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, most: int) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, most: int, name: str = "job") -> None:
+        self._name = name
         self._loop = loop
         self._most = most
         self._queue: queue.SimpleQueue[Work | None] = queue.SimpleQueue()
@@ -105,7 +107,9 @@ class Threads:
 
     def grow(self) -> None:
         """Start one more thread. Raises RuntimeError if the system refuses it."""
-        thread = threading.Thread(target=self._serve, name=f"rowlock-job-{len(self._threads) + 1}", daemon=True)
+        thread = threading.Thread(
+            target=self._serve, name=f"rowlock-{self._name}-{len(self._threads) + 1}", daemon=True
+        )
         thread.start()
         self._threads.append(thread)
 
@@ -142,3 +146,13 @@ class Threads:
         self._told = False  # before emptying: a result that comes after this line asks for the next wake-up
         while self._done:
             self._done.popleft().on_loop()
+
+
+async def on_a_thread(function: Callable[[], T]) -> T:
+    """Run a `ThreadCall` on a new thread. Raises RuntimeError if the system refuses the thread."""
+    threads = Threads(asyncio.get_running_loop(), 1, "blocking")
+    threads.grow()
+    try:
+        return await ThreadCall(threads, function)
+    finally:
+        threads.close(0.0)

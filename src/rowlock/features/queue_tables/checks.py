@@ -12,9 +12,9 @@ from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import where
-from rowlock.store.own_thread import on_a_thread
 from rowlock.worker.application import Program
 from rowlock.worker.feature import features_of
+from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
 
 TRY_S = 30.0

@@ -103,7 +103,7 @@ class RowRegistry:
         try:
             self._plan.decode(payload)
         except CorruptPayload as error:
-            return str(error).partition("; ")[0]
+            return error.reason
         except RecursionError:
             pass
         return "its payload can't be read"

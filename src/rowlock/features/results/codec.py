@@ -45,8 +45,8 @@ class KeptResult:
         try:
             return self._wire.decode(text)
         except CorruptPayload as error:
-            why = str(error).partition("; ")[0].replace("stored payload", "stored result", 1)
-            raise CorruptPayload(f"{why}; the job returned another type then, so run it again") from None
+            advice = "the job returned another type then, so run it again"
+            raise CorruptPayload("the stored result", error.problem, advice) from None
 
 
 def read_kept_result(

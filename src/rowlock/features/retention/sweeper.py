@@ -16,12 +16,12 @@ from rowlock.features.retention.sql import reclaim
 from rowlock.features.retention.sweep import PATIENCE_S, Blocking, Sweep
 from rowlock.features.retention.sweep_lease import TurnLost, give_back, peek, take
 from rowlock.features.retention.telemetry import left_behind
-from rowlock.store.own_thread import on_a_thread
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Event, Events
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
+from rowlock.worker.threads import on_a_thread
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database

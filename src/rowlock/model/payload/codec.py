@@ -102,8 +102,9 @@ class WireType(Generic[T]):
         except RecursionError:
             path, rule = self.name, "the text is nested much too deeply"
         raise CorruptPayload(
-            f"the stored payload doesn't fit its type: {path}: {rule}; find out which program wrote it, then purge the "
-            f"job or enqueue its work again"
+            "the stored payload",
+            f"doesn't fit its type: {path}: {rule}",
+            "find out which program wrote it, then purge the job or enqueue its work again",
         ) from None
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import Row, and_, func, or_, select
 from sqlalchemy.engine import Connection
@@ -73,6 +73,16 @@ class Explanation:
     reason: Reason
     sentence: str
     facts: Mapping[str, object]
+    clauses: tuple[str, ...]
+    """The parts of `sentence`, main statement first, without the hints for the command line."""
+
+
+class _Answer(NamedTuple):
+    reason: Reason
+    clauses: list[str]
+    facts: dict[str, object]
+    hint: str = ""
+    """Follows the clauses on the command line. The dashboard has buttons instead, and refreshes itself."""
 
 
 def explain(
@@ -86,81 +96,76 @@ def explain(
     now = database_now(conn, db)
     asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
     if record.state is State.PENDING and asked is not None:
-        sentence = f"{_asked(asked)}; a worker makes it cancelled within 5 s"
-        reason, facts = Reason.CANCEL_ASKED, _cancel(asked)
+        answer = _Answer(Reason.CANCEL_ASKED, [_asked(asked), "a worker makes it cancelled within 5 s"], _cancel(asked))
     elif record.state is State.PENDING:
-        reason, sentence, facts = _pending(conn, db, record, now, program, unknown_ms)
+        answer = _pending(conn, db, record, now, program, unknown_ms)
     elif record.state is State.RUNNING:
-        reason, sentence, facts = _running(record, now, asked)
+        answer = _running(record, now, asked)
     else:
-        reason, sentence, facts = _ended(record, program)
+        answer = _ended(record, program)
+    notes = [_asked(asked)] if record.state is State.RUNNING and asked is not None else []
     if record.state is State.BLOCKED:
         for clause, more in filter(None, (feature.explain_blocked(conn, id) for feature in db.features)):
-            sentence += f"; {clause}"
-            facts.update(more)
-    return Explanation(id, record.state, reason, sentence, facts)
-
-
-_Answer = tuple[Reason, str, dict[str, object]]
+            notes.append(clause)
+            answer.facts.update(more)
+    sentence = "; ".join(["; ".join(answer.clauses) + answer.hint, *notes])
+    return Explanation(id, record.state, answer.reason, sentence, answer.facts, (*answer.clauses, *notes))
 
 
 def _pending(conn: Connection, db: Db, record: JobRecord, now: datetime, program: Program, unknown_ms: int) -> _Answer:
     if record.attempt >= record.max_attempts:
         facts: dict[str, object] = {"attempt": record.attempt, "max_attempts": record.max_attempts}
-        sentence = (
-            f"its {record.attempt} attempts of {record.max_attempts} are used up; a worker will soon set it aside"
-        )
-        return Reason.EXHAUSTED, sentence, facts
+        summary = f"its {record.attempt} attempts of {record.max_attempts} are used up"
+        return _Answer(Reason.EXHAUSTED, [summary, "a worker will soon set it aside"], facts)
     pair = JobVersion(record.job, record.fingerprint)
     announced = last_announced(conn, db, pair)
     here, lively = pair in program, announced is not None and now - announced <= LIVELY
-    unknown = None if here else _unknown(record, program, announced and now - announced, unknown_ms)
+    unknown = [] if here else _unknown(record, program, announced and now - announced, unknown_ms)
     if record.run_at > now:
-        sentence = (
-            f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}{_after_failure(record)}"
-        )
-        sentence += f"; {unknown}" if unknown else ""
-        return Reason.NOT_DUE, sentence, {"until": record.run_at, **_failure(record)}
+        summary = f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}"
+        clauses = [summary, *_after_failure(record), *unknown]
+        return _Answer(Reason.NOT_DUE, clauses, {"until": record.run_at, **_failure(record)})
     since = paused_since(conn, record.queue)
     if since is not None:
-        sentence = (
-            f"it is due, and its queue {record.queue!r} has been paused since {_time(since)}; "
-            f"`rowlock queues resume {shlex.quote(record.queue)}`"
-        )
-        return Reason.PAUSED, sentence, {"due_since": record.run_at, "queue": record.queue, "paused_at": since}
+        summary = f"it is due, and its queue {record.queue!r} has been paused since {_time(since)}"
+        facts = {"due_since": record.run_at, "queue": record.queue, "paused_at": since}
+        return _Answer(Reason.PAUSED, [summary], facts, f"; `rowlock queues resume {shlex.quote(record.queue)}`")
     facts = {"due_since": record.run_at, "known_here": here, "announced_at": announced}
     if unknown:
-        return Reason.NO_PROGRAM, f"it is due, but {unknown}", {**facts, "unknown_ms": unknown_ms}
+        why, advice = unknown
+        return _Answer(Reason.NO_PROGRAM, [f"it is due, but {why}", advice], {**facts, "unknown_ms": unknown_ms})
     if not lively:
         silence = _silence(announced and now - announced)
-        sentence = f"it is due, but no worker has said {silence} that it knows job {record.job!r}; start `rowlock run`"
-        return Reason.NO_WORKER, sentence, facts
+        summary = f"it is due, but no worker has said {silence} that it knows job {record.job!r}"
+        return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run`"], facts)
     served = serving(conn, db, record.queue)
     if served == []:
-        sentence = f"it is due, but no worker is running that serves queue {record.queue!r}; start `rowlock run`"
-        return Reason.NO_WORKER, sentence, {**facts, "queue": record.queue}
+        summary = f"it is due, but no worker is running that serves queue {record.queue!r}"
+        return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run`"], {**facts, "queue": record.queue})
     if held := _limited(conn, db, record):
-        return *held[:2], {**facts, **held[2]}
+        return held._replace(facts=facts | held.facts)
+    facts["queue"] = record.queue
     before = _before(conn, record, now)
     token = conn.execute(select(schema.job.c.token).where(schema.job.c.id == record.id)).scalar()
     if record.attempt and token is None:
-        sentence = (
-            f"it is due; its last attempt ended when its worker died, and of such jobs each worker runs one at a "
+        why = (
+            f"its last attempt ended when its worker died, and of such jobs each worker runs one at a "
             f"time, because one may have caused that: {_many(before)} before it"
         )
-        return Reason.WAITING, sentence, {**facts, "queue": record.queue, "before": before}
+        return _Answer(Reason.WAITING, ["it is due", why], {**facts, "before": before})
     is_free = any(sum(worker.running.values()) < worker.queues[record.queue] for worker in served or ())
     if is_free and not before and now - record.run_at > SOON:
-        sentence = (
+        summary = (
             f"it is due, and workers of queue {record.queue!r} have free slots, so none of them seems to know job "
-            f"{record.job!r}; start `rowlock run` with its program"
+            f"{record.job!r}"
         )
-        return Reason.NO_WORKER, sentence, {**facts, "queue": record.queue}
-    sentence = (
+        return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run` with its program"], facts)
+    summary = (
         f"it is due, and waits until a running worker has a free slot for queue {record.queue!r}: {_many(before)} "
-        f"before it{'' if served else '; if no worker runs, start `rowlock run`'}"
+        f"before it"
     )
-    return Reason.WAITING, sentence, {**facts, "queue": record.queue, "before": before}
+    clauses = [summary] if served else [summary, "if no worker runs, start `rowlock run`"]
+    return _Answer(Reason.WAITING, clauses, {**facts, "before": before})
 
 
 def _limited(conn: Connection, db: Db, record: JobRecord) -> _Answer | None:
@@ -169,26 +174,27 @@ def _limited(conn: Connection, db: Db, record: JobRecord) -> _Answer | None:
     holders = [] if lock is None else [each.id for each in in_work(conn, db) if each.lock == lock]
     if holders:
         sentence = f"it is due, and waits for its lock {lock!r}, which job {holders[0]} has now"
-        return Reason.LOCKED, sentence, {"lock": lock, "holder": holders[0]}
+        return _Answer(Reason.LOCKED, [sentence], {"lock": lock, "holder": holders[0]})
     if limit is not None and (full := Capacity(conn, db).full(limit)):
-        return Reason.LIMITED, f"it is due, and waits for its limit {limit!r}: {full}", {"limit": limit}
+        return _Answer(Reason.LIMITED, [f"it is due, and waits for its limit {limit!r}: {full}"], {"limit": limit})
     return None
 
 
-def _unknown(record: JobRecord, program: Program, silent: timedelta | None, unknown_ms: int) -> str | None:
-    """Say that a job may wait for ever. Return None if the worker of another program can run it."""
+def _unknown(record: JobRecord, program: Program, silent: timedelta | None, unknown_ms: int) -> list[str]:
+    """Return why the job may wait for ever, and what follows. Return nothing if another program can run it."""
     if silent is None or silent > LIVELY:
-        return (
+        why = (
             f"no program has said {_silence(silent)} that it knows job {record.job!r} with its signature, and this one "
-            f"doesn't know it; a worker blocks it after {about(timedelta(milliseconds=unknown_ms))} without such a "
-            f"program"
+            f"doesn't know it"
         )
+        return [why, f"a worker blocks it after {about(timedelta(milliseconds=unknown_ms))} without such a program"]
     if record.job not in own_jobs(program):
-        return None
-    return (
-        f"this program knows job {record.job!r} with another signature; a worker that knows this one was there "
-        f"{about(silent)} ago: if a deploy has replaced it, add the earlier signature to the job's accepts=…"
+        return []
+    advice = (
+        f"a worker that knows this one was there {about(silent)} ago: if a deploy has replaced it, add the earlier "
+        f"signature to the job's accepts=…"
     )
+    return [f"this program knows job {record.job!r} with another signature", advice]
 
 
 def _silence(silent: timedelta | None) -> str:
@@ -214,22 +220,15 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     facts |= {} if asked is None else _cancel(asked)
     attempt = f"attempt {record.attempt} of {record.max_attempts}"
     if record.lease_expires_at > now:
-        sentence = (
-            f"{record.claimed_by} works on it, {attempt},"
-            f" and holds it until {_time(record.lease_expires_at)} or renews that"
-            f"{'' if asked is None else f'; {_asked(asked)}'}"
-        )
-        return Reason.HELD, sentence, facts
+        hint = f", and holds it until {_time(record.lease_expires_at)} or renews that"
+        return _Answer(Reason.HELD, [f"{record.claimed_by} works on it, {attempt}"], facts, hint)
     following = State.PENDING if record.attempt < record.max_attempts else State.DEAD
     if asked is not None:
         following = State.CANCELLED
     left = f"it becomes {following}{' again' if following is State.PENDING else ''}"
-    sentence = (
-        f"{record.claimed_by} held it until {_time(record.lease_expires_at)}"
-        f" and didn't renew that ({attempt}); {left} within "
-        f"5 s if a worker is running{'' if asked is None else f'; {_asked(asked)}'}"
-    )
-    return Reason.LEASE_EXPIRED, sentence, {**facts, "next": following.value}
+    summary = f"{record.claimed_by} held it until {_time(record.lease_expires_at)} and didn't renew that ({attempt})"
+    clauses = [summary, f"{left} within 5 s if a worker is running"]
+    return _Answer(Reason.LEASE_EXPIRED, clauses, {**facts, "next": following.value})
 
 
 def _ended(record: JobRecord, program: Program) -> _Answer:
@@ -237,17 +236,18 @@ def _ended(record: JobRecord, program: Program) -> _Answer:
     at = "" if record.finished_at is None else f" at {_time(record.finished_at)}"
     match record.state:
         case State.SUCCEEDED:
-            return Reason.SUCCEEDED, f"it succeeded{at}", facts
+            return _Answer(Reason.SUCCEEDED, [f"it succeeded{at}"], facts)
         case State.CANCELLED:
-            return Reason.CANCELLED, f"it was cancelled{at}", facts
+            return _Answer(Reason.CANCELLED, [f"it was cancelled{at}"], facts)
         case State.DEAD:
-            said = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_told(record)}"
-            sentence = f"{said}; `rowlock jobs replay {record.id}`, or purge it"
-            return Reason.DEAD, sentence, {**facts, **_failure(record)}
+            summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_told(record)}"
+            hint = f"; `rowlock jobs replay {record.id}`, or purge it"
+            return _Answer(Reason.DEAD, [summary], {**facts, **_failure(record)}, hint)
         case _:
-            remedies, what = _remedy(record, program)
-            said = f"it was blocked{at} as {record.error_category}, and lost no attempt; {what}"
-            return Reason.BLOCKED, said, {**facts, **_failure(record), "remedies": remedies}
+            remedies, advice = _remedy(record, program)
+            summary = f"it was blocked{at} as {record.error_category}, and lost no attempt"
+            hint = f": `rowlock jobs release {record.id}`" if "release" in remedies else ""
+            return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 
 
 def _remedy(record: JobRecord, program: Program) -> tuple[list[str], str]:
@@ -255,7 +255,7 @@ def _remedy(record: JobRecord, program: Program) -> tuple[list[str], str]:
         return ["replay", "purge"], "its payload can't be decoded: replay it with a program that can, or purge it"
     why = why_not(program, record)
     if why is None:
-        return ["release", "replay", "purge"], f"this program can run it: `rowlock jobs release {record.id}`"
+        return ["release", "replay", "purge"], "this program can run it"
     return ["replay", "purge"], why
 
 
@@ -281,12 +281,12 @@ def _failure(record: JobRecord) -> dict[str, object]:
     return {name: value for name, value in told.items() if value is not None}
 
 
-def _after_failure(record: JobRecord) -> str:
+def _after_failure(record: JobRecord) -> list[str]:
     if not record.error_category:
-        return ""
+        return []
     if not record.attempt:  # replayed, and not tried again since: the failure is from before
-        return f"; before it was replayed it ended{_told(record)}"
-    return f"; attempt {record.attempt} of {record.max_attempts} ended{_told(record)}"
+        return [f"before it was replayed it ended{_told(record)}"]
+    return [f"attempt {record.attempt} of {record.max_attempts} ended{_told(record)}"]
 
 
 def _told(record: JobRecord) -> str:

@@ -14,7 +14,6 @@ from rowlock.store.database import Database
 from rowlock.store.green_threads import patched_by
 from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
-from rowlock.store.own_thread import on_a_thread
 from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
 from rowlock.worker.application import Program
@@ -24,6 +23,7 @@ from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.outage import Pauses
 from rowlock.worker.process.http import application
+from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
 from rowlock.worker.worker import Worker
 

@@ -95,7 +95,7 @@ def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
             rule = "is NULL or a number, but the handler takes text"
         except UnicodeError:
             rule = "isn't valid UTF-8"
-        raise CorruptPayload(f"the payload in {column} {rule}; find out which program wrote it, and correct it")
+        raise CorruptPayload(f"the payload in {column}", rule, "find out which program wrote it, and correct it")
 
     def write(value: object) -> str | bytes:
         if isinstance(value, wanted):
