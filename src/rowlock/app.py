@@ -24,7 +24,7 @@ from rowlock.declare.checks import Finding
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
 from rowlock.declare.hooks import HookDecorators
-from rowlock.errors import DeclarationError, EnqueueTypeError, EnqueueValueError, WrongDatabase
+from rowlock.errors import DeclarationError, EnqueueValueError, WrongDatabase
 from rowlock.features.batches.block import NewBatch
 from rowlock.features.batches.callbacks import callback_of
 from rowlock.features.batches.operations import Batches
@@ -319,8 +319,7 @@ class App(JobDecorators, HookDecorators, Retaining):
             One `Enqueued` for each call, in order.
 
         Raises:
-            EnqueueTypeError: An item isn't a prepared call of this application.
-            EnqueueValueError: The calls have different connections.
+            EnqueueValueError: An item isn't a prepared call of this application, or the connections differ.
             WrongDatabase: The jobs are in different databases.
             RowlockError: The other errors of `job.enqueue`.
         """
@@ -348,8 +347,8 @@ class App(JobDecorators, HookDecorators, Retaining):
     if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these calls, too
 
         def enqueue(self, *_args: object, **_kwargs: object) -> None:
-            """Raise EnqueueTypeError, and show how a job is enqueued by its name."""
-            raise EnqueueTypeError("write job.enqueue(…), or by name: app.declared_jobs[name].enqueue(…)")
+            """Raise EnqueueValueError, and show how a job is enqueued by its name."""
+            raise EnqueueValueError("write job.enqueue(…), or by name: app.declared_jobs[name].enqueue(…)")
 
         send_task = enqueue
 
@@ -370,7 +369,7 @@ class App(JobDecorators, HookDecorators, Retaining):
             A sync and async context manager that yields the `Batch`.
 
         Raises:
-            EnqueueTypeError: `then` is something else, or lacks an argument.
+            EnqueueValueError: `then` is something else, or lacks an argument.
             RowlockError: The errors of `job.enqueue`.
         """
         call = callback_of(then)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
 
-from rowlock.errors import DeclarationError, DeclarationTypeError, SettingsError
+from rowlock.errors import DeclarationError, SettingsError
 from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings
 from rowlock.model.validation import shown
@@ -118,7 +118,7 @@ def _in_code(default: Target | None, others: Mapping[str, Target] | None) -> dic
     for name, target in targets.items():
         database_name(name, who="App: databases")
         if not is_target(target):
-            raise DeclarationTypeError(
+            raise DeclarationError(
                 f"App: the database {name!r} is {shown(target)}; give a URL, an Engine or an AsyncEngine, "
                 f"or the pair (Engine, AsyncEngine)"
             )

@@ -1,7 +1,7 @@
 """All errors of Rowlock, as one tree.
 
-A refused value is also a `ValueError`, and a refused type also a `TypeError`. So code that knows only the standard
-exceptions catches the right one.
+An error for an invalid argument is also a `ValueError` and a `TypeError`, so code that knows only the standard
+exceptions catches it.
 """
 
 from __future__ import annotations
@@ -14,20 +14,12 @@ class RowlockError(Exception):
 # --- declaring ---------------------------------------------------------------------------------------------
 
 
-class DeclarationError(RowlockError, ValueError):
+class DeclarationError(RowlockError, ValueError, TypeError):
     """A job, a group or an application is declared in a way that can't work."""
 
 
-class DeclarationTypeError(DeclarationError, TypeError):
-    """A declaration has a value of a wrong type."""
-
-
-class CronError(RowlockError, ValueError):
+class CronError(RowlockError, ValueError, TypeError):
     """A cron text isn't valid or never occurs, or there is no answer for the given instant."""
-
-
-class CronTypeError(CronError, TypeError):
-    """A cron got a value of a wrong type instead of a text, a datetime or a number."""
 
 
 class DirectCall(RowlockError, TypeError):
@@ -45,20 +37,12 @@ class SettingsError(RowlockError, ValueError):
 # --- enqueueing --------------------------------------------------------------------------------------------
 
 
-class EncodeError(RowlockError, ValueError):
+class EncodeError(RowlockError, ValueError, TypeError):
     """Arguments can't be stored as a payload. The message has the path to the field, never the value."""
 
 
-class EncodeTypeError(EncodeError, TypeError):
-    """An argument, or a field of it, has another type than declared."""
-
-
-class EnqueueValueError(RowlockError, ValueError):
-    """A key, time, delay, priority, queue or header of an enqueue is out of its bounds."""
-
-
-class EnqueueTypeError(EnqueueValueError, TypeError):
-    """An option of an enqueue is unknown or missing, or has a wrong type."""
+class EnqueueValueError(RowlockError, ValueError, TypeError):
+    """An option of an enqueue is invalid, or an argument is missing or unknown."""
 
 
 class ConnectionTypeError(RowlockError, TypeError):
@@ -146,12 +130,8 @@ class SafeError(RowlockError):
     """
 
 
-class OutcomeError(RowlockError, ValueError):
-    """A handler made an outcome with a value out of bounds. The attempt fails with this error."""
-
-
-class OutcomeTypeError(OutcomeError, TypeError):
-    """A handler returned something that isn't an outcome, or made one from a value of a wrong type."""
+class OutcomeError(RowlockError, ValueError, TypeError):
+    """A handler created an invalid outcome, or returned something that isn't one. The attempt fails with this error."""
 
 
 class HandlerKilled(SafeError):
@@ -197,12 +177,8 @@ class ResultExpired(RowlockError, LookupError):
 # --- operations --------------------------------------------------------------------------------------------
 
 
-class ArgumentError(RowlockError, ValueError):
-    """An argument of an operation is out of its bounds."""
-
-
-class ArgumentTypeError(ArgumentError, TypeError):
-    """An argument of an operation has a wrong type."""
+class ArgumentError(RowlockError, ValueError, TypeError):
+    """An argument of an operation has a wrong type or is out of bounds."""
 
 
 class NotFound(RowlockError, LookupError):
@@ -232,9 +208,5 @@ class KitError(RowlockError):
     """The test kit can't do this at this point of the test."""
 
 
-class KitValueError(KitError, ValueError):
-    """A test gives the kit a value that is out of its bounds."""
-
-
-class KitTypeError(KitValueError, TypeError):
-    """A test gives the kit a value of a wrong type."""
+class KitValueError(KitError, ValueError, TypeError):
+    """A test gives the kit a value that has a wrong type or is out of bounds."""

@@ -12,7 +12,7 @@ from sqlalchemy import Connection
 
 from rowlock.app import App
 from rowlock.databases import Databases, Target, configured
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
 from rowlock.model.outcomes import Dead, Outcome, Retry, Snooze
 from rowlock.model.settings.settings import Settings
@@ -67,7 +67,7 @@ class Rowlock(App):
             DeclarationError: `app` isn't a Flask application, or has no database.
         """
         if not isinstance(app, Flask):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise DeclarationTypeError(
+            raise DeclarationError(
                 f"Rowlock takes a Flask application, not a {type(app).__name__}; it finds Flask-SQLAlchemy by itself, "
                 f"and a URL belongs in the config key ROWLOCK_DATABASE_URL"
             )

@@ -28,7 +28,6 @@ from rowlock.errors import (
     DeclarationError,
     EncodeError,
     EnqueueBusy,
-    EnqueueTypeError,
     EnqueueValueError,
     WrongDatabase,
 )
@@ -210,7 +209,7 @@ def test_a_decorator_can_pass_arguments_of_its_own(case: TestApp, jobs: JobGroup
 
     with pytest.raises(DeclarationError, match=r"parameter user.*signature="):
         jobs.job(typed)
-    with pytest.raises(EnqueueTypeError, match=r"'order' is missing.*signature="):
+    with pytest.raises(EnqueueValueError, match=r"'order' is missing.*signature="):
         jobs.job(with_user(function("user, order", []))).enqueue(7)
     with pytest.raises(DeclarationError, match="signature doesn't fit the function"):
         jobs.job(function("a", []), name="other", signature=arguments)
@@ -341,7 +340,7 @@ def test_bad_arguments_name_the_parameter_and_leave_the_transaction_usable(
     with engine.begin() as conn:
         for n, (parameters, arguments, message) in enumerate(REFUSED):
             enqueue = jobs.job(name=f"j{n}")(function(parameters, [])).using(conn).enqueue
-            with pytest.raises((EncodeError, EnqueueTypeError), match=f"job 'j{n}': .*{message}") as caught:
+            with pytest.raises((EncodeError, EnqueueValueError), match=f"job 'j{n}': .*{message}") as caught:
                 eval(f"f({arguments})", {**globals(), "f": enqueue, "conn": conn})
             assert "S3CR3T" not in str(caught.value)
         ping.using(conn).enqueue()
@@ -394,7 +393,7 @@ def test_options_stand_apart_from_arguments(app: App, jobs: JobGroup, engine: sa
     ]
     with pytest.raises(EnqueueValueError, match="timeout is"):
         send.using(timeout="2h")
-    with pytest.raises(EnqueueTypeError, match="declared_jobs"):
+    with pytest.raises(EnqueueValueError, match="declared_jobs"):
         app.enqueue("send", [1])
 
 
@@ -409,7 +408,7 @@ def test_calls_of_several_jobs_are_written_together(app: App, jobs: JobGroup, pi
         app.enqueue_many([*calls, ping.using(conn).prepare()])
         for wrong, error in [
             (ping.using(other).prepare(), EnqueueValueError), (ping.using(detached=True).prepare(), EnqueueValueError),
-            (ping, EnqueueTypeError), (jobs.declare("far", database="other").prepare(), WrongDatabase),
+            (ping, EnqueueValueError), (jobs.declare("far", database="other").prepare(), WrongDatabase),
         ]:  # fmt: skip
             with pytest.raises(error):
                 app.enqueue_many([*calls, wrong], connection=conn)
@@ -465,7 +464,7 @@ def test_callbacks_and_schedules_get_arguments_hooks_and_events(
         t.assert_enqueued(report, where={"size": 500}, count=2)
     assert sorted(got) == [(7, 1, "acme"), (8, None, "acme"), (500, None, "acme"), (500, None, "system")]
     assert sorted(events) == ["finish", "ping", "report", "report", "report"]
-    with pytest.raises(EnqueueTypeError, match="parameter 'order' is missing"):
+    with pytest.raises(EnqueueValueError, match="parameter 'order' is missing"):
         app.batch(then=finish)
     with pytest.raises(EnqueueValueError, match="can't have a key"):
         app.batch(then=report.using(key="k"))

@@ -14,7 +14,6 @@ from sqlalchemy.orm import Session
 from rowlock import App, JobGroup, State
 from rowlock.errors import (
     ArgumentError,
-    ArgumentTypeError,
     ConnectionTypeError,
     EnqueueBusy,
     InvalidState,
@@ -67,8 +66,8 @@ def test_what_is_wrong_is_refused_before_anything_is_done(app: App, table: JobTa
         (ArgumentError, {"id": id_, "limit": 1}),
         (ArgumentError, {"queue": "a", "limit": 0}),
         (ArgumentError, {"id": id_, "by": "x" * 256}),
-        (ArgumentTypeError, {"id": "1"}),
-        (ArgumentTypeError, {"id": True}),
+        (ArgumentError, {"id": "1"}),
+        (ArgumentError, {"id": True}),
         (InvalidState, {"state": "dead"}),
         (ArgumentError, {"state": "lost"}),
         (NotFound, {"id": id_ + 1}),

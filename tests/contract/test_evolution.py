@@ -502,7 +502,7 @@ def test_a_program_that_only_enqueues_imports_no_handler(
     told = client(tmp_path, database_url, declared)
     assert declared in told["modules"]
     assert {heavy, handlers} & set(told["modules"]) == set()
-    assert told["refused"] == "EncodeTypeError"  # typed, also where no type checker looked
+    assert told["refused"] == "EncodeError"  # typed, also where no type checker looked
     found = app.jobs.get(told["ids"][0])
     assert (found.max_attempts, found.timeout_ms, found.queue, found.priority, found.key) == (
         4,

@@ -18,7 +18,7 @@ from rowlock.worker.monitoring.events import Event
 from support.jobtable import NOON
 
 OUTCOME_ERROR = "rowlock.errors.OutcomeError"
-OUTCOME_TYPE_ERROR = "rowlock.errors.OutcomeTypeError"
+OUTCOME_TYPE_ERROR = "rowlock.errors.OutcomeError"
 
 
 @dataclass(frozen=True)

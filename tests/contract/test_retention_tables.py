@@ -17,7 +17,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.types import TypeDecorator
 
 from rowlock import App, Lifecycle, Retention, Ttl
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.testing import TestApp
 from support.rows import NOW, count, insert, stamp, values
 
@@ -340,7 +340,7 @@ def test_a_guard_is_declared_for_a_declared_table_and_is_sync(case: TestApp) -> 
         return rows
 
     for wrong in (later, "text"):
-        with pytest.raises(DeclarationTypeError, match="sync function"):
+        with pytest.raises(DeclarationError, match="sync function"):
             case.app.retention_guard(made)(wrong)  # type: ignore[type-var]
 
 
@@ -435,9 +435,9 @@ def test_what_can_not_be_swept_is_refused_when_it_is_declared(app_factory: Calla
         with pytest.raises(DeclarationError, match=words):
             app.lifecycle(made, lifecycle)
     for wrong in ("fine", None, int, fine.select(), object()):
-        with pytest.raises(DeclarationTypeError, match="isn't a table"):
+        with pytest.raises(DeclarationError, match="isn't a table"):
             app.lifecycle(wrong, WEEK)
-    with pytest.raises(DeclarationTypeError, match="isn't a Lifecycle"):
+    with pytest.raises(DeclarationError, match="isn't a Lifecycle"):
         app.lifecycle(fine, "7d")  # type: ignore[arg-type]
     with pytest.raises(DeclarationError, match="no database 'elsewhere'"):
         app.lifecycle(fine, WEEK, database="elsewhere")

@@ -21,7 +21,6 @@ from rowlock.errors import (
     ArgumentError,
     ConnectionTypeError,
     DeclarationError,
-    DeclarationTypeError,
     EnqueueValueError,
     NotFound,
     NotMigrated,
@@ -210,7 +209,7 @@ def test_what_a_module_fails_with_passes_through(package: Callable[..., str]) ->
 @pytest.mark.parametrize("include", ["newsroom.job", [5], 5, [Publish]])
 def test_other_things_are_not_included(include: Any) -> None:
     # contract: J11 Z1
-    with pytest.raises(DeclarationTypeError, match=r"include (is|contains) .*; give a"):
+    with pytest.raises(DeclarationError, match=r"include (is|contains) .*; give a"):
         App(include=include)
 
 
@@ -246,7 +245,7 @@ def test_a_url_in_code_and_in_settings_is_refused() -> None:
 @pytest.mark.parametrize("target", [5, Session, object(), b"sqlite://"])
 def test_other_things_are_no_database(target: Any) -> None:
     # contract: J5 Z1
-    with pytest.raises(DeclarationTypeError, match="the database 'default' is"):
+    with pytest.raises(DeclarationError, match="the database 'default' is"):
         App(target)
 
 
@@ -352,11 +351,11 @@ def test_a_queue_has_slots_within_bounds() -> None:
         with pytest.raises(DeclarationError, match=f"queue 'c': workers is {workers}, outside 1..256"):
             app.queue("c", workers=workers)
     for wrong in (True, 1.5, "2"):
-        with pytest.raises(DeclarationTypeError, match="queue 'c': workers"):
+        with pytest.raises(DeclarationError, match="queue 'c': workers"):
             app.queue("c", workers=wrong)  # pyright: ignore[reportArgumentType]
     with pytest.raises(DeclarationError, match=r"app\.queue: name"):
         app.queue("")
-    with pytest.raises(DeclarationTypeError, match="isn't a QueueTable"):
+    with pytest.raises(DeclarationError, match="isn't a QueueTable"):
         app.subscribe(object())
 
 
@@ -411,9 +410,9 @@ def test_other_hooks_are_refused() -> None:
     async def later(ctx: Context) -> None: ...
 
     for decorator in (app.before_enqueue, app.on_failure, app.on("lost")):
-        with pytest.raises(DeclarationTypeError, match="async function can't be a hook"):
+        with pytest.raises(DeclarationError, match="async function can't be a hook"):
             decorator(later)
-    with pytest.raises(DeclarationTypeError, match="5 is not a function"):
+    with pytest.raises(DeclarationError, match="5 is not a function"):
         app.on_failure(5)  # pyright: ignore[reportArgumentType]
     with pytest.raises(DeclarationError, match=r"'setled'.*no such event.*enqueued, claimed, settled"):
         app.on("setled")

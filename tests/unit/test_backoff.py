@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.backoff import Backoff
 
 DAY = timedelta(hours=24)
@@ -81,7 +81,7 @@ def test_bounds(base: float, cap: float | timedelta, says: str) -> None:
 @pytest.mark.parametrize("value", [True, b"1"])
 def test_another_kind_is_a_type_error(value: object) -> None:
     # contract: J5
-    with pytest.raises(DeclarationTypeError, match=r"base is of type .*, not a timedelta, seconds or a string"):
+    with pytest.raises(DeclarationError, match=r"base is of type .*, not a timedelta, seconds or a string"):
         Backoff(base=value, cap=300)  # type: ignore[arg-type]
 
 

@@ -12,7 +12,7 @@ import pytest
 from cronsim import CronSim
 
 from rowlock import Cron, RowlockError
-from rowlock.errors import CronError, CronTypeError
+from rowlock.errors import CronError
 from rowlock.features.schedules.cron_parser import FIELDS
 
 MINUTE = timedelta(minutes=1)
@@ -159,7 +159,7 @@ def test_512_bytes_are_the_most() -> None:
 @pytest.mark.parametrize("value", [None, 5, b"* * * * *", ["*"] * 5, object()])
 def test_what_is_no_text(value: object) -> None:
     # contract: T1
-    with pytest.raises(CronTypeError) as raised:
+    with pytest.raises(CronError) as raised:
         Cron(value)  # pyright: ignore[reportArgumentType]
     assert isinstance(raised.value, TypeError)
 
@@ -352,7 +352,7 @@ def test_several_are_a_list() -> None:
     for n in (0, -1, 10_001):
         with pytest.raises(CronError, match=r"1\.\.10,000"):
             daily.next(at("2026-12-30"), n=n)
-    with pytest.raises(CronTypeError):
+    with pytest.raises(CronError):
         daily.next(at("2026-12-30"), n=1.5)  # pyright: ignore[reportCallIssue, reportArgumentType]
 
 
@@ -366,7 +366,7 @@ def test_other_time_zones_are_brought_to_utc_and_naive_ones_refused() -> None:
     for ask in (daily.next, daily.previous, daily.matches):
         with pytest.raises(CronError, match="no time zone"):
             ask(naive)
-        with pytest.raises(CronTypeError, match="not a datetime"):
+        with pytest.raises(CronError, match="not a datetime"):
             ask("2026-03-29")  # pyright: ignore[reportArgumentType]
 
 

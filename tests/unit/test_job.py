@@ -30,11 +30,8 @@ from rowlock import (
 from rowlock.errors import (
     CorruptPayload,
     DeclarationError,
-    DeclarationTypeError,
     DirectCall,
     EncodeError,
-    EncodeTypeError,
-    EnqueueTypeError,
     EnqueueValueError,
     NotIncluded,
 )
@@ -142,7 +139,7 @@ def test_every_option_is_kept(jobs: JobGroup) -> None:
 def test_required_options_have_no_default(missing: str) -> None:
     # contract: J1 J5
     options = {option: value for option, value in POLICY.items() if option != missing}
-    with pytest.raises(DeclarationTypeError, match=rf"job '.*test_job\..*refused' .*{missing} is missing"):
+    with pytest.raises(DeclarationError, match=rf"job '.*test_job\..*refused' .*{missing} is missing"):
 
         @App().job(**options)
         def refused() -> None: ...
@@ -183,12 +180,10 @@ def test_required_options_have_no_default(missing: str) -> None:
 )
 def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -> None:
     # contract: J1 J4 J5 M2
-    with pytest.raises(DeclarationError, match=words) as caught:
+    with pytest.raises(DeclarationError, match=words):
 
         @JobGroup().job(**{**POLICY, **options})
         def refused() -> None: ...
-
-    assert not isinstance(caught.value, TypeError)
 
 
 @pytest.mark.parametrize(
@@ -216,7 +211,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
 )
 def test_a_wrong_kind_of_value_is_refused(options: dict[str, Any], words: str) -> None:
     # contract: J1 J5 Z1
-    with pytest.raises(DeclarationTypeError, match=words):
+    with pytest.raises(DeclarationError, match=words):
 
         @JobGroup().job(**{**POLICY, **options})
         def refused() -> None: ...
@@ -367,9 +362,9 @@ def test_the_input_may_be_a_single_value(jobs: JobGroup, host: Host) -> None:
     assert send_invoice._decode(send_invoice.fingerprints[0], b'{"order":7}') == {"order": 7}
     assert jobs.declare("remote", signature=send_invoice.handler, **POLICY).fingerprints == send_invoice.fingerprints
     assert len({job.fingerprints for job in (send_invoice, by_id, by_customer)}) == 3, "ids of two models are two types"
-    with pytest.raises(EncodeTypeError, match="parameter order: needs an int, not a value of type str"):
+    with pytest.raises(EncodeError, match="parameter order: needs an int, not a value of type str"):
         send_invoice.enqueue("7")  # type: ignore[arg-type]
-    with pytest.raises(EnqueueTypeError, match="parameter 'order' is missing"):
+    with pytest.raises(EnqueueValueError, match="parameter 'order' is missing"):
         send_invoice.enqueue()  # type: ignore[misc]
     with pytest.raises(EncodeError, match="out of range"):
         send_invoice.enqueue(2**63)
@@ -494,7 +489,7 @@ def test_a_decorated_handler_is_read_through_its_wrapper(jobs: JobGroup) -> None
 
     async def later(input: Publish) -> None: ...
 
-    with pytest.raises(DeclarationTypeError, match="sync wrapper around an async function"):
+    with pytest.raises(DeclarationError, match="sync wrapper around an async function"):
         jobs.job(**POLICY)(traced(later))
 
 
@@ -524,9 +519,9 @@ def test_other_ways_to_declare_a_job_lead_to_the_right_one(owner: Any) -> None:
 
     rule = r"declare a job with @app\.job"
     for decorate in (owner.task, owner.actor):
-        with pytest.raises(DeclarationTypeError, match=rf"function 'clean' \(.*test_job.py:\d+\): {rule}"):
+        with pytest.raises(DeclarationError, match=rf"function 'clean' \(.*test_job.py:\d+\): {rule}"):
             decorate(clean)
-    with pytest.raises(DeclarationTypeError, match=rule):
+    with pytest.raises(DeclarationError, match=rule):
         owner.task(bind=True)
 
 
@@ -757,9 +752,8 @@ def test_options_out_of_bounds_are_refused_before_any_write(
     publish: Job[Publish, Any], host: Host, options: dict[str, Any], words: str
 ) -> None:
     # contract: E4 E6
-    with pytest.raises(EnqueueValueError, match=f"job 'news.publish': .*{words}") as caught:
+    with pytest.raises(EnqueueValueError, match=f"job 'news.publish': .*{words}"):
         publish.using(**options).enqueue(Publish(1))
-    assert not isinstance(caught.value, TypeError)
     assert host.calls == 0
 
 
@@ -787,7 +781,7 @@ def test_options_of_a_wrong_kind_are_refused_before_any_write(
     publish: Job[Publish, Any], host: Host, options: dict[str, Any], words: str
 ) -> None:
     # contract: E1 Z1
-    with pytest.raises(EnqueueTypeError, match=words):
+    with pytest.raises(EnqueueValueError, match=words):
         publish.using(**options).enqueue(Publish(1))
     assert host.calls == 0
 
@@ -803,7 +797,7 @@ def test_options_that_are_none_are_not_given(publish: Job[Publish, Any], host: H
 def test_a_wrong_input_is_refused_before_any_write(publish: Job[Publish, Any], host: Host) -> None:
     # contract: W2 W3 E1
     for wrong in (OldPublish(1), None, {"article": 1}, Publish("1"), Publish):
-        with pytest.raises(EncodeTypeError, match=r"job 'news\.publish': "):
+        with pytest.raises(EncodeError, match=r"job 'news\.publish': "):
             publish.enqueue(wrong)
     with pytest.raises(EncodeError, match=r"job 'news\.publish': parameter input\.article"):
         publish.enqueue(Publish(2**63))
@@ -814,9 +808,9 @@ def test_a_wrong_input_is_refused_before_any_write(publish: Job[Publish, Any], h
 
 def test_too_many_arguments_are_refused(publish: Any, host: Host) -> None:
     # contract: W2 E1
-    with pytest.raises(EnqueueTypeError, match=r"takes 1 positional argument, but got 2; its parameters are input"):
+    with pytest.raises(EnqueueValueError, match=r"takes 1 positional argument, but got 2; its parameters are input"):
         publish.enqueue(1, "news")
-    with pytest.raises(EnqueueTypeError, match=r"takes 1 positional argument, but got 2; its parameters are input"):
+    with pytest.raises(EnqueueValueError, match=r"takes 1 positional argument, but got 2; its parameters are input"):
         asyncio.run(publish.aenqueue(1, "news"))
     assert host.calls == 0
 
@@ -838,7 +832,7 @@ def test_a_job_without_input_takes_none(jobs: JobGroup, host: Host) -> None:
     job.enqueue()
     job.using(key="once").enqueue()
     assert [(request.payload, request.key) for request in host.written] == [("{}", None), ("{}", "once")]
-    with pytest.raises(EnqueueTypeError, match=r"takes 0 positional arguments, but got 1"):
+    with pytest.raises(EnqueueValueError, match=r"takes 0 positional arguments, but got 1"):
         job.enqueue(Publish(1))
 
 
@@ -856,8 +850,8 @@ def test_many_are_one_call_in_order(publish: Job[Publish, Any], host: Host) -> N
 @pytest.mark.parametrize(
     ("item", "error"),
     [
-        (OldPublish(1), EncodeTypeError),
-        (None, EncodeTypeError),
+        (OldPublish(1), EncodeError),
+        (None, EncodeError),
     ],
 )
 def test_one_bad_item_refuses_the_whole_call_and_is_named(

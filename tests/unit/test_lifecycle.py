@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import (
     CLASSES,
     Archive,
@@ -60,7 +60,7 @@ def test_what_is_no_window_is_refused_with_the_value(text: Any) -> None:
 @pytest.mark.parametrize("value", [True, None, b"7d", object()])
 def test_a_window_of_another_kind_is_a_type_error(value: Any) -> None:
     # contract: N1
-    with pytest.raises(DeclarationTypeError, match="timedelta"):
+    with pytest.raises(DeclarationError, match="timedelta"):
         Retention(value)
 
 
@@ -120,7 +120,7 @@ def test_an_unknown_class_is_refused() -> None:
 )
 def test_what_stands_in_the_wrong_place_is_refused_with_the_right_one(declare: Any, place: str) -> None:
     # contract: N1
-    with pytest.raises(DeclarationTypeError, match=place):
+    with pytest.raises(DeclarationError, match=place):
         declare()
 
 
@@ -131,7 +131,7 @@ def test_only_when_says_which_rows() -> None:
     for wrong in ({}, {"status": []}, {"status": ()}):
         with pytest.raises(DeclarationError, match=r"Retention: only_when (names no column|has no value)"):
             Retention("7d", only_when=wrong)
-    with pytest.raises(DeclarationTypeError, match="only_when"):
+    with pytest.raises(DeclarationError, match="only_when"):
         Retention("7d", only_when="status")  # type: ignore[arg-type]
 
 

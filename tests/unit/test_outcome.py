@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rowlock.errors import OutcomeError, OutcomeTypeError, RowlockError, SafeError
+from rowlock.errors import OutcomeError, RowlockError, SafeError
 from rowlock.model.backoff import Backoff
 from rowlock.model.error_text import clean_summary, error_class, safe_summary
 from rowlock.model.outcomes import Ack, Dead, Drop, Outcome, Retry, Snooze
@@ -127,7 +127,6 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
     with pytest.raises(OutcomeError) as caught:
         make()  # type: ignore[operator]
     assert isinstance(caught.value, RowlockError)
-    assert not isinstance(caught.value, TypeError)
     assert settle(Raised(caught.value)) == pending(
         "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.OutcomeError"
     )
@@ -147,7 +146,7 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
 )
 def test_a_wrong_kind_fails_the_attempt(make: object) -> None:
     # contract: R6
-    with pytest.raises(OutcomeTypeError) as caught:
+    with pytest.raises(OutcomeError) as caught:
         make()  # type: ignore[operator]
     assert isinstance(caught.value, ValueError)
 
@@ -191,13 +190,13 @@ class UnfinishedDead(Dead):
 def test_anything_else_that_is_returned_is_a_failure(value: object) -> None:
     # contract: R6
     assert settle(Returned(value)) == pending(
-        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.OutcomeTypeError"
+        "failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class="rowlock.errors.OutcomeError"
     )
 
 
 def test_a_proxy_that_is_not_bound_is_a_failure() -> None:
     # contract: R6, R4
-    assert settle(Returned(Proxy())).error_class == "rowlock.errors.OutcomeTypeError"
+    assert settle(Returned(Proxy())).error_class == "rowlock.errors.OutcomeError"
 
 
 @pytest.mark.parametrize("value", [Own(), UnfinishedSnooze(), UnfinishedDead()])

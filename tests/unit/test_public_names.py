@@ -35,7 +35,7 @@ PUBLIC = {
         SweepReport TableSweep WorkerInfo Workers
     """,
     "rowlock.testing": """
-        EnqueuedJob Failure KitError KitTypeError KitValueError TestApp assert_idempotent context fault
+        EnqueuedJob Failure KitError KitValueError TestApp assert_idempotent context fault
     """,
     "App": """
         aclose actor aenqueue_many amigrate audit batch batches before_enqueue bind close dashboard databases declare

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rowlock import App, Context, Cron, JobGroup
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.schedules.catch_up import Plan, plan
 from rowlock.features.schedules.schedule import Schedule, read_schedule
 
@@ -76,7 +76,7 @@ def test_what_is_refused_names_the_job_the_option_and_the_rule(options: dict[str
 )
 def test_another_kind_of_thing_is_refused(options: dict[str, Any]) -> None:
     # contract: J1, J5
-    with pytest.raises(DeclarationTypeError):
+    with pytest.raises(DeclarationError):
         declared(**options)
 
 

@@ -17,7 +17,7 @@ from sqlalchemy.ext.mutable import MutableDict
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, column_property, mapped_column, reconstructor, relationship
 
 from rowlock import Ack, AdvisoryLock, Backoff, Context, Dead, Drop, Job, JobGroup, Lease, QueueTable, Retry
-from rowlock.errors import CorruptPayload, DeclarationError, DeclarationTypeError, DirectCall
+from rowlock.errors import CorruptPayload, DeclarationError, DirectCall
 from rowlock.features.queue_tables.model.subscription import refuse_twice
 from rowlock.types import Subscription
 
@@ -323,9 +323,8 @@ def test_a_dead_letter_that_would_lose_or_repeat_rows_is_refused(
 )
 def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -> None:
     # contract: Q5 M2 J5
-    with pytest.raises(DeclarationError, match=rf"subscription to 'mail' \(.*:\d+\): {words}") as caught:
+    with pytest.raises(DeclarationError, match=rf"subscription to 'mail' \(.*:\d+\): {words}"):
         subscribed(**options)
-    assert not isinstance(caught.value, TypeError)
 
 
 @pytest.mark.parametrize(
@@ -344,7 +343,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
 )
 def test_a_wrong_kind_of_value_is_refused(options: dict[str, Any], words: str) -> None:
     # contract: Q5 Z1
-    with pytest.raises(DeclarationTypeError, match=words):
+    with pytest.raises(DeclarationError, match=words):
         subscribed(**options)
 
 
@@ -368,7 +367,7 @@ def test_a_group_needs_its_role() -> None:
 @pytest.mark.parametrize("wrong", [MailJob, MailJob.__table__, None, "mail"])
 def test_only_a_described_table_is_subscribed_to(jobs: JobGroup, wrong: Any) -> None:
     # contract: Q1 Z1
-    with pytest.raises(DeclarationTypeError, match=r"subscribe \(.*:\d+\): .* isn't a QueueTable; describe"):
+    with pytest.raises(DeclarationError, match=r"subscribe \(.*:\d+\): .* isn't a QueueTable; describe"):
         jobs.subscribe(wrong)
 
 

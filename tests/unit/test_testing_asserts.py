@@ -12,7 +12,7 @@ import sqlalchemy as sa
 
 from rowlock import App
 from rowlock.errors import CorruptPayload
-from rowlock.testing import KitTypeError, KitValueError, TestApp
+from rowlock.testing import KitValueError, TestApp
 
 app = App("sqlite:////nowhere/at/all.db")
 
@@ -229,5 +229,5 @@ def test_a_stranger_is_refused(t: TestApp) -> None:
     with pytest.raises(KitValueError, match="not one of this application"):
         t.refute_enqueued(other)
     stranger: Any = notify.handler
-    with pytest.raises(KitTypeError, match=r"@jobs\.job"):
+    with pytest.raises(KitValueError, match=r"@jobs\.job"):
         t.enqueued(stranger)

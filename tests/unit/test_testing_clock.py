@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from rowlock import App
-from rowlock.testing import KitError, KitTypeError, KitValueError, TestApp
+from rowlock.testing import KitError, KitValueError, TestApp
 from rowlock.testing.clock import StandingClock
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
@@ -60,10 +60,10 @@ def test_advances_by(t: TestApp, delta: Any, parts: Any, span: timedelta) -> Non
         (timedelta(days=40_000), {}, KitValueError, "36,525 d"),
         (None, {"weeks": 1e12}, KitValueError, "at most"),
         (float("nan"), {}, KitValueError, "finite"),
-        (b"1h", {}, KitTypeError, "timedelta"),
-        (True, {}, KitTypeError, "timedelta"),
-        (None, {"hour": 1}, KitTypeError, "hours="),
-        (None, {"hours": "1"}, KitTypeError, "hours="),
+        (b"1h", {}, KitValueError, "timedelta"),
+        (True, {}, KitValueError, "timedelta"),
+        (None, {"hour": 1}, KitValueError, "hours="),
+        (None, {"hours": "1"}, KitValueError, "hours="),
     ],
 )
 def test_refuses_to_advance(t: TestApp, delta: Any, parts: Any, error: type[Exception], says: str) -> None:

@@ -20,7 +20,7 @@ import pydantic
 import pytest
 from typing_extensions import TypeAliasType
 
-from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EncodeTypeError
+from rowlock.errors import CorruptPayload, DeclarationError, EncodeError
 from rowlock.model.payload.codec import wire_type
 from rowlock.model.payload.containers import NESTING_LIMIT
 
@@ -226,9 +226,9 @@ def test_every_kind_of_record(value: Any) -> None:  # contract: W1, W3
 def test_a_typed_dict_may_lack_what_it_says(tp: Any) -> None:  # contract: W1
     assert there_and_back(tp, {"a": 1}) == {"a": 1}
     assert there_and_back(tp, {"b": "x", "a": 1}) == {"a": 1, "b": "x"}
-    with pytest.raises(EncodeTypeError, match=r"\.a: is missing"):
+    with pytest.raises(EncodeError, match=r"\.a: is missing"):
         there_and_back(tp, {"b": "x"})
-    with pytest.raises(EncodeTypeError, match="1 field that the schema doesn't know"):
+    with pytest.raises(EncodeError, match="1 field that the schema doesn't know"):
         there_and_back(tp, {"a": 1, "secret": 2})
 
 

@@ -13,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, registry
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.payload.codec import wire_type
 from rowlock.model.payload.model_id import Id, Secret
 
@@ -158,7 +158,7 @@ def test_a_key_that_is_no_id_is_refused(annotation: Any, rule: str) -> None:  # 
 
 @pytest.mark.parametrize("parameters", [3, (Plain, float), (Plain, int, str), None])
 def test_misuse_of_id(parameters: Any) -> None:  # contract: J9
-    with pytest.raises(DeclarationTypeError):
+    with pytest.raises(DeclarationError):
         Id[parameters]
 
 

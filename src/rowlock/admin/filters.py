@@ -6,15 +6,14 @@ from collections.abc import Collection
 from datetime import timedelta
 from typing import TypedDict
 
-from rowlock.errors import ArgumentError, ArgumentTypeError
+from rowlock.errors import ArgumentError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.settlement import State
-from rowlock.model.validation import QUEUE_BYTES, Refusals, check_int, check_span, check_text, shown
+from rowlock.model.validation import QUEUE_BYTES, check_int, check_span, check_text, shown
 from rowlock.store.admin.records import MAX_ID, Filter
 
 LIMIT_MAX = 1_000
 BY_BYTES = 255
-_REFUSE = Refusals(ArgumentError, ArgumentTypeError)
 
 
 class JobFilter(TypedDict, total=False):
@@ -65,7 +64,7 @@ def checked_filter(
     texts = {"state": state, "job": job, "queue": queue, "category": category, "key": key, "error": error}
     for name, value in texts.items():
         if value is not None and not isinstance(value, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise ArgumentTypeError(f"{name} is {shown(value)}, not a str; give the text to look for")
+            raise ArgumentError(f"{name} is {shown(value)}, not a str; give the text to look for")
         if value is not None and ("\0" in value or not _is_utf8(value)):  # some drivers would raise their own error
             raise ArgumentError(f"{name} is {shown(value)}, with a NUL or a lone surrogate in it; no job has one")
     if state is not None and state not in tuple(State):
@@ -78,7 +77,7 @@ def checked_filter(
 
 
 def _age(older_than: Duration) -> timedelta:
-    return check_span(older_than, what="older_than", low=timedelta(0), high=MAX_DELAY, refuse=_REFUSE)
+    return check_span(older_than, what="older_than", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
 
 
 def _is_utf8(value: str) -> bool:
@@ -91,13 +90,13 @@ def _is_utf8(value: str) -> bool:
 
 def checked_after(after: int | None) -> int | None:
     """Check where a page begins."""
-    return None if after is None else check_int(after, what="after", low=0, high=MAX_ID, refuse=_REFUSE)
+    return None if after is None else check_int(after, what="after", low=0, high=MAX_ID, error_class=ArgumentError)
 
 
 def checked_id(id: int) -> int:
     """Check a job's id."""
     if type(id) is not int:
-        raise ArgumentTypeError(f"id is {shown(id)}, not an int; give the id that the enqueue returned")
+        raise ArgumentError(f"id is {shown(id)}, not an int; give the id that the enqueue returned")
     return id
 
 
@@ -106,35 +105,35 @@ def checked_ids(ids: Collection[int] | None) -> tuple[int, ...] | None:
     if ids is None:
         return None
     if not isinstance(ids, Collection):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise ArgumentTypeError(f"ids is {shown(ids)}; give a list of job ids")
-    return tuple(sorted({check_int(id, what="an id", low=0, high=MAX_ID, refuse=_REFUSE) for id in ids}))
+        raise ArgumentError(f"ids is {shown(ids)}; give a list of job ids")
+    return tuple(sorted({check_int(id, what="an id", low=0, high=MAX_ID, error_class=ArgumentError) for id in ids}))
 
 
 def checked_limit(limit: int) -> int:
     """Check how many jobs a page has."""
-    return check_int(limit, what="limit", low=1, high=LIMIT_MAX, refuse=_REFUSE)
+    return check_int(limit, what="limit", low=1, high=LIMIT_MAX, error_class=ArgumentError)
 
 
 def checked_most(limit: int | None) -> int | None:
     """Check the most jobs to change. None means all."""
-    return None if limit is None else check_int(limit, what="limit", low=1, high=MAX_ID, refuse=_REFUSE)
+    return None if limit is None else check_int(limit, what="limit", low=1, high=MAX_ID, error_class=ArgumentError)
 
 
 def checked_number(value: int, *, what: str, high: int) -> int:
     """Check a number of a limit."""
-    return check_int(value, what=what, low=0, high=high, refuse=_REFUSE)
+    return check_int(value, what=what, low=0, high=high, error_class=ArgumentError)
 
 
 def checked_by(by: str | None) -> str | None:
     """Check the name for the audit."""
-    return None if by is None else check_text(by, what="by", high=BY_BYTES, refuse=_REFUSE)
+    return None if by is None else check_text(by, what="by", high=BY_BYTES, error_class=ArgumentError)
 
 
 def checked_queue(name: str) -> str:
     """Check a queue's name, as an enqueue does."""
-    return check_text(name, what="queue", high=QUEUE_BYTES, refuse=_REFUSE)
+    return check_text(name, what="queue", high=QUEUE_BYTES, error_class=ArgumentError)
 
 
 def checked_timeout(timeout: Duration) -> timedelta:
     """Check how long to wait."""
-    return check_span(timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, refuse=_REFUSE)
+    return check_span(timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)

@@ -12,7 +12,7 @@ from types import MappingProxyType, ModuleType
 from typing import Any
 
 from rowlock.declare.group import JobGroup
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.claim_forms import declared_lease
 from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice
 from rowlock.model.durations import show
@@ -20,7 +20,7 @@ from rowlock.model.job import Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit
 from rowlock.model.settings.settings import JobSettings
-from rowlock.model.validation import DECLARING, QUEUE_BYTES, check_int, check_text, shown
+from rowlock.model.validation import QUEUE_BYTES, check_int, check_text, shown
 
 
 class Declarations:
@@ -94,7 +94,7 @@ class Declarations:
 
     def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
         """Validate and add a queue. See `App.queue`."""
-        name = check_text(name, what="app.queue: name", high=QUEUE_BYTES, refuse=DECLARING)
+        name = check_text(name, what="app.queue: name", high=QUEUE_BYTES)
         if claim is not None:
             raise DeclarationError(
                 f"queue {shown(name)}: jobs are always held by leases, so claim= isn't possible here. To run one at a "
@@ -102,7 +102,7 @@ class Declarations:
             )
         if workers is not None:
             what = f"queue {shown(name)}: workers"
-            workers = check_int(workers, what=what, low=1, high=256, refuse=DECLARING)
+            workers = check_int(workers, what=what, low=1, high=256)
         self.queues[name] = workers
 
     def add_limit(self, limit: Limit) -> None:
@@ -122,7 +122,7 @@ def groups_of(include: Iterable[JobGroup | str]) -> list[JobGroup]:
     import of a module raises.
     """
     if isinstance(include, str) or not isinstance(include, Iterable):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f'include is {shown(include)}; give a list of modules and groups, for example ["newsroom.job"]'
         )
     found: dict[int, JobGroup] = {}
@@ -134,7 +134,7 @@ def groups_of(include: Iterable[JobGroup | str]) -> list[JobGroup]:
 
 def _groups_of_module(name: object) -> list[JobGroup]:
     if not isinstance(name, str):
-        raise DeclarationTypeError(f"include contains {shown(name)}; give a JobGroup or a module's name")
+        raise DeclarationError(f"include contains {shown(name)}; give a JobGroup or a module's name")
     try:
         module = importlib.import_module(name)
     except ModuleNotFoundError as exc:

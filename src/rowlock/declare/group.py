@@ -19,7 +19,7 @@ from typing import (
     overload,
 )
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.decorators import BatchSubscriber, Subscriber
 from rowlock.features.queue_tables.model.options import SubscribeOptions
 from rowlock.features.queue_tables.model.queue_table import QueueTable
@@ -155,7 +155,7 @@ class JobDecorators:
     if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these words, too
 
         def task(self, function: object = None, /, **_options: object) -> None:
-            """Raise DeclarationTypeError, because other libraries have this word for `job`."""
+            """Raise DeclarationError, because other libraries have this word for `job`."""
             refuse_declaration(function)
 
         actor = task
@@ -310,7 +310,7 @@ class JobGroup(JobDecorators):
     def _subscribe_at(self, frame: FrameType, table: QueueTable, options: Mapping[str, object]) -> Any:
         """Return the decorator of `subscribe`. `frame` is the place in the user's code that called it."""
         if not isinstance(table, QueueTable):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise DeclarationTypeError(
+            raise DeclarationError(
                 f"subscribe ({site_of(frame)}): {shown(table)} isn't a QueueTable; describe your table, for example "
                 f'QueueTable(MailJob, id="id", payload="body")'
             )
@@ -360,7 +360,7 @@ def refuse_declaration(function: object) -> NoReturn:
     where = ""
     if isinstance(function, FunctionType):
         where = f"function {function.__qualname__.rpartition('.')[2]!r} ({site_of_function(function)}): "
-    raise DeclarationTypeError(f"{where}declare a job with @app.job, or @app.job(max_attempts=5, timeout=30)")
+    raise DeclarationError(f"{where}declare a job with @app.job, or @app.job(max_attempts=5, timeout=30)")
 
 
 def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | None) -> None:

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.context import Middleware
 from rowlock.model.source_location import caller, site_of
 from rowlock.model.validation import shown
@@ -83,13 +83,13 @@ class HookDecorators:
         try:
             inspect.signature(middleware).bind(None)
         except TypeError:
-            raise DeclarationTypeError(
+            raise DeclarationError(
                 f"app.middleware: {shown(middleware)} is not a function that takes one argument, the Context"
             ) from None
         function: Any = middleware
         is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
         if is_async or inspect.isgeneratorfunction(function):
-            raise DeclarationTypeError(
+            raise DeclarationError(
                 f"app.middleware: {name_of(middleware)} doesn't return a context manager; put "
                 f"@{'async' * is_async}contextmanager below @app.middleware, and yield where the handler runs"
             )
@@ -115,9 +115,9 @@ class HookDecorators:
 
 def _sync(hook: F, where: str) -> F:
     if not callable(hook):
-        raise DeclarationTypeError(f"{where}: {shown(hook)} is not a function; give a sync function")
+        raise DeclarationError(f"{where}: {shown(hook)} is not a function; give a sync function")
     if inspect.iscoroutinefunction(hook):
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{where}: an async function can't be a hook, because nothing would await it; make it sync"
         )
     return hook

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rowlock.errors import EnqueueTypeError, EnqueueValueError, WrongDatabase
+from rowlock.errors import EnqueueValueError, WrongDatabase
 from rowlock.model.job import Call, Job
 
 
@@ -21,9 +21,9 @@ def shared_connection(
     job = options = None
     for index, call in enumerate(calls):
         if type(call) is not Call:
-            raise EnqueueTypeError(f"{who}: item {index} is a {type(call).__name__}; give what job.prepare(…) returns")
+            raise EnqueueValueError(f"{who}: item {index} is a {type(call).__name__}; give what job.prepare(…) returns")
         if call.needs_batch:
-            raise EnqueueTypeError(
+            raise EnqueueValueError(
                 f"job {call.job.name!r}: parameter {call.job._parameters.batch_ended!r} is missing; only the end of a "
                 f"batch fills it: app.batch(then=…)"
             )
@@ -31,7 +31,7 @@ def shared_connection(
             continue
         job, options, first = call.job, call.options, calls[0].job
         if declared.get(job.name) is not job:
-            raise EnqueueTypeError(f"{who}: job {job.name!r} belongs to another application")
+            raise EnqueueValueError(f"{who}: job {job.name!r} belongs to another application")
         if job.database != first.database:
             raise WrongDatabase(
                 f"{who}: job {first.name!r} is on database {first.database!r}, and job {job.name!r} on "

@@ -8,21 +8,20 @@ import sqlalchemy as sa
 from sqlalchemy import Column, Table
 from sqlalchemy.types import TypeDecorator, TypeEngine
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.validation import did_you_mean, shown
 
 
 def table_of(given: object, *, what: str, apart: str = "") -> Table[Any]:
     """Return the table of a SQLAlchemy Table or mapped class.
 
-    `apart` says how to tell the rows apart if classes share a table. Raises `DeclarationError`, and
-    `DeclarationTypeError` for anything else than a table.
+    `apart` says how to tell the rows apart if classes share a table. Raises `DeclarationError`.
     """
     if isinstance(given, Table):
         return cast("Table[Any]", given)
     mapper: Any = sa.inspect(given, raiseerr=False)
     if not isinstance(given, type) or mapper is None or not hasattr(mapper, "local_table"):
-        raise DeclarationTypeError(f"{what}: {shown(given)} isn't a table; give a SQLAlchemy Table or a mapped class")
+        raise DeclarationError(f"{what}: {shown(given)} isn't a table; give a SQLAlchemy Table or a mapped class")
     table: Any = mapper.local_table
     if not isinstance(table, Table) or mapper.persist_selectable is not table:
         raise DeclarationError(

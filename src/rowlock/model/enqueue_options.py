@@ -12,12 +12,11 @@ from uuid import UUID
 
 import msgspec
 
-from rowlock.errors import EnqueueTypeError, EnqueueValueError
+from rowlock.errors import EnqueueValueError
 from rowlock.model.batches import HEADER, Batch
 from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, whole_ms
 from rowlock.model.settlement import State
 from rowlock.model.validation import (
-    ENQUEUEING,
     KEY_BYTES,
     PRIORITY_MAX,
     QUEUE_BYTES,
@@ -103,13 +102,13 @@ def using_hint(keywords: Iterable[str]) -> str:
 
 
 def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> dict[str, Any]:
-    """Return the fields of an `EnqueueRequest` that the options set. Raises EnqueueValueError, EnqueueTypeError."""
+    """Return the fields of an `EnqueueRequest` that the options set. Raises EnqueueValueError."""
     fields: dict[str, Any] = {}
     if unknown := options.keys() - _OPTIONS:
         option = min(unknown, key=str)
         near = _OTHER_WORDS.get(option) or next(iter(difflib.get_close_matches(str(option), _OPTIONS, n=1)), None)
         hint = f"did you mean {near}?" if near else f"the options are {', '.join(sorted(_OPTIONS))}"
-        raise EnqueueTypeError(f"unknown option {shown(option)}; {hint}")
+        raise EnqueueValueError(f"unknown option {shown(option)}; {hint}")
     run_at, delay = options.get("run_at"), options.get("delay")
     if run_at is not None and delay is not None:
         raise EnqueueValueError("run_at and delay exclude each other; give one of them")
@@ -119,15 +118,17 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
         fields["delay_ms"] = _delay_ms(delay, what="delay")
     if (key := options.get("key")) is not None:
         key = str(key) if type(key) is int or isinstance(key, UUID) else key
-        fields["key"] = check_text(key, what="key", high=KEY_BYTES, refuse=ENQUEUEING)
+        fields["key"] = check_text(key, what="key", high=KEY_BYTES, error_class=EnqueueValueError)
     if (own_priority := options.get("priority")) is not None:
-        fields["priority"] = check_int(own_priority, what="priority", low=0, high=PRIORITY_MAX, refuse=ENQUEUEING)
+        fields["priority"] = check_int(
+            own_priority, what="priority", low=0, high=PRIORITY_MAX, error_class=EnqueueValueError
+        )
     if (own_queue := options.get("queue")) is not None:
-        fields["queue"] = check_text(own_queue, what="queue", high=QUEUE_BYTES, refuse=ENQUEUEING)
+        fields["queue"] = check_text(own_queue, what="queue", high=QUEUE_BYTES, error_class=EnqueueValueError)
     if (lock := options.get("lock")) is not None:
-        fields["lock"] = check_text(lock, what="lock", high=KEY_BYTES, refuse=ENQUEUEING)
+        fields["lock"] = check_text(lock, what="lock", high=KEY_BYTES, error_class=EnqueueValueError)
     if (timeout := options.get("timeout")) is not None:
-        span = check_span(timeout, what="timeout", low=MILLISECOND, high=max_timeout, refuse=ENQUEUEING)
+        span = check_span(timeout, what="timeout", low=MILLISECOND, high=max_timeout, error_class=EnqueueValueError)
         fields["timeout_ms"] = whole_ms(span)
     batch, headers = _batch(options.get("batch")), options.get("headers")
     if headers is not None or batch is not None:
@@ -138,7 +139,7 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
 def instant(value: object, *, what: str) -> datetime:
     """Return an aware datetime in UTC, no earlier than 1970. Later than 9999-12-31 is refused."""
     if not isinstance(value, datetime):
-        raise EnqueueTypeError(f"{what} is {shown(value)}, not a datetime; give an aware datetime, or use delay")
+        raise EnqueueValueError(f"{what} is {shown(value)}, not a datetime; give an aware datetime, or use delay")
     if value.utcoffset() is None:
         raise EnqueueValueError(
             f"{what} is {shown(value)}, which has no time zone; give an aware datetime, "
@@ -159,25 +160,25 @@ def _delay_ms(value: object, *, what: str) -> int:
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, int | float) and -math.inf < seconds < 0:
         return 0
-    return whole_ms(check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, refuse=ENQUEUEING))
+    return whole_ms(check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=EnqueueValueError))
 
 
 def _batch(value: object) -> Batch | None:
     if value is not None and not isinstance(value, Batch):
-        raise EnqueueTypeError(
+        raise EnqueueValueError(
             f"batch is {shown(value)}, not a batch; give what `with app.batch(…) as batch:` yields, or ctx.batch"
         )
     return value
 
 
 def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
-    """Return a copy of the request with other headers. Raises EnqueueValueError, EnqueueTypeError."""
+    """Return a copy of the request with other headers. Raises EnqueueValueError."""
     return msgspec.structs.replace(request, headers=headers_text(headers, request.batch))
 
 
 def headers_text(value: object, batch: Batch | None) -> str | None:
-    """Return checked headers as they are stored. Raises EnqueueValueError, EnqueueTypeError."""
-    headers = check_headers(value, what="headers", refuse=ENQUEUEING)
+    """Return checked headers as they are stored. Raises EnqueueValueError."""
+    headers = check_headers(value, what="headers", error_class=EnqueueValueError)
     headers.pop(HEADER, None)  # a handler may pass on all of its own record's headers
     if batch is not None:
         headers[HEADER] = str(batch.id)

@@ -24,10 +24,8 @@ import msgspec
 
 from rowlock.errors import (
     DeclarationError,
-    DeclarationTypeError,
     DirectCall,
     EncodeError,
-    EnqueueTypeError,
     EnqueueValueError,
     NotIncluded,
 )
@@ -43,7 +41,7 @@ from rowlock.model.payload.versions import Versions
 from rowlock.model.settings.settings import Settings
 from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
-from rowlock.model.validation import ENQUEUEING, KEY_BYTES, check_text, did_you_mean, shown
+from rowlock.model.validation import KEY_BYTES, check_text, did_you_mean, shown
 
 if TYPE_CHECKING:  # this layer does no I/O, and knows connections by type only
     from sqlalchemy.engine import Connection
@@ -184,8 +182,7 @@ class ConfiguredJob(Generic[P]):
             A new object with `enqueue`, `enqueue_many`, their async forms, `prepare` and `using`.
 
         Raises:
-            EnqueueValueError: An option is out of bounds.
-            EnqueueTypeError: An option is unknown or has a wrong type.
+            EnqueueValueError: An option is unknown, has a wrong type or is out of bounds.
             NotIncluded: No application has included the job's group.
         """
         job = self._job
@@ -213,7 +210,7 @@ class ConfiguredJob(Generic[P]):
             A `Call` for `app.enqueue_many` or `app.batch(then=…)`.
 
         Raises:
-            EnqueueTypeError: An argument is missing or unknown. The message names the parameter.
+            EnqueueValueError: An argument is missing or unknown. The message names the parameter.
             EncodeError: A value doesn't fit its parameter, or the payload is larger than `job.payload_max`.
             NotIncluded: No application has included the job's group.
         """
@@ -230,7 +227,7 @@ class ConfiguredJob(Generic[P]):
             `Enqueued(id, created, state)`. For a duplicate key, `created` is False and `id` is the existing job's.
 
         Raises:
-            EnqueueTypeError: An argument is missing or unknown. Nothing is written.
+            EnqueueValueError: An argument is missing or unknown. Nothing is written.
             EncodeError: A value doesn't fit its parameter. Nothing is written.
             ConnectionTypeError: The connection is of an unsupported kind.
             WrongDatabase: The connection leads to another database than the job's.
@@ -332,7 +329,7 @@ class ConfiguredJob(Generic[P]):
     def _prepare_many(self, items: Iterable[Any], connection: Any, detached: bool, batch: Batch | None) -> list[Call]:
         job, payload_max = self._job, self._app()._payload_max
         if isinstance(items, str | bytes | Mapping):
-            raise EnqueueTypeError(f"job {job.name!r}: enqueue_many takes a list of items; for one call, use enqueue")
+            raise EnqueueValueError(f"job {job.name!r}: enqueue_many takes a list of items; for one call, use enqueue")
         shared = (
             self.using(connection, detached=detached)
             if batch is None
@@ -349,7 +346,7 @@ class ConfiguredJob(Generic[P]):
     def _complete(self, call: Call) -> Call:
         """Return a prepared call with those of these options that it doesn't have itself."""
         if call.job is not self._job:
-            raise EnqueueTypeError(f"job {self._job.name!r}: {call!r} is of another job; use app.enqueue_many")
+            raise EnqueueValueError(f"job {self._job.name!r}: {call!r} is of another job; use app.enqueue_many")
         if not self._fields:
             return Call(call.job, call.request, {**self._options, **call.options}, call.needs_batch)
         both = self.using(**call.options)
@@ -459,7 +456,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self._attempt_limits = self._attempt_limits.otherwise(defaults)
 
     def _unstated(self, option: str, example: int) -> NoReturn:
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{self.where}: {option} is missing, and has no default; write {option}={example} on the job, on its "
             f"group, or once for all jobs in App(…)"
         )
@@ -540,7 +537,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         lock, limit = fill(lock, values), fill(limit, values) or self.limit
         for what, name in (("lock", lock), ("limit", limit)):
             if name is not None:
-                check_text(name, what=what, high=KEY_BYTES, refuse=ENQUEUEING)
+                check_text(name, what=what, high=KEY_BYTES, error_class=EnqueueValueError)
         return lock, limit
 
     def _limit_texts(self) -> tuple[str | None, str | None]:

@@ -8,7 +8,7 @@ from datetime import timedelta
 from types import FunctionType
 from typing import Any, Literal, NamedTuple, TypedDict, cast
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import MILLISECOND, Duration
 from rowlock.model.limits import NAME_MAX, Template
@@ -123,7 +123,7 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
 
     `job` begins each message, and `database` is the group's.
 
-    Raises `DeclarationError`, `DeclarationTypeError` for a value of a wrong type.
+    Raises `DeclarationError`.
     """
     given = Options(options, known, where=job)
     return Policy(
@@ -167,7 +167,7 @@ def _exception_classes(value: Any, *, what: str) -> tuple[type[BaseException], .
     classes = tuple(cast("Sequence[Any]", value)) if isinstance(value, tuple | list) else (value,)
     for each in classes:
         if not (isinstance(each, type) and issubclass(each, BaseException)):
-            raise DeclarationTypeError(
+            raise DeclarationError(
                 f"{what} has {shown(cast('object', each))}; give exception classes, such as (ConnectionError,)"
             )
     return classes
@@ -181,9 +181,7 @@ def _in_process(executor: object, job: str) -> bool:
 
 def _aliases(value: object, *, job: str, name: str) -> tuple[str, ...]:
     if isinstance(value, str) or not isinstance(value, Sequence):
-        raise DeclarationTypeError(
-            f'{job}: aliases is {shown(value)}; give a tuple of names, for example ("old.name",)'
-        )
+        raise DeclarationError(f'{job}: aliases is {shown(value)}; give a tuple of names, for example ("old.name",)')
     aliases: list[str] = []
     for alias in cast("Sequence[object]", value):
         text = job_name(alias, what=f"{job}: an alias")
@@ -196,16 +194,16 @@ def _aliases(value: object, *, job: str, name: str) -> tuple[str, ...]:
 def _accepts(value: object, *, job: str) -> tuple[Earlier, ...]:
     usage = "give functions with the earlier parameters, or pairs of a type and a function: ((Old, upgrade),)"
     if isinstance(value, str) or not isinstance(value, Sequence):
-        raise DeclarationTypeError(f"{job}: accepts is {shown(value)}; {usage}")
+        raise DeclarationError(f"{job}: accepts is {shown(value)}; {usage}")
     pairs: list[Earlier] = []
     for pair in cast("Sequence[object]", value):
         if isinstance(pair, FunctionType):
             pairs.append(pair)
             continue
         if not isinstance(pair, tuple) or len(cast("tuple[object, ...]", pair)) != 2:
-            raise DeclarationTypeError(f"{job}: accepts has {shown(cast('object', pair))} in it; {usage}")
+            raise DeclarationError(f"{job}: accepts has {shown(cast('object', pair))} in it; {usage}")
         old, upgrade = cast("tuple[Any, object]", pair)
         if not callable(upgrade):
-            raise DeclarationTypeError(f"{job}: accepts has {shown(upgrade)} as an upgrade; {usage}")
+            raise DeclarationError(f"{job}: accepts has {shown(upgrade)} as an upgrade; {usage}")
         pairs.append((old, upgrade))
     return tuple(pairs)

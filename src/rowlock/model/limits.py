@@ -69,7 +69,7 @@ class Limit:
 
 
 def read_limit(name: object, concurrency: object, rate: object, every: object, per: object) -> Limit:
-    """Check the arguments of `app.limit`. Raises DeclarationError, DeclarationTypeError."""
+    """Check the arguments of `app.limit`. Raises DeclarationError."""
     name = check_text(name, what="app.limit: name", high=NAME_MAX)
     where = f"limit {shown(name)}"
     if set(":{}") & set(name):

@@ -7,13 +7,11 @@ from datetime import UTC, datetime, timedelta
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import cast
 
-from rowlock.errors import OutcomeError, OutcomeTypeError
+from rowlock.errors import OutcomeError
 from rowlock.model.attachments import Attachment
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.error_text import clean_summary
-from rowlock.model.validation import Refusals, check_span
-
-_REFUSE = Refusals(OutcomeError, OutcomeTypeError)
+from rowlock.model.validation import check_span
 
 
 class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
@@ -109,25 +107,25 @@ class Dead(Outcome):
     """Give the job up now.
 
     `reason` is stored and shown to operators, like the text of a `SafeError`: at most 500 characters, with NUL and
-    surrogates escaped. Raises `OutcomeTypeError` if it isn't a str.
+    surrogates escaped. Raises `OutcomeError` if it isn't a str.
     """
 
     reason: str
 
     def __init__(self, reason: str) -> None:
         if not isinstance(reason, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise OutcomeTypeError(f"Dead: reason is of type {type(reason).__name__}, not a str; give the reason")
+            raise OutcomeError(f"Dead: reason is of type {type(reason).__name__}, not a str; give the reason")
         self.reason = clean_summary(reason)
         super().__init__(self.reason)
 
 
 def _delay(value: Duration, what: str) -> timedelta:
-    return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, refuse=_REFUSE)
+    return check_span(value, what=what, low=timedelta(0), high=MAX_DELAY, error_class=OutcomeError)
 
 
 def _instant(value: datetime) -> datetime:
     if not isinstance(value, datetime):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-        raise OutcomeTypeError(f"Retry: at is of type {type(value).__name__}, not a datetime; give an aware datetime")
+        raise OutcomeError(f"Retry: at is of type {type(value).__name__}, not a datetime; give an aware datetime")
     if value.utcoffset() is None:
         raise OutcomeError("Retry: at has no time zone; give an aware datetime, for example datetime.now(timezone.utc)")
     try:

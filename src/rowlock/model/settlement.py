@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import msgspec
 
-from rowlock.errors import HandlerKilled, OutcomeTypeError
+from rowlock.errors import HandlerKilled, OutcomeError
 from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
@@ -203,9 +203,9 @@ def is_outcome(value: object) -> bool:
     return issubclass(type(value), Outcome)
 
 
-def not_an_outcome(value: object) -> OutcomeTypeError:
+def not_an_outcome(value: object) -> OutcomeError:
     """Return the error of an attempt whose handler returned neither nothing nor an outcome."""
-    return OutcomeTypeError(
+    return OutcomeError(
         f"a handler returned a {class_path(type(value))}; return nothing, or an outcome: Ack, Retry, Snooze, Dead, Drop"
     )
 

@@ -11,7 +11,7 @@ import types
 from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, Never, NoReturn, Union, cast, get_args, get_origin, get_type_hints
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.outcomes import Outcome
 from rowlock.model.validation import shown
 
@@ -63,7 +63,7 @@ def _with_keywords_of(wrapper: inspect.Signature, inner: inspect.Signature) -> i
 def require_callable_as(handler: Callable[..., Any], signature: Callable[..., Any], *, job: str) -> None:
     """Raise `DeclarationError` if the handler visibly can't take the parameters of `signature`."""
     if not isinstance(signature, types.FunctionType) or signature.__name__ == "<lambda>":
-        raise DeclarationTypeError(f"{job}: signature takes a function, such as `def arguments(order: int): ...`")
+        raise DeclarationError(f"{job}: signature takes a function, such as `def arguments(order: int): ...`")
     if not isinstance(handler, types.FunctionType):
         return
     parameters = signature_of(signature).parameters.values()
@@ -106,7 +106,7 @@ def names_around(handler: object, local_names: Mapping[str, Any]) -> dict[str, A
 def require_function(handler: object, *, job: str) -> types.FunctionType:
     """Return the plain function behind `handler`, also if decorators wrap it with `functools.wraps`.
 
-    Raises `DeclarationTypeError` for anything else.
+    Raises `DeclarationError` for anything else.
     """
     function = inspect.unwrap(handler) if callable(handler) else handler
     instead = "write a plain function in a module"
@@ -129,7 +129,7 @@ def require_function(handler: object, *, job: str) -> types.FunctionType:
         )
     else:
         return function
-    raise DeclarationTypeError(f"{job}: {what} can't be a handler; {instead}")
+    raise DeclarationError(f"{job}: {what} can't be a handler; {instead}")
 
 
 def resolve_annotation(

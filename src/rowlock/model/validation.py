@@ -10,9 +10,9 @@ import difflib
 import math
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import NamedTuple, TypeVar, cast
+from typing import TypeVar, cast
 
-from rowlock.errors import DeclarationError, DeclarationTypeError, EnqueueTypeError, EnqueueValueError, RowlockError
+from rowlock.errors import DeclarationError, EnqueueValueError, RowlockError
 from rowlock.model.durations import SPANS, parsed, show
 
 T = TypeVar("T")
@@ -26,15 +26,7 @@ HEADERS_MAX = 32
 HEADERS_BYTES = 8 * 1024
 
 
-class Refusals(NamedTuple):
-    """The errors to raise: `value` for a value outside its bounds, `kind` for a value of a wrong type."""
-
-    value: type[RowlockError]
-    kind: type[RowlockError]
-
-
-DECLARING = Refusals(DeclarationError, DeclarationTypeError)
-ENQUEUEING = Refusals(EnqueueValueError, EnqueueTypeError)
+ErrorClass = type[RowlockError]
 
 
 def shown(value: object) -> str:
@@ -64,57 +56,59 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
     return f"; did you mean {near[0]}?" if near else ""
 
 
-def check_text(value: object, *, what: str, high: int, refuse: Refusals = DECLARING) -> str:
+def check_text(value: object, *, what: str, high: int, error_class: ErrorClass = DeclarationError) -> str:
     """Check a text of 1 to `high` bytes of UTF-8 that isn't blank and that every database can store."""
     if not isinstance(value, str):
-        raise refuse.kind(f"{what} is {shown(value)}, not a str; give text of 1..{high} bytes")
+        raise error_class(f"{what} is {shown(value)}, not a str; give text of 1..{high} bytes")
     try:
         size = len(value.encode())
     except UnicodeEncodeError:
-        raise refuse.value(
+        raise error_class(
             f"{what} is {shown(value)}, which has a lone surrogate and so no UTF-8 form; give valid text"
         ) from None
     if not value.strip():
-        raise refuse.value(f"{what} is {shown(value)}, which is blank; give text of 1..{high} bytes")
+        raise error_class(f"{what} is {shown(value)}, which is blank; give text of 1..{high} bytes")
     if "\0" in value:
-        raise refuse.value(f"{what} is {shown(value)}, which has a NUL character; remove it")
+        raise error_class(f"{what} is {shown(value)}, which has a NUL character; remove it")
     if size > high:
-        raise refuse.value(f"{what} has {size:,} bytes of UTF-8, more than {high:,}; shorten it")
+        raise error_class(f"{what} has {size:,} bytes of UTF-8, more than {high:,}; shorten it")
     return value
 
 
-def check_int(value: object, *, what: str, low: int, high: int, refuse: Refusals = DECLARING) -> int:
+def check_int(value: object, *, what: str, low: int, high: int, error_class: ErrorClass = DeclarationError) -> int:
     """Check a whole number in `low..high`. A bool isn't a number here."""
     if isinstance(value, bool) or not isinstance(value, int):
-        raise refuse.kind(f"{what} is {shown(value)}, not an int; give a whole number in {low:,}..{high:,}")
+        raise error_class(f"{what} is {shown(value)}, not an int; give a whole number in {low:,}..{high:,}")
     if not low <= value <= high:
-        raise refuse.value(f"{what} is {shown(value)}, outside {low:,}..{high:,}; give a number inside")
+        raise error_class(f"{what} is {shown(value)}, outside {low:,}..{high:,}; give a number inside")
     return value
 
 
-def check_span(value: object, *, what: str, low: timedelta, high: timedelta, refuse: Refusals = DECLARING) -> timedelta:
+def check_span(
+    value: object, *, what: str, low: timedelta, high: timedelta, error_class: ErrorClass = DeclarationError
+) -> timedelta:
     """Check a duration in `low..high`, given as a `timedelta`, seconds or a string. Return a `timedelta`."""
     bounds = f"give a duration of {show(low)} to {show(high)}"
     if isinstance(value, str):
         if (span := parsed(value)) is None:
-            raise refuse.value(f"{what} is {shown(value)}; write {SPANS}")
+            raise error_class(f"{what} is {shown(value)}; write {SPANS}")
         if low <= span <= high:
             return span
-        raise refuse.value(f"{what} is {shown(value)}, which is out of bounds; {bounds}")
+        raise error_class(f"{what} is {shown(value)}, which is out of bounds; {bounds}")
     if isinstance(value, timedelta):
         # A subclass (pandas has one) may compare and print in its own way.
         span = timedelta(value.days, value.seconds, value.microseconds)
         if low <= span <= high:
             return span
-        raise refuse.value(f"{what} is {show(span)}, which is out of bounds; {bounds}")
+        raise error_class(f"{what} is {show(span)}, which is out of bounds; {bounds}")
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise refuse.kind(f"{what} is of type {type(value).__name__}, not a timedelta, seconds or a string; {bounds}")
+        raise error_class(f"{what} is of type {type(value).__name__}, not a timedelta, seconds or a string; {bounds}")
     if isinstance(value, float) and not math.isfinite(value):
-        raise refuse.value(f"{what} is {value!r}, which isn't a finite number; {bounds}")
+        raise error_class(f"{what} is {value!r}, which isn't a finite number; {bounds}")
     # Compared as a number first: a timedelta of 1e300 seconds would overflow.
     if low.total_seconds() <= value <= high.total_seconds():
         return timedelta(seconds=value)
-    raise refuse.value(f"{what} is {shown(value)} s, which is out of bounds; {bounds}")
+    raise error_class(f"{what} is {shown(value)} s, which is out of bounds; {bounds}")
 
 
 class Options:
@@ -128,7 +122,7 @@ class Options:
         for name in given:
             if name not in known:
                 hint = did_you_mean(name, known) or f"; the options are {', '.join(known)}"
-                raise DeclarationTypeError(f"{where}: there is no option {name}{hint}")
+                raise DeclarationError(f"{where}: there is no option {name}{hint}")
         self._given = given
         self.where = where
 
@@ -147,29 +141,29 @@ class Options:
         """Return an option that is True or False, and False if it isn't given."""
         value = self._given.get(name, False)
         if not isinstance(value, bool):
-            raise DeclarationTypeError(f"{self.where}: {name} is {shown(value)}; it must be True or False")
+            raise DeclarationError(f"{self.where}: {name} is {shown(value)}; it must be True or False")
         return value
 
 
-def check_headers(value: object, *, what: str, refuse: Refusals = ENQUEUEING) -> dict[str, str]:
+def check_headers(value: object, *, what: str, error_class: ErrorClass = EnqueueValueError) -> dict[str, str]:
     """Check a small map of text to text: at most 32 entries and 8 KiB, without NUL and lone surrogates."""
     if not isinstance(value, Mapping):
-        raise refuse.kind(f"{what} is {shown(value)}, not a mapping; give a dict of str to str")
+        raise error_class(f"{what} is {shown(value)}, not a mapping; give a dict of str to str")
     headers = dict(cast("Mapping[str, str]", value))
     parts = [*headers, *headers.values()]
     for part in parts:
         if not isinstance(part, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise refuse.kind(f"{what} has {shown(part)} in it; names and values must be str")
+            raise error_class(f"{what} has {shown(part)} in it; names and values must be str")
     if "" in headers:
-        raise refuse.value(f"{what} has an empty name; name the header")
+        raise error_class(f"{what} has an empty name; name the header")
     if any("\0" in part for part in parts):
-        raise refuse.value(f"{what} has a NUL character in it; remove it")
+        raise error_class(f"{what} has a NUL character in it; remove it")
     try:
         size = sum(len(part.encode()) for part in parts)
     except UnicodeEncodeError:
-        raise refuse.value(f"{what} has a lone surrogate in it; give valid text") from None
+        raise error_class(f"{what} has a lone surrogate in it; give valid text") from None
     if len(headers) > HEADERS_MAX:
-        raise refuse.value(f"{what} has {len(headers)} entries, more than {HEADERS_MAX}; put data in the arguments")
+        raise error_class(f"{what} has {len(headers)} entries, more than {HEADERS_MAX}; put data in the arguments")
     if size > HEADERS_BYTES:
-        raise refuse.value(f"{what} has {size:,} bytes, more than {HEADERS_BYTES:,}; put data in the arguments")
+        raise error_class(f"{what} has {size:,} bytes, more than {HEADERS_BYTES:,}; put data in the arguments")
     return headers

@@ -14,7 +14,7 @@ from sqlalchemy.engine import URL
 from rowlock.admin.limits import Limits
 from rowlock.admin.records import StoredJobs
 from rowlock.app import App
-from rowlock.errors import KitError, KitTypeError, KitValueError, MissingDriver
+from rowlock.errors import KitError, KitValueError, MissingDriver
 from rowlock.features.queue_tables.feature import TableConsumer
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.schedules import sql as schedules
@@ -30,7 +30,7 @@ from rowlock.store.database import Database
 from rowlock.store.engines import plain_engine
 from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
-from rowlock.testing.clock import REFUSALS, Parts, StandingClock
+from rowlock.testing.clock import Parts, StandingClock
 from rowlock.testing.databases import ConnectionDatabase, Engines, handlers_of, make_databases
 from rowlock.testing.finding import EnqueuedJob
 from rowlock.testing.program import CaseProgram, program_of
@@ -69,7 +69,7 @@ class TestApp:
     - `allow_failures`: if a handler raised an exception and the test didn't look at `failures`, the end of the block
       raises an AssertionError that names it. True turns this off.
 
-    Raises `KitTypeError` and `KitValueError`.
+    Raises `KitValueError`.
     """
 
     __test__ = False  # tells pytest that this is no class of tests
@@ -79,7 +79,7 @@ class TestApp:
         engine: Engines | None = None, connection: Connection | None = None, allow_failures: bool = False,
     ) -> None:  # fmt: skip
         if not isinstance(app, App):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise KitTypeError(f"TestApp takes a rowlock.App, not {shown(app)}")
+            raise KitValueError(f"TestApp takes a rowlock.App, not {shown(app)}")
         if leases not in ("largest", "declared"):
             raise KitValueError(f'leases is {shown(leases)}; it must be "largest" or "declared"')
         if engine is not None and connection is not None:
@@ -228,7 +228,9 @@ class TestApp:
         the block the real time counts, not that of the case. Raises an AssertionError if there is work left.
         """
         self._may_drain(1)
-        seconds = check_span(timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, refuse=REFUSALS).total_seconds()
+        seconds = check_span(
+            timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, error_class=KitValueError
+        ).total_seconds()
         case = self._opened()
         with ExitStack() as ending:
             self._open = live.real(case, ending)
@@ -353,7 +355,7 @@ class TestApp:
         return self._one(job.database)
 
     def _may_drain(self, limit: int) -> None:
-        check_int(limit, what="limit", low=1, high=MOST, refuse=REFUSALS)
+        check_int(limit, what="limit", low=1, high=MOST, error_class=KitValueError)
         self._opened()
         if self._draining:
             raise KitError("this case is being drained already, or has a worker; that runs what handlers enqueue, too")

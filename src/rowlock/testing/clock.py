@@ -5,14 +5,12 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from typing import TypedDict
 
-from rowlock.errors import KitError, KitTypeError, KitValueError
+from rowlock.errors import KitError, KitValueError
 from rowlock.model.durations import Duration
-from rowlock.model.validation import Refusals, check_span
+from rowlock.model.validation import check_span
 
 LONGEST = timedelta(days=36_525)
 """One step is at most a hundred years."""
-
-REFUSALS = Refusals(KitValueError, KitTypeError)
 
 
 class Parts(TypedDict, total=False):
@@ -53,12 +51,12 @@ class StandingClock:
         try:
             step = check_span(
                 timedelta(**parts) if delta is None else delta, what="the step of a clock that moves only forward",
-                low=timedelta(0), high=LONGEST, refuse=REFUSALS,
+                low=timedelta(0), high=LONGEST, error_class=KitValueError,
             )  # fmt: skip
         except KitError:
             raise
         except TypeError as error:
-            raise KitTypeError(f"advance(): {error}; the names are those of timedelta: hours=, minutes=, …") from None
+            raise KitValueError(f"advance(): {error}; the names are those of timedelta: hours=, minutes=, …") from None
         except OverflowError:
             raise KitValueError(f"advance() is out of bounds: one step is at most {LONGEST.days} days") from None
         try:
@@ -69,7 +67,7 @@ class StandingClock:
 
 def _aware(now: object) -> datetime:
     if not isinstance(now, datetime):
-        raise KitTypeError(f"now must be an aware datetime, not {type(now).__name__}")
+        raise KitValueError(f"now must be an aware datetime, not {type(now).__name__}")
     if now.utcoffset() is None:
         raise KitValueError(
             f"now={now!r} has no time zone; give an aware datetime, for example datetime(2027, 1, 1, "

@@ -20,7 +20,7 @@ from sqlalchemy import Engine, event, select
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from rowlock.errors import KitError, KitTypeError, KitValueError, NotMigrated
+from rowlock.errors import KitError, KitValueError, NotMigrated
 from rowlock.features.installed import FEATURES
 from rowlock.store import schema
 from rowlock.store.database import Arguments, Database, StoreFunction
@@ -101,7 +101,7 @@ class ConnectionDatabase(Database):
 
     def __init__(self, name: str, connection: object, *, clock: Clock, schema: str | None = None) -> None:
         if not isinstance(connection, Connection):
-            raise KitTypeError(
+            raise KitValueError(
                 f"connection must be a sqlalchemy.Connection, not {type(connection).__name__}; of a Session, give "
                 f"session.connection(), and for async code give the case an engine="
             )

@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import KitTypeError, KitValueError
+from rowlock.errors import KitValueError
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.validation import shown
@@ -124,9 +124,9 @@ def numbers(db: Database) -> Mapping[str, int]:
 
 
 def require_job(job: object) -> None:
-    """Raise `KitTypeError` for anything but a declared job."""
+    """Raise `KitValueError` for anything but a declared job."""
     if not isinstance(job, Job):
-        raise KitTypeError(f"this takes a declared job, not {shown(job)}; give the object that @jobs.job(…) made")
+        raise KitValueError(f"this takes a declared job, not {shown(job)}; give the object that @jobs.job(…) made")
 
 
 def _all(conn: Connection, db: Database, filter: Filter) -> Iterator[JobRecord]:

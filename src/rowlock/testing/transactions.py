@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from sqlalchemy.orm import Session
 
-from rowlock.errors import KitError, KitTypeError
+from rowlock.errors import KitError, KitValueError
 from rowlock.store.qualify import qualifying
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sessions.handler_transaction import INITIAL_STATE, HandlerTransaction
@@ -83,7 +83,7 @@ class GivenTransaction:
 
     def __init__(self, given: Given) -> None:
         if not isinstance(given, Connection | Session | AsyncConnection | AsyncSession):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise KitTypeError(
+            raise KitValueError(
                 f"connection is a {type(given).__name__}; give a SQLAlchemy Connection, Session, AsyncConnection or "
                 f"AsyncSession"
             )
@@ -111,5 +111,5 @@ class GivenTransaction:
         """Return a session, for an async handler."""
         return self._given if isinstance(self._given, AsyncSession) else AsyncSession(self.async_connection(what))
 
-    def _wrong(self, what: str, wanted: str) -> KitTypeError:
-        return KitTypeError(f"{what}: the test gave a {type(self._given).__name__}; give {wanted}")
+    def _wrong(self, what: str, wanted: str) -> KitValueError:
+        return KitValueError(f"{what}: the test gave a {type(self._given).__name__}; give {wanted}")

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, TypeAlias
 
-from rowlock.errors import DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.validation import shown
 from rowlock.worker.monitoring.error_log import log, log_failure
 from rowlock.worker.timeouts import end_all
@@ -18,7 +18,7 @@ Opener: TypeAlias = Callable[[], AbstractAsyncContextManager[Any]]
 
 
 def opener(given: Opener | None) -> Opener:
-    """Return the function that `App(lifespan=…)` was given. Raises `DeclarationTypeError`."""
+    """Return the function that `App(lifespan=…)` was given. Raises `DeclarationError`."""
     if given is None:
         return nullcontext
     try:
@@ -27,7 +27,7 @@ def opener(given: Opener | None) -> Opener:
     except TypeError:
         fits = False
     if not fits:
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"App: lifespan is {shown(given)}; give a function without arguments that returns an async context "
             f"manager, for example an async generator function with @asynccontextmanager above it"
         )

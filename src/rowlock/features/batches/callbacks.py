@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import EnqueueTypeError, EnqueueValueError
+from rowlock.errors import EnqueueValueError
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.sql import Look, Then
 from rowlock.model.batches import BatchEnded
@@ -40,10 +40,10 @@ class _Callback(msgspec.Struct):
 
 
 def callback_of(then: object) -> Call:
-    """Return the `then` of a batch as a call. Raises EnqueueTypeError, EnqueueValueError."""
+    """Return the `then` of a batch as a call. Raises EnqueueValueError."""
     call = then.prepare() if isinstance(then, ConfiguredJob) else then
     if not isinstance(call, Call):
-        raise EnqueueTypeError(f"app.batch: then is a {type(call).__name__}; give a job, or job.prepare(…)")
+        raise EnqueueValueError(f"app.batch: then is a {type(call).__name__}; give a job, or job.prepare(…)")
     if call.request.key is not None or call.request.batch is not None:
         raise EnqueueValueError(
             f"app.batch: the callback {call.job.name!r} is enqueued exactly once, after the batch, so it can't have a "

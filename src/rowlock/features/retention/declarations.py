@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from rowlock.errors import DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle, dedupe_floor
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.model.durations import Duration
@@ -69,7 +69,7 @@ class Retaining:
 
         def declare(guard: G) -> G:
             if not callable(guard) or inspect.iscoroutinefunction(guard):
-                raise DeclarationTypeError(f"app.retention_guard: {shown(guard)} is not a sync function; give one")
+                raise DeclarationError(f"app.retention_guard: {shown(guard)} is not a sync function; give one")
             self._lifecycles.guard(table, guard)
             return guard
 

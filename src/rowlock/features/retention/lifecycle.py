@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final, Literal, Never, TypeAlias, cast
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.retention.reports import CREATED_AT, MinimumRetention
 from rowlock.model.durations import Duration, show
 from rowlock.model.validation import check_span, shown
@@ -25,7 +25,7 @@ def window(value: object, *, what: str) -> timedelta:
     """Return a retention window, given as a timedelta, seconds, or a string such as "7d".
 
     A window deletes data, so what may be meant as days or months (30, "30", "6m") is refused if it is under an hour.
-    `what` begins each message. Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
+    `what` begins each message. Raises `DeclarationError`.
     """
     span = check_span(value, what=what, low=timedelta.resolution, high=LONGEST)
     if span < timedelta(hours=1) and _AMBIGUOUS.fullmatch(str(value)):
@@ -139,7 +139,7 @@ class Lifecycle:
         _refuse_misplaced("Lifecycle", misplaced)
         for name, value, of in (("retention", retention, Retention), ("ttl", ttl, Ttl), ("archive", archive, Archive)):
             if value is not None and not isinstance(value, of):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-                raise DeclarationTypeError(f"Lifecycle: {name} is {shown(value)}; give {of.__name__}(…)")
+                raise DeclarationError(f"Lifecycle: {name} is {shown(value)}; give {of.__name__}(…)")
         self.kind: LifecycleClass = kind
         self.retention = retention
         self.ttl = ttl
@@ -211,7 +211,7 @@ def _only_when(given: object, what: str) -> Mapping[Any, object]:
     if given is None:
         return {}
     if not isinstance(given, Mapping):
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{what}: only_when is {shown(given)}; give columns and values, for example {{'status': 'sent'}}"
         )
     wanted = cast("Mapping[Any, object]", given)
@@ -235,8 +235,8 @@ def _refuse_misplaced(what: str, misplaced: Mapping[str, object]) -> None:
         own = {each.__name__: inspect.signature(each).parameters for each in (Retention, Ttl, Archive, Lifecycle)}
         places = [place for place, names in {**own, **_ELSEWHERE}.items() if name in names]
         if not places:
-            raise DeclarationTypeError(f"{what} has no option {name}; its options are {', '.join([*own[what]][:-1])}")
-        raise DeclarationTypeError(f"{what} has no option {name}; it belongs in {' or '.join(places)}")
+            raise DeclarationError(f"{what} has no option {name}; its options are {', '.join([*own[what]][:-1])}")
+        raise DeclarationError(f"{what} has no option {name}; it belongs in {' or '.join(places)}")
 
 
 # --- minimum retention, and overrides ------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from sqlalchemy import Table, false, literal_column
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle, Retention, Ttl, highest, overridden, refuse_below, window
 from rowlock.features.retention.reports import FINISHED_FOR, FINISHED_SINCE, MinimumRetention
 from rowlock.features.retention.tables import (
@@ -21,7 +21,7 @@ from rowlock.features.retention.tables import (
     time_of,
 )
 from rowlock.model.settlement import State
-from rowlock.model.validation import DECLARING, check_text, shown
+from rowlock.model.validation import check_text, shown
 from rowlock.store import schema
 from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import Program
@@ -89,9 +89,9 @@ class Lifecycles:
     # --- declaring ----------------------------------------------------------------------------------------
 
     def declare(self, given: object, lifecycle: Lifecycle, database: str) -> None:
-        """Declare one table's life cycle. Raises DeclarationError or DeclarationTypeError."""
+        """Declare one table's life cycle. Raises DeclarationError."""
         if not isinstance(lifecycle, Lifecycle):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise DeclarationTypeError(f"app.lifecycle: {shown(lifecycle)} isn't a Lifecycle; give Lifecycle(…)")
+            raise DeclarationError(f"app.lifecycle: {shown(lifecycle)} isn't a Lifecycle; give Lifecycle(…)")
         table = table_of(given, what="app.lifecycle")
         what = f"app.lifecycle of table {table.fullname!r}"
         if table.name in self._own_tables:
@@ -116,7 +116,7 @@ class Lifecycles:
         name = str(given) if own else table_of(given, what="app.retention_floor").fullname
         what = f"app.retention_floor of table {name!r}"
         texts = {
-            key: check_text(text, what=f"{what}: {key}", high=1_000, refuse=DECLARING)
+            key: check_text(text, what=f"{what}: {key}", high=1_000)
             for key, text in (("who", who), ("why", why), ("remedy", remedy))
         }
         self.add_floor(name, MinimumRetention(window(at_least, what=f"{what}: at_least"), **texts))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, Table
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.retention.lifecycle import Lifecycle
 from rowlock.model import columns as declared
 from rowlock.model.validation import shown
@@ -153,7 +153,7 @@ def _check_value(column: Column[Any], value: object, *, what: str) -> None:
     elif isinstance(kind, sa.Boolean) and value not in (True, False):
         raise DeclarationError(f"{what}: only_when has {shown(value)} for {column.name!r}, which is true or false")
     elif not isinstance(value, Hashable):  # a dict or a list in a list
-        raise DeclarationTypeError(f"{what}: only_when has {shown(value)} for {column.name!r}; give a single value")
+        raise DeclarationError(f"{what}: only_when has {shown(value)} for {column.name!r}; give a single value")
 
 
 def archive_of(subject: SweptTable, given: object, database: str, *, what: str) -> ArchiveTarget:

@@ -11,17 +11,16 @@ from itertools import islice, product
 from typing import overload
 from zoneinfo import ZoneInfo, available_timezones
 
-from rowlock.errors import CronError, CronTypeError
+from rowlock.errors import CronError
 from rowlock.features.schedules.cron_describe import describe
 from rowlock.features.schedules.cron_parser import FIELDS, read_fields
-from rowlock.model.validation import Refusals, check_int, shown
+from rowlock.model.validation import check_int, shown
 
 MINUTE = timedelta(minutes=1)
 COUNT_MAX = 10_000
 _HOUR = timedelta(hours=1)
 _DAY = timedelta(days=1)
 _FORMAT = b"rowlock-cron-1\n"
-_REFUSE = Refusals(CronError, CronTypeError)
 _LEAP_YEAR = 2024
 
 
@@ -37,14 +36,14 @@ class Cron:
     in each hour that passes.
 
     Two crons are equal if they have the same zone and their fields admit the same values. Raises `CronError` for a text
-    that isn't a cron text or never occurs and for an unknown zone, and `CronTypeError` for anything but a text.
+    that isn't a cron text or never occurs and for an unknown zone, and for anything but a text.
     """
 
     __slots__ = ("_follows_elapsed_time", "_hours", "_minutes", "_zone", "fields", "fingerprint", "text", "timezone")
 
     def __init__(self, text: str, timezone: str = "UTC") -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise CronTypeError(f'cron is {shown(text)}, not a text; give five fields, for example "0 9 * * 1-5"')
+            raise CronError(f'cron is {shown(text)}, not a text; give five fields, for example "0 9 * * 1-5"')
         self.text = text
         self.fields: tuple[frozenset[int], ...] = read_fields(text)
         """The values that each field admits."""
@@ -94,7 +93,7 @@ class Cron:
         """
         found = self.between(_utc(after, "after"))
         if n is not None:
-            check_int(n, what="Cron.next: n", low=1, high=COUNT_MAX, refuse=_REFUSE)
+            check_int(n, what="Cron.next: n", low=1, high=COUNT_MAX, error_class=CronError)
             return list(islice(found, n))
         first = next(found, None)
         if first is None:
@@ -216,7 +215,7 @@ class Cron:
 
 def _zone_info(name: object) -> ZoneInfo:
     if not isinstance(name, str):
-        raise CronTypeError(f'Cron: timezone is {shown(name)}, not a text; give a name, for example "Europe/Berlin"')
+        raise CronError(f'Cron: timezone is {shown(name)}, not a text; give a name, for example "Europe/Berlin"')
     try:
         return ZoneInfo(name)
     except (OSError, ValueError, KeyError):  # not a name, a folder of names, or unknown
@@ -230,7 +229,7 @@ def _zone_info(name: object) -> ZoneInfo:
 
 def _utc(value: object, what: str) -> datetime:
     if not isinstance(value, datetime):
-        raise CronTypeError(f"Cron: {what} is {shown(value)}, not a datetime; give an aware datetime")
+        raise CronError(f"Cron: {what} is {shown(value)}, not a datetime; give an aware datetime")
     if value.utcoffset() is None:
         raise CronError(
             f"Cron: {what} is {shown(value)}, which has no time zone; give an aware datetime, for example "

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from rowlock.errors import CronError, CronTypeError, DeclarationError, DeclarationTypeError, EnqueueTypeError
+from rowlock.errors import CronError, DeclarationError, EnqueueValueError
 from rowlock.features.schedules.cron import MINUTE, Cron
 from rowlock.model.payload.parameters import Parameters
 from rowlock.model.validation import check_span, shown
@@ -34,7 +34,7 @@ class Schedule:
 def read_schedule(options: Mapping[str, object], *, job: str) -> Schedule | None:
     """Check a job's schedule and the options beside it, and return None if it has none.
 
-    `job` begins each message. Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
+    `job` begins each message. Raises `DeclarationError`.
     """
     given = {option: value for option in OPTIONS if (value := options.get(option)) is not None}
     if not given:
@@ -47,8 +47,7 @@ def read_schedule(options: Mapping[str, object], *, job: str) -> Schedule | None
         )
     for option, choices in _CHOICES.items():
         if (value := given.get(option, choices[0])) not in choices:
-            kind = DeclarationError if isinstance(value, str) else DeclarationTypeError
-            raise kind(f"{job}: {option} is {shown(value)}; it must be one of {', '.join(choices)}")
+            raise DeclarationError(f"{job}: {option} is {shown(value)}; it must be one of {', '.join(choices)}")
     catch_up = str(given.get("catch_up", "all"))
     if "catch_up_max" in given and catch_up != "all":
         raise DeclarationError(
@@ -70,8 +69,7 @@ def _cron(value: object, job: str) -> Cron:
     try:
         return Cron(value)  # pyright: ignore[reportArgumentType]  # it refuses other types itself
     except CronError as error:
-        kind = DeclarationTypeError if isinstance(error, CronTypeError) else DeclarationError
-        raise kind(f"{job}: schedule: {error}") from None
+        raise DeclarationError(f"{job}: schedule: {error}") from None
 
 
 def floor_minute(moment: datetime) -> datetime:
@@ -90,7 +88,7 @@ def check_schedulable(
     """Raise `DeclarationError` unless this program can call the job without arguments."""
     try:
         parameters.bind((), {})
-    except EnqueueTypeError as error:
+    except EnqueueValueError as error:
         raise DeclarationError(
             f"{where}: schedule={schedule.cron.text!r} calls the job without arguments, so {error}; give it a default"
         ) from None

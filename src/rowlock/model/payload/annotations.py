@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar, cast, get_args, get_origin, get_type_hints
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,12 +24,8 @@ class Place:
         return Place(self.where, self.path + part, self.depth + 1)
 
     def error(self, rule: str) -> DeclarationError:
-        """Return the error for a value or a name."""
+        """Return the error for this place."""
         return DeclarationError(f"{self.where}: {self.path}: {rule}")
-
-    def kind(self, rule: str) -> DeclarationTypeError:
-        """Return the error for a type."""
-        return DeclarationTypeError(f"{self.where}: {self.path}: {rule}")
 
 
 def field_hints(tp: Any, place: Place, localns: Mapping[str, Any] | None) -> dict[str, Any]:

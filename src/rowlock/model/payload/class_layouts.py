@@ -44,7 +44,7 @@ def layout_of(tp: Any, cls: type, place: Place, localns: Locals) -> Layout | Non
     generic: dict[str, Any] | None = getattr(cls, "__pydantic_generic_metadata__", None)
     open_parameters = generic["parameters"] if generic else getattr(cls, "__parameters__", ())
     if open_parameters and get_origin(tp) is None:
-        raise place.kind(f"{cls.__name__} is an open generic; say what it holds, as in {cls.__name__}[int]")
+        raise place.error(f"{cls.__name__} is an open generic; say what it holds, as in {cls.__name__}[int]")
     return read(tp, cls, place, localns)
 
 
@@ -72,7 +72,7 @@ def _dataclass(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     hints = field_hints(tp, place, localns)
     for name, hint in hints.items():
         if hint is dataclasses.InitVar or isinstance(hint, dataclasses.InitVar):
-            raise place.under(f".{name}").kind("an InitVar isn't kept, so it can't be stored; make it a field")
+            raise place.under(f".{name}").error("an InitVar isn't kept, so it can't be stored; make it a field")
     fields = {field.name: hints[field.name] for field in dataclasses.fields(cls)}
     for field in dataclasses.fields(cls):
         _require_init(field.name, field.init, place)
@@ -125,7 +125,7 @@ def _attrs(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
         _require_init(attribute.name, attribute.init, place)
         fields[attribute.name] = hints.get(attribute.name, attribute.type)
         if fields[attribute.name] is None:
-            raise place.under(f".{attribute.name}").kind("has no type; annotate it")
+            raise place.under(f".{attribute.name}").error("has no type; annotate it")
     aliases: dict[str, str] = {attribute.name: attribute.alias for attribute in attributes}
     spare = _arguments(cls, aliases.values(), place)
     defaults = frozenset(name for name, alias in aliases.items() if alias in spare)
@@ -140,9 +140,9 @@ def _attrs(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
 
 def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     if not hasattr(cls, "__pydantic_root_model__"):
-        raise place.kind("this is a model of pydantic 1; use pydantic 2")
+        raise place.error("this is a model of pydantic 1; use pydantic 2")
     if cls.__pydantic_root_model__:
-        raise place.kind("a RootModel has no fields; give the model a field with a name")
+        raise place.error("a RootModel has no fields; give the model a field with a name")
     if cls.model_config.get("extra") == "allow":
         raise place.error('extra="allow" takes fields without a schema; declare them, or use a dict field')
     if not cls.__pydantic_complete__:
@@ -208,7 +208,7 @@ def _validator_by_name(cls: Any) -> Callable[[dict[str, Any]], Any]:
 
 def _require_decorated(cls: type, mark: str, decorator: str, place: Place) -> None:
     if mark not in vars(cls):
-        raise place.kind(
+        raise place.error(
             f"{cls.__name__} inherits from a payload class but isn't one itself, so its own fields would be lost; "
             f"decorate it with {decorator}"
         )

@@ -63,7 +63,6 @@ class ClassShape:
             raise Misfit(
                 f"is a {type(value).__qualname__}, a subclass of the declared {cls.__qualname__}, and its own fields "
                 f"would be lost; pass a {cls.__qualname__}, or declare the subclass",
-                kind=True,
             )
         plain: dict[str, Any] = {}
         name = ""
@@ -133,12 +132,10 @@ class ClassShape:
     def _check_names(self, values: dict[Any, Any]) -> None:
         for name in self._fields:
             if name not in values and name not in self.spare:
-                raise Misfit("is missing", kind=True).under(f".{name}")
+                raise Misfit("is missing").under(f".{name}")
         unknown = len(values.keys() - self._names)  # the names are data, so the message has only their number
         if unknown:
-            raise Misfit(
-                f"has {unknown} {'field' if unknown == 1 else 'fields'} that the schema doesn't know", kind=True
-            )
+            raise Misfit(f"has {unknown} {'field' if unknown == 1 else 'fields'} that the schema doesn't know")
 
     def _schema(self, outer: Outer) -> Schema:
         if self in outer:

@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from rowlock.errors import CorruptPayload, EncodeError, EncodeTypeError
+from rowlock.errors import CorruptPayload, EncodeError
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import refuse_depth
@@ -59,7 +59,7 @@ class WireType(Generic[T]):
     def encode(self, value: T, most: int | None = None) -> str:
         """Return the value as JSON text of at most `most` bytes, with its fields in declared order.
 
-        Raises `EncodeError`, and `EncodeTypeError` for a wrong type, with the path to the field and without the value.
+        Raises `EncodeError`, with the path to the field and without the value.
         """
         try:
             plain = self._encode(value)
@@ -71,8 +71,7 @@ class WireType(Generic[T]):
                 self._decode(plain)
             text = _to_json(plain)
         except Misfit as misfit:
-            error = EncodeTypeError if misfit.kind else EncodeError
-            raise error(f"{self._path(misfit)}: {misfit.rule}") from None
+            raise EncodeError(f"{self._path(misfit)}: {misfit.rule}") from None
         except RecursionError:
             raise EncodeError(
                 f"{self.name}: the value contains itself, or is nested too deeply for this place in the program; "
@@ -136,7 +135,7 @@ def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) 
     `tp` is a payload class, a closed generic of one, or the type of a single value. `where` begins
     each message, as in "job news.publish". `localns` has names of an enclosing function that annotations use.
 
-    Raises `DeclarationError`, and `DeclarationTypeError` for a refused type, with the path to the field.
+    Raises `DeclarationError`, with the path to the field.
     """
     try:
         known = _compiled.get(tp)

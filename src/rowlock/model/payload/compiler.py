@@ -82,9 +82,9 @@ class Compiler:
         if inner is not tp:
             return self.shape(inner, place.under(""), module)
         if isinstance(tp, TypeVar):
-            raise place.kind(f"{tp} is open; close the generic, as in Box[int]")
+            raise place.error(f"{tp} is open; close the generic, as in Box[int]")
         if isinstance(tp, ForwardRef):
-            raise place.kind(
+            raise place.error(
                 f"{tp.__forward_arg__!r} is unresolved, or an alias inside itself; for any JSON, write Any"
             )
         if origin is Literal:
@@ -97,7 +97,7 @@ class Compiler:
         rule = _REFUSED.get(cls) if isinstance(cls, abc.Hashable) else None
         if rule is None and isinstance(cls, type):
             return self._class(tp, cls, place)
-        raise place.kind(rule or f"{tp} can't be stored; {_ACCEPTED}")
+        raise place.error(rule or f"{tp} can't be stored; {_ACCEPTED}")
 
     def _annotated(self, tp: Any, place: Place, module: str) -> Shape:
         for marker in tp.__metadata__:
@@ -126,7 +126,7 @@ class Compiler:
     def _collection(self, cls: Any, args: tuple[Any, ...], place: Place, module: str) -> Shape:
         if cls in _MAPPINGS:
             if len(args) not in (0, 2):
-                raise place.kind("a dict has a type of keys and a type of values, as in dict[str, int]")
+                raise place.error("a dict has a type of keys and a type of values, as in dict[str, int]")
             key, value = args or (str, Any)
             return dict_shape(self.shape(value, place.under("{}"), module), self._key(key, place, module))
         if cls is tuple and args and args[1:] != (...,):
@@ -143,7 +143,7 @@ class Compiler:
             return key
         if stored_as == {"number"} and key.kind != "float":
             return int_key_shape(key)
-        raise place.kind("the keys of a dict must be stored as str or as int; use such a type, or a list of pairs")
+        raise place.error("the keys of a dict must be stored as str or as int; use such a type, or a list of pairs")
 
     def _class(self, tp: Any, cls: Any, place: Place) -> Shape:
         is_aware = (cls.__module__, cls.__name__) == ("pydantic.types", "AwareDatetime")  # as every datetime here is
@@ -151,11 +151,11 @@ class Compiler:
         if scalar is not None:
             return scalar
         if why := why_forbidden(cls):
-            raise place.kind(why)
+            raise place.error(why)
         if issubclass(cls, enum.Enum):
             return _enum(cls, list(cls), place)
         if tuple in cls.__mro__:
-            raise place.kind(f"{cls.__name__} is a NamedTuple; use a frozen dataclass")
+            raise place.error(f"{cls.__name__} is a NamedTuple; use a frozen dataclass")
         if reader_of(cls) is None and is_pydantic_type(cls):
             return pydantic_shape(tp, _label(tp), place)
         return self._payload_class(tp, cls, place)
@@ -170,7 +170,7 @@ class Compiler:
             return recursive_shape(lambda: known.shape)
         layout = layout_of(tp, cls, place, self._localns)
         if layout is None:
-            raise place.kind(f"{cls.__name__} can't be stored; {_ACCEPTED}")
+            raise place.error(f"{cls.__name__} can't be stored; {_ACCEPTED}")
         self.runs_code = self.runs_code or layout.runs_code
         made = self._classes[key] = ClassShape(layout)
         self._unfinished.add(key)
@@ -231,9 +231,9 @@ def _literal(values: tuple[Any, ...], place: Place) -> Shape:
 
 def _enum(cls: type[enum.Enum], members: abc.Sequence[enum.Enum], place: Place) -> Shape:
     if issubclass(cls, enum.Flag):
-        raise place.kind(f"{cls.__name__} is a Flag, and its values combine; use a list of a plain Enum, or an int")
+        raise place.error(f"{cls.__name__} is a Flag, and its values combine; use a list of a plain Enum, or an int")
     if not len(cls):
-        raise place.kind(f"{cls.__name__} has no members; give it some")
+        raise place.error(f"{cls.__name__} has no members; give it some")
     for member in members:
         _constant(member.value, f"{cls.__name__}.{member.name}", place)
     return enum_shape(cls, members)
@@ -242,7 +242,7 @@ def _enum(cls: type[enum.Enum], members: abc.Sequence[enum.Enum], place: Place) 
 def _constant(value: Any, what: str, place: Place) -> Any:
     """Check a value that stands in a declaration: of a literal, of an Enum's member, or a field's name."""
     if type(value) is not str and type(value) is not int:
-        raise place.kind(f"{what} has a value of type {type(value).__name__}; only str and int can be stored")
+        raise place.error(f"{what} has a value of type {type(value).__name__}; only str and int can be stored")
     if isinstance(value, int):
         if not INT_MIN <= value <= INT_MAX:
             raise place.error(f"{what} is an int beyond signed 64-bit; use a str")

@@ -30,7 +30,7 @@ _NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable, but a mistake wher
 def refuse_forbidden(value: object) -> None:
     """Raise `Misfit` for a secret or an ORM object. Some of them are iterable, and would pass for a collection."""
     if type(value) not in (dict, list, tuple) and (why := why_forbidden(type(value))):
-        raise Misfit(why, kind=True)
+        raise Misfit(why)
 
 
 def optional_shape(inner: Shape) -> Shape:
@@ -97,7 +97,7 @@ def fixed_tuple_shape(items: Sequence[Shape]) -> Shape:
         if type(value) is not tuple:
             raise wrong_kind("a tuple", value)
         if len(value) != size:
-            raise Misfit(f"needs a tuple of {size} items, not of {len(value)}", kind=True)
+            raise Misfit(f"needs a tuple of {size} items, not of {len(value)}")
         return each_item(_own, [(item.encode, part) for item, part in zip(items, value, strict=True)])
 
     def decode(raw: Any) -> Any:

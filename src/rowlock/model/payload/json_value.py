@@ -49,12 +49,12 @@ def _plain(depth: int, value: Any) -> Any:
     for base, encode in _SCALARS.items():
         if issubclass(cls, base):
             return encode(value)
-    raise _NotJson(f"a value of type {cls.__qualname__} isn't JSON", kind=True)
+    raise _NotJson(f"a value of type {cls.__qualname__} isn't JSON")
 
 
 def _key(key: Any) -> str:
     if not isinstance(key, str):
-        raise _NotJson(f"the keys of a JSON object are strings, not {type(key).__qualname__}", kind=True)
+        raise _NotJson(f"the keys of a JSON object are strings, not {type(key).__qualname__}")
     return encode_str(key)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn, TypeVar, get_args, get_type_hints
 from uuid import UUID
 
-from rowlock.errors import DeclarationTypeError
+from rowlock.errors import DeclarationError
 
 KEY_TYPES: tuple[type, ...] = (int, str, UUID)
 _HIDDEN = "**********"
@@ -97,14 +97,14 @@ else:
         def __class_getitem__(cls, parameters: Any) -> Any:
             given = parameters if isinstance(parameters, tuple) else (parameters,)
             if len(given) not in (1, 2):
-                raise DeclarationTypeError(
+                raise DeclarationError(
                     f"Id takes a model and perhaps a key type, not {len(given)} parameters; write Id[Model]"
                 )
             model, key = given if len(given) == 2 else (given[0], None)
             if isinstance(model, TypeVar) or not isinstance(model, (type, str)):
-                raise DeclarationTypeError(f"Id takes a class, not {model!r}; write Id[Model]")
+                raise DeclarationError(f"Id takes a class, not {model!r}; write Id[Model]")
             if key is not None and key not in KEY_TYPES:
-                raise DeclarationTypeError(f"the key type of {model!r} in Id must be int, str or UUID, not {key!r}")
+                raise DeclarationError(f"the key type of {model!r} in Id must be int, str or UUID, not {key!r}")
             # pydantic and msgspec need the key type now. If it isn't known yet, they see int, and it is checked later,
             # when the payload's type is declared.
             early = key or int

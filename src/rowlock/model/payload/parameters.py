@@ -16,7 +16,7 @@ from typing import Any, get_args, get_origin
 
 import msgspec
 
-from rowlock.errors import EnqueueTypeError
+from rowlock.errors import EnqueueValueError
 from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
 from rowlock.model.payload.annotations import Place
@@ -89,7 +89,7 @@ class Parameters(WireType[Arguments]):
     # --- from a call to arguments by name, and back -------------------------------------------------------
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], ended: BatchEnded | None = None) -> Arguments:
-        """Return the arguments of a call by name. `ended` replaces a missing BatchEnded. Raises `EnqueueTypeError`."""
+        """Return the arguments of a call by name. `ended` replaces a missing BatchEnded. Raises `EnqueueValueError`."""
         # `inspect.Signature.bind` takes several times as long, and doesn't suggest a name for a misspelt one.
         if self._plain is not None and len(args) == len(self._plain) and not kwargs:
             return dict(zip(self._plain, args))  # noqa: B905 - the lengths are equal
@@ -101,23 +101,23 @@ class Parameters(WireType[Arguments]):
         arguments.update(zip(positional, args, strict=False))
         if len(args) > len(positional):
             if self._var_args is None:
-                raise EnqueueTypeError(
+                raise EnqueueValueError(
                     f"takes {counted(len(positional), 'positional argument')}, but got {len(args)}{self._listed()}"
                 )
             arguments[self._var_args] = list(args[len(positional) :])
         for name, value in kwargs.items():
             if name not in self.keywords:
                 if self._var_kwargs is None or name == self.context:
-                    raise EnqueueTypeError(self._why_no_keyword(name))
+                    raise EnqueueValueError(self._why_no_keyword(name))
                 arguments.setdefault(self._var_kwargs, {})[name] = value
             elif name in arguments:
-                raise EnqueueTypeError(f"parameter {name!r} is given twice, by position and by name")
+                raise EnqueueValueError(f"parameter {name!r} is given twice, by position and by name")
             else:
                 arguments[name] = value
         if ended is not None and self.batch_ended in self._required:
             arguments.setdefault(self.batch_ended, ended)
         if not self._required <= arguments.keys():
-            raise EnqueueTypeError(f"parameter {self._missing(arguments)!r} is missing")
+            raise EnqueueValueError(f"parameter {self._missing(arguments)!r} is missing")
         return arguments
 
     def call(self, function: Callable[..., Any], arguments: Arguments, context: object) -> Any:
@@ -260,7 +260,7 @@ def _unpacked(parameter: Parameter, where: str, names: Mapping[str, Any]) -> Ite
         or not layout.is_dict
         or not all(key.isidentifier() and not iskeyword(key) for key in layout.hints)
     ):
-        raise place.kind("Unpack needs a TypedDict whose keys are valid names of parameters")
+        raise place.error("Unpack needs a TypedDict whose keys are valid names of parameters")
     for key, hint in layout.hints.items():
         default = ... if key in layout.optional else Parameter.empty
         yield Parameter(key, Parameter.KEYWORD_ONLY, annotation=hint, default=default)

@@ -28,7 +28,7 @@ def is_constraint(marker: object) -> bool:
 def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
     """Return the shape of a type that pydantic converts to JSON and back."""
     if name == "ImportString":
-        raise place.kind("an ImportString would let a payload import code; pass a name that the handler knows")
+        raise place.error("an ImportString would let a payload import code; pass a name that the handler knows")
     adapter = _adapter(tp, place)
 
     def decode(raw: Any) -> Any:

@@ -36,13 +36,12 @@ class Shape:
 class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns it into an error with a full path
     """A value or a piece of a payload doesn't fit. The exception collects its path on the way up.
 
-    `rule` never contains the value, because it may be secret. `kind` is True if the type is wrong, not the value.
+    `rule` never contains the value, because it may be secret.
     """
 
-    def __init__(self, rule: str, *, kind: bool = False) -> None:
+    def __init__(self, rule: str) -> None:
         super().__init__(rule)
         self.rule = rule
-        self.kind = kind
         self._parts: list[str] = []
 
     def under(self, part: str) -> Misfit:
@@ -60,7 +59,7 @@ class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns
 
 def wrong_kind(needed: str, value: object) -> Misfit:
     """Return the failure of a value that has another type than declared."""
-    return Misfit(f"needs {needed}, not a value of type {type(value).__qualname__}", kind=True)
+    return Misfit(f"needs {needed}, not a value of type {type(value).__qualname__}")
 
 
 def wrong_json(needed: str, raw: object) -> Misfit:

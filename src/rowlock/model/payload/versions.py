@@ -7,7 +7,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
-from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EnqueueTypeError
+from rowlock.errors import CorruptPayload, DeclarationError, EncodeError, EnqueueValueError
 from rowlock.model.job_options import Earlier
 from rowlock.model.payload.parameters import UNNAMED, Arguments, Parameters
 from rowlock.model.signature import names_around, read_parameters
@@ -90,7 +90,7 @@ class Versions:
         upgraded = upgrade.parameters.call(upgrade.function, arguments, None)
         try:
             return self.present.decode(encode_upgraded(upgraded))
-        except (EncodeError, EnqueueTypeError) as error:
+        except (EncodeError, EnqueueValueError) as error:
             raise TypeError(
                 f"{self._job}: the upgrade {_name(upgrade.function)!r} must return this job's prepare(…), or its "
                 f"first argument: {error}"

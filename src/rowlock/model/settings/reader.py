@@ -22,9 +22,8 @@ from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, S
 from rowlock.errors import SettingsError
 from rowlock.model.durations import parsed, show, whole_ms
 from rowlock.model.settings.url import Url
-from rowlock.model.validation import Refusals, check_text, did_you_mean
+from rowlock.model.validation import check_text, did_you_mean
 
-_REFUSALS = Refusals(SettingsError, SettingsError)
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _type_info = cache(type_info)
 
@@ -116,7 +115,7 @@ def _read_value(node: Node, hint: Any) -> Any:
     except (msgspec.ValidationError, UnicodeError):
         node.refuse(_rule(info))
     if isinstance(info, StrType) and info.max_length:  # msgspec counts characters, and databases count bytes
-        check_text(value, what=f"{node.origin}: {node.path}", high=info.max_length, refuse=_REFUSALS)
+        check_text(value, what=f"{node.origin}: {node.path}", high=info.max_length, error_class=SettingsError)
     return value
 
 

@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, Asyn
 from functools import partial
 from typing import Any
 
-from rowlock.errors import DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.context import Context, Middleware
 from rowlock.model.validation import shown
 
@@ -66,7 +66,7 @@ def name_of(middleware: Middleware) -> str:
 def _manager(middleware: Middleware, ctx: Context) -> AbstractContextManager[Any] | AbstractAsyncContextManager[Any]:
     manager = middleware(ctx)
     if not isinstance(manager, AbstractContextManager | AbstractAsyncContextManager):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"the middleware {name_of(middleware)} returned {shown(manager)}, not a context manager; "
             f"decorate it with @contextmanager, and yield where the handler runs"
         )

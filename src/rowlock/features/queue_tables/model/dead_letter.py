@@ -27,8 +27,7 @@ class DeadLetter:
 def read_dead_letter(given: object, table: QueueTable, group: object | None, *, where: str) -> DeadLetter | None:
     """Return the place that `dead_letter=` names, for a subscription to `group` (None for all).
 
-    A text is a group if the table has groups, else the name of a table in the same schema. Raises `DeclarationError`,
-    and `DeclarationTypeError` for a value of a wrong type.
+    A text is a group if the table has groups, else the name of a table in the same schema. Raises `DeclarationError`.
     """
     what = f"{where}: dead_letter"
     if given is None:

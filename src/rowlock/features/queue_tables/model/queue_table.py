@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, FromClause, Table
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock
 from rowlock.features.queue_tables.model.roles import read_roles, refuse_misfit
 from rowlock.features.queue_tables.model.status import Status, StatusWords, read_status
@@ -41,7 +41,7 @@ class QueueTable:
     - `lease` and `token` are for the claim form `Lease`. `headers` go to the handler's Context.
 
     `claim` is RowLock() (the default; PostgreSQL, MySQL, MariaDB), Lease(…) or AdvisoryLock("accounts-{account}").
-    Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
+    Raises `DeclarationError`.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class QueueTable:
         if self.table.name.lower().startswith(_OWN):
             raise DeclarationError(f"{what}: tables named {_OWN}… are Rowlock's own; describe a table of yours")
         if claim is not None and not isinstance(claim, Form):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise DeclarationTypeError(
+            raise DeclarationError(
                 f'{what}: claim is {shown(claim)}; give RowLock(), Lease(…) or AdvisoryLock("accounts-{{account}}")'
             )
         self.claim: Form = RowLock() if claim is None else claim

@@ -39,8 +39,7 @@ def read_roles(
 ) -> dict[str, Column[Any]]:
     """Return the columns by role, in the order of `ROLES`.
 
-    `described` is the model or table that the user gave, and `what` begins each message. Raises `DeclarationError`, and
-    `DeclarationTypeError` for a value of a wrong type.
+    `described` is the model or table that the user gave, and `what` begins each message. Raises `DeclarationError`.
     """
     roles: dict[str, Column[Any]] = {}
     for role in ROLES:

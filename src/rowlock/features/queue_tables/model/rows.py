@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, cast, get_args, get_origin
 
 import sqlalchemy as sa
 
-from rowlock.errors import CorruptPayload, DeclarationError, DeclarationTypeError, EncodeTypeError
+from rowlock.errors import CorruptPayload, DeclarationError, EncodeError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.model.columns import table_of
 from rowlock.model.payload.codec import WireType, bytes_of, wire_type
@@ -37,12 +37,12 @@ def one_of(annotation: Any, *, many: bool, where: str) -> Any:
     if many and get_origin(annotation) is list:
         return plain_type(get_args(annotation)[0])
     if many:
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{where} is {name_of(annotation)}, but with batch_size= the handler takes a list; annotate it with a "
             f"list of rows, for example list[Mail], or leave out batch_size="
         )
     if (get_origin(annotation) or annotation) is list:
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{where} is a list, but without batch_size= the handler takes one row at a time; write batch_size=16, or "
             f"annotate it with the type of a row"
         )
@@ -53,7 +53,7 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
     """Return the codec for rows of `table` and a handler that takes this type.
 
     `where` begins each message and names the parameter. `names` are those that annotations may use. Raises
-    `DeclarationError`, and `DeclarationTypeError` for a wrong type.
+    `DeclarationError`.
     """
     mapped = isinstance(annotation, type) and is_mapped(annotation)
     if "payload" not in table.roles:
@@ -61,13 +61,13 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
             return Codec(_model_reader(annotation, table, where=where))
         if (get_origin(annotation) or annotation) in (Mapping, dict) and get_args(annotation) in _ANY_VALUES:
             return Codec(dict)
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{where} is {name_of(annotation)}, but no column of {table.name!r} plays the role payload, so the handler "
             f"takes the row itself; annotate it with the mapped class or dict[str, Any], or name the payload's column "
             f"in the QueueTable"
         )
     if mapped:
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{where} is the mapped class {annotation.__name__}, but the handler takes the value of column "
             f"{table.roles['payload'].name!r} of {table.name!r}; annotate it with the payload's type, or leave out the "
             f"role payload to take the row"
@@ -76,7 +76,7 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
         return _plain(annotation, table)
     kind: WireType[Any] = wire_type(annotation, where=where, localns=names)
     if kind.payload_class is None:
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{where} is {kind.name}, but the payload of a queue table is read as a payload class; annotate it with "
             f"one, or with str or bytes to take the text as it is stored"
         )
@@ -100,7 +100,7 @@ def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
     def write(value: object) -> str | bytes:
         if isinstance(value, wanted):
             return value
-        raise EncodeTypeError(f"the payload is {shown(value)}, but the handler takes {wanted.__name__}")
+        raise EncodeError(f"the payload is {shown(value)}, but the handler takes {wanted.__name__}")
 
     return Codec(read, write)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, get_args, get_origin
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.context import Context
 from rowlock.model.signature import (
     is_outcome_type,
@@ -50,7 +50,7 @@ def read_signature(handler: Callable[..., Any], *, job: str, names: Mapping[str,
     """Read the signature of a queue table's handler. `job` and `names` are as for `read_parameters`.
 
     With `many`, the handler takes a list of records, and may return one outcome for all or a list with one for each.
-    Raises `DeclarationError`, and `DeclarationTypeError` for a wrong type.
+    Raises `DeclarationError`.
     """
     function = require_function(handler, job=job)
     signature = inspect.signature(function)
@@ -107,7 +107,7 @@ def _require_outcome(annotation: Any, *, job: str, many: bool = False) -> None:
         if many and get_origin(plain) is list:
             _require_outcome(*get_args(plain), job=job)
             continue
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{job}: the return annotation has {name_of(plain)} in it, but {_RETURNS}"
             f"{', or a list with one for each record' if many else ''}"
         )

@@ -163,7 +163,7 @@ def subscription(
 ) -> Subscription[Any]:
     """Declare `handler` at the place that `frame` runs. `database` is the group's.
 
-    Raises `DeclarationError`, and `DeclarationTypeError` for a value of a wrong type.
+    Raises `DeclarationError`.
     """
     function = require_function(handler, job=f"subscription to {table.name!r} ({site_of(frame)})")
     site = site_of_function(function)

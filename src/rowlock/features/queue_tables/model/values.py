@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy import Column
 from sqlalchemy.types import TypeDecorator
 
-from rowlock.errors import DeclarationError, DeclarationTypeError
+from rowlock.errors import DeclarationError
 from rowlock.model.validation import NAME_BYTES, check_text, shown
 
 ColumnValue: TypeAlias = str | int | UUID | Enum
@@ -20,7 +20,7 @@ ColumnValue: TypeAlias = str | int | UUID | Enum
 def value_of(value: object, column: Column[Any], *, what: str) -> object:
     """Return a group or a status as the column takes it: a member for an enumeration, else the plain value.
 
-    Raises `DeclarationError` or `DeclarationTypeError` if the column can't have this value.
+    Raises `DeclarationError` if the column can't have this value.
     """
     kind = column.type
     if isinstance(value, str):
@@ -38,7 +38,7 @@ def value_of(value: object, column: Column[Any], *, what: str) -> object:
     plain: object = value.value if isinstance(value, Enum) else value
     wanted = kind.python_type
     if wanted in (str, int, UUID) and (not isinstance(plain, wanted) or isinstance(plain, bool)):
-        raise DeclarationTypeError(
+        raise DeclarationError(
             f"{what} is {shown(value)}, but column {column.name!r} has values of type {wanted.__name__}; give one"
         )
     return plain
