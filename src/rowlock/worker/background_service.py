@@ -66,7 +66,8 @@ class Service(ABC):
         """Work until cancelled or stopped. A database failure only makes the pauses longer."""
         try:
             while not self._stopped:
-                self.guard.answered = self._woken = False
+                self.guard.begin_round()
+                self._woken = False
                 try:
                     pause_s = await self.work()
                 except Exception as error:

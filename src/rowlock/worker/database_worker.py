@@ -59,8 +59,7 @@ class DatabaseWorker:
         # Transactional handlers aren't a loop, but their database failures also belong in `app.health()`.
         beat = resources.health.beat(f"handlers{suffix}", float("inf")) if handlers.size else Beat("handlers")
         self._handling = TransactionSlots(db, ServiceHealth(self.outage, beat), handlers)
-        self.outage.writes_wait = self._handling.writes_wait
-        self.outage.on_sign = lambda: resources.threads.call(self.wake)
+        self.outage.connect(writes_wait=self._handling.writes_wait, on_sign=lambda: resources.threads.call(self.wake))
         self.producers: list[Producer] = []
         self.kept: list[RenewalService] = []
         """What runs on the thread that renews leases."""
@@ -99,9 +98,9 @@ class DatabaseWorker:
 
         def learned() -> None:
             for queue, source in sources.items():
-                source.source = registry.source(queue)
+                source.use(registry.source(queue))
                 for each, its_source in zip(apart.get(queue, ()), registry.sources_apart(queue), strict=False):
-                    each.source = its_source
+                    each.use(its_source)
             self.wake()
 
         table = next(iter(sources.values()))  # each of them can settle and renew the whole table's

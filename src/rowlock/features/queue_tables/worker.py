@@ -133,7 +133,7 @@ class ExhaustedRows(Service):
     async def work(self) -> float:
         """Take one bounded step. Return 0 if there may be more to do."""
         found = await self._bury(MAX_BURIED)
-        self.guard.answered = True
+        self.guard.note_answer()
         if found:
             log.warning("%s: gave up %s without attempts left", self._name, counted(len(found), "row"))
             self._resources.events.tell_moved(found, self.db.name, self._resources.tally)

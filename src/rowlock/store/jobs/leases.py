@@ -40,6 +40,10 @@ class JobLeases:
     def __init__(self, source: Source) -> None:
         self.source = source
 
+    def use(self, source: Source) -> None:
+        """Claim from `source` from now on, because the worker has learned more job versions."""
+        self.source = source
+
     def peek(self, conn: Connection, db: Db) -> Peek:
         """Return whether something is due."""
         seen = peek(conn, db, self.source)

@@ -75,6 +75,10 @@ class Outage:
         self.on_sign: Callable[[], None] = lambda: None
         """Called when one loop works again while others still pause. It can run on the renewal thread, too."""
 
+    def connect(self, *, writes_wait: Callable[[], bool], on_sign: Callable[[], None]) -> None:
+        """Set the callbacks. The worker's parts that they call are created after this object."""
+        self.writes_wait, self.on_sign = writes_wait, on_sign
+
     @property
     def is_recent(self) -> bool:
         """Whether the database fails, or did a moment ago. What a worker loses now isn't the fault of a record."""
@@ -140,6 +144,14 @@ class ServiceHealth:
         self._pauses = Pauses()
         self._failing = False
         self._in_a_row = 0
+
+    def begin_round(self) -> None:
+        """Forget whether the database answered in the last round."""
+        self.answered = False
+
+    def note_answer(self) -> None:
+        """Record an answer that didn't come through `ask`."""
+        self.answered = True
 
     async def ask(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Return the result of a statement. Raise TimeoutError after `seconds`, or when the patience is over.
