@@ -90,8 +90,8 @@ class _OwnEngine(Engine):
 def sync_engine(db: Db, target: Target, most: int | None, *, for_handlers: bool = False) -> Engine:
     """Make a sync engine with a pool of its own, of at most `most` connections.
 
-    They are in autocommit mode. `for_handlers` makes sessions as a user's program has them, and more than `most` when
-    they are needed.
+    They are in autocommit mode. `for_handlers` makes sessions as a user's program has them, and more than
+    `most` when they are needed.
     """
     return _engine(db, target, most, is_async=False, for_handlers=for_handlers)
 

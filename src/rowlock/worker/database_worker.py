@@ -106,14 +106,13 @@ class DatabaseWorker:
         table = next(iter(sources.values()))  # each of them can settle and renew the whole table's
         settler = Settler(db, guard("settler"), table)
         settler.on_written(self._room)
-        hooks = JobHooks(self._attachments, processes=self._processes, on_limit_freed=self._freed)
+        hooks = JobHooks(self._attachments, on_limit_freed=self._freed)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
             writer = None
             if registry.transactional:
                 apart[queue] = tuple(map(JobLeases, registry.sources_apart(queue)))
                 writer = self._handling.alone(*apart[queue])
-            size = queues[queue]
             slots = Slots(
                 resources,
                 registry,
@@ -121,9 +120,10 @@ class DatabaseWorker:
                 settler,
                 transactions,
                 queue=queue,
-                size=size,
+                size=queues[queue],
                 hooks=hooks,
                 writer=writer,
+                processes=self._processes,
             )
             claiming = guard(f"claim:{queue}")
             claimer = JobClaimer(slots, claiming, source, settler)

@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from rowlock.store.types import Claimed
 from rowlock.worker.attachments import AttachmentBuffer
-
-if TYPE_CHECKING:
-    from rowlock.worker.handler_processes.pool import ProcessPool
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +17,5 @@ class JobHooks:
     """Collects the attachments of running attempts. With None, they are dropped."""
     after_settlement: list[Callable[[Claimed], None]] = field(default_factory=list[Callable[[Claimed], None]])
     """Called on the event loop after each committed settlement. They must be fast, and must not raise."""
-    processes: ProcessPool | None = None
-    """Runs handlers with `executor="process"`. With None, they run on threads."""
     on_limit_freed: Callable[[], None] = lambda: None
     """Called when a job with a lock or a limit is settled."""

@@ -40,9 +40,16 @@ class Sweeper(Service):
     """One for each database of a program. `blocking` runs what may take long outside of the event loop."""
 
     def __init__(
-        self, program: Program, db: Database, guard: ServiceHealth, events: Events, *, blocking: Blocking = on_a_thread,
-        token: str | None = None, paced: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        program: Program,
+        db: Database,
+        guard: ServiceHealth,
+        events: Events,
+        *,
+        blocking: Blocking = on_a_thread,
+        token: str | None = None,
+        paced: bool = True,
+    ) -> None:
         super().__init__(db, guard)
         self._program = program
         self._events = events

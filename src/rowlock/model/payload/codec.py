@@ -79,8 +79,8 @@ class WireType(Generic[T]):
             ) from None
         if most is not None and len(text) > most:
             raise EncodeError(
-                f"{self._largest(plain)}: the payload has {len(text):,} bytes, more than job.payload_max of {most:,}; "
-                f"store the data elsewhere, and put its id here"
+                f"{self._largest(plain)}: the payload has {len(text):,} bytes, more than job.payload_max "
+                f"of {most:,}; store the data elsewhere, and put its id here"
             )
         return text.decode()
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from subprocess import CalledProcessError
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from rowlock.model.context import Context, ProcessContext, StopReason
 from rowlock.model.outcomes import Ack, Dead, Drop
@@ -43,10 +43,13 @@ from rowlock.worker.threads import RETRY_S
 
 if TYPE_CHECKING:
     from rowlock.model.settlement import Settlement
+    from rowlock.store.database import Database
     from rowlock.store.sessions.handler_transaction import HandlerTransaction
     from rowlock.store.types import Claimed
+    from rowlock.worker.attempts.deadlines import DeadlineTimer
     from rowlock.worker.attempts.handler import HandlerSpec
-    from rowlock.worker.attempts.owner import Owner
+    from rowlock.worker.job_hooks import JobHooks
+    from rowlock.worker.resources import WorkerResources
     from rowlock.worker.threads import Work
 
 _state_lock = threading.RLock()
@@ -557,6 +560,58 @@ class Attempt:
             "job %s (%r): the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
             record.id, record.job, record.attempt, monotonic() - self.begun, why,
         )  # fmt: skip
+
+
+class Owner(Protocol):
+    """The part of a queue's `Slots` that an attempt uses."""
+
+    @property
+    def db(self) -> Database:
+        """The database that the record is in."""
+        ...
+
+    @property
+    def resources(self) -> WorkerResources:
+        """The worker's loop, threads, hooks and events."""
+        ...
+
+    @property
+    def alarm(self) -> DeadlineTimer:
+        """The timer of all deadlines."""
+        ...
+
+    @property
+    def hooks(self) -> JobHooks:
+        """What features have registered."""
+        ...
+
+    def settlement(self, attempt: Attempt, end: End) -> Settlement:
+        """Return what the attempt's end means for its record."""
+        ...
+
+    def is_final(self, attempt: Attempt, end: End) -> bool:
+        """Return whether the record would be dead after this end."""
+        ...
+
+    def end(self, attempt: Attempt, end: End) -> None:
+        """Write the outcome to the database. The attempt calls this once, as soon as the outcome is fixed."""
+        ...
+
+    def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
+        """Take the database's answer to a settlement."""
+        ...
+
+    def lost(self, attempt: Attempt) -> None:
+        """Give up the record. The attempt has lost it, and another worker may run it now."""
+        ...
+
+    def overran(self, attempt: Attempt) -> None:
+        """Count a handler that still runs, although its attempt was settled."""
+        ...
+
+    def leave(self, attempt: Attempt) -> None:
+        """Free the slot. The handler has ended, or will never start."""
+        ...
 
 
 def _child_was_stopped(error: BaseException) -> bool:

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.handler import HandlerRegistry
     from rowlock.worker.claim.transaction_slots import WriterSlot
+    from rowlock.worker.handler_processes.pool import ProcessPool
     from rowlock.worker.resources import WorkerResources
 
 NOT_HERE_MS = 1_000
@@ -80,10 +81,19 @@ class Slots:
     """The attempts of one queue in this process. `held` has the records in work of the queue's table, by token."""
 
     def __init__(
-        self, resources: WorkerResources, supply: HandlerRegistry, held: dict[str, Attempt], settler: SettlementWriter,
-        transactions: Transactions, *, queue: str, size: int, hooks: JobHooks | None = None,
+        self,
+        resources: WorkerResources,
+        supply: HandlerRegistry,
+        held: dict[str, Attempt],
+        settler: SettlementWriter,
+        transactions: Transactions,
+        *,
+        queue: str,
+        size: int,
+        hooks: JobHooks | None = None,
         writer: WriterSlot | None = None,
-    ) -> None:  # fmt: skip
+        processes: ProcessPool | None = None,
+    ) -> None:
         self.resources = resources
         self.supply = supply
         self.db = supply.db
@@ -102,6 +112,8 @@ class Slots:
         self.writer = writer
         """On SQLite, the turn of one transactional handler at a time."""
         self.hooks = hooks or JobHooks()
+        self._processes = processes
+        """Runs handlers with `executor="process"`. With None, they run on threads."""
         self._on_free_slot: Callable[[], None] = lambda: None
         self._nothing_due_at = float("-inf")
         self._overran: set[Attempt] = set()
@@ -203,8 +215,8 @@ class Slots:
     def _run(self, attempt: Attempt) -> None:
         """Start the handler: in another process, as a task, or on a thread."""
         plan = attempt.plan
-        if plan.in_process and self.hooks.processes is not None:
-            attempt.start_task(self.hooks.processes.run(attempt))
+        if plan.in_process and self._processes is not None:
+            attempt.start_task(self._processes.run(attempt))
         else:
             attempt.bind_arguments()
             run = TransactionalRun(attempt, self.transactions) if plan.transactional else attempt
