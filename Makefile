@@ -1,22 +1,22 @@
 # Every target sets up its own .venv first; a fresh clone needs only make and Python 3.11 or newer.
-#   make test       most on SQLite, and who owns a record on the servers, too; under three minutes
+#   make test       most tests on SQLite, and the core tests on the servers, too; under three minutes
 #   make test-all   everything on every database, and real workers that are killed
 #   make test-mysql   everything but the slowest on MySQL
 #   make test-matrix  the oldest and newest Python, PostgreSQL, MySQL and dependencies; needs micromamba
 #   WORKERS=4       how many processes share the tests, a file each; 0 is one, for a debugger
-#   make check      formatting, lint, types, layers       make fmt        put the formatting right
+#   make check      formatting, lint, types, layers       make fmt        formats the code
 #   make lock       updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
-#   make demo       the newsroom; another folder of Markdown with INPUT=path
-#   make mutants    leaves out each condition of ownership in a copy, and shows which test notices
+#   make demo       two workers, one of which is killed; INPUT=path names a folder of Markdown
+#   make mutants    mutation tests: removes each ownership check in a copy, and shows which test fails
 #   make docs       the documentation as a site, in site/      make screenshots   the dashboard's pictures; needs Chromium
-#   make bench      Rowlock beside its peers              ARGS="…" goes on to pytest, the demo or the bench
+#   make bench      compares with other libraries              ARGS="…" is passed to pytest, the demo or the bench
 
 VENV := .venv
 BIN := $(VENV)/bin
 WORKERS ?= 3
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile
 STAMP := $(VENV)/.installed
-# Images for containers often forbid to write bytecode. Then every process that a test starts compiles Rowlock anew.
+# Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help venv lock test test-rest test-kill test-lowest test-mysql test-matrix test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
@@ -38,7 +38,7 @@ lock:
 test: $(STAMP)
 	$(PYTEST) -m "not slow and not rest" $(ARGS)
 
-# What CI runs besides: all the rest but the slowest, in two parts, and `core` with the lowest allowed dependencies.
+# CI also runs these: the remaining tests except the slowest, in two parts, and `core` with the lowest allowed dependencies.
 test-rest: $(STAMP)
 	$(PYTEST) -m "rest and not slow and not mysql_twin" --ignore tests/kill $(ARGS)
 

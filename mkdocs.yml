@@ -71,10 +71,10 @@ nav:
       - Retry, time out, give up: retries.md
       - Get a result: results.md
       - Show progress: progress.md
-      - Do something when all are done: batches.md
+      - Run a callback after a batch: batches.md
       - Run jobs on a schedule: schedules.md
       - Run jobs one at a time: locks.md
-      - Limit a partner's API: limits.md
+      - Limit concurrency and rate: limits.md
       - Change a payload: payloads.md
       - Test your jobs: testing.md
       - Deploy: deployment.md
