@@ -13,6 +13,8 @@ import pytest
 
 from support.zygote import run_python
 
+pytestmark = pytest.mark.timeout(300)
+
 ROOT = Path(__file__).parents[2]
 SMALL = (
     "--library=rowlock",
@@ -68,7 +70,6 @@ def test_it_goes_on_where_it_was(tmp_path: Path) -> None:
     assert first.returncode == 0, first.stderr
     found = rows(tmp_path)
     assert len(first.stdout.splitlines()) == len(found)
-    within_ten_times_the_bounds(found)
     kept = [line for line in (tmp_path / "out.jsonl").read_text().splitlines(keepends=True) if '"look"' not in line]
     (tmp_path / "out.jsonl").write_text("".join(kept) + '{"database": "sql')
     again = bench(tmp_path, "--quick", "--resume", *SMALL, *parts)
@@ -102,7 +103,6 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
         *(("tables", {"form": form, "batch": batch}) for form in ("lease", "advisory") for batch in (1, 16)),
         *(("processes", {"what": what}) for what in ("slots", "cores")),
     ]
-    within_ten_times_the_bounds(found)
 
     (tmp_path / "assets").mkdir()
     page = Path(shutil.copy(ROOT / "docs/performance.md", tmp_path))
@@ -128,11 +128,12 @@ def test_a_server_that_is_missing_is_left_out(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
-def test_servers_are_within_ten_times_the_bounds_too(tmp_path: Path, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "mariadb"])
+def test_each_database_is_within_ten_times_the_bounds(tmp_path: Path, kind: str) -> None:
     done = bench(tmp_path, *SMALL, "--database", kind)
-    if done.returncode:
+    if done.returncode and kind != "sqlite":
         pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr
     found = rows(tmp_path)
     parts = {"drain", "limits", "enqueue", "claims", "schedules", "sweep", "tables", "processes", "pages"}
     parts |= {"everyday", "idle", "memory"}
