@@ -23,6 +23,8 @@ import signal
 import subprocess
 import sys
 
+from rowlock.errors import NotShared
+
 log = logging.getLogger("shop")
 """
 JOB = {"workers": 2, "poll_ms": 50, "retry_base_ms": 1, "retry_max_ms": 1}
