@@ -10,6 +10,8 @@ from support.story import Table, complaints, lease_of, limits, logged, mostly_sl
 
 LEASE = 1.2
 SOURCE = """
+from rowlock.errors import LeaseLost
+
 async def work(ctx: Context) -> None:
     note("start", ctx)
     if ctx.attempt > 1:
