@@ -466,7 +466,7 @@ def test_a_preview_of_many_records_counts_those_that_match(
     assert "Replay 4 jobs?" in ada.text(path)
     monkeypatch.setattr(pages, "TRIED", 3)
     assert "Replay 5 jobs?" in ada.text(path)  # to look at each key would take too long
-    monkeypatch.setattr(pages, "MOST", 4)
+    monkeypatch.setattr(pages, "MAX_CHANGED", 4)
     assert "Replay the oldest 4 jobs?" in ada.text("/change?action=replay&state=dead")
 
 

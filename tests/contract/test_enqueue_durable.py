@@ -75,10 +75,10 @@ def test_a_file_without_write_ahead_logging_is_refused_by_name(database: Databas
         cursor = Cursor
 
     from rowlock.errors import UnsupportedDatabase
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
     with pytest.raises(UnsupportedDatabase, match=r"'/mnt/share/jobs\.db' can't use write-ahead logging .*'delete'"):
-        db = Db("default", sa.make_url("sqlite:////mnt/share/jobs.db"), wait_ms=1)
+        db = SqlContext("default", sa.make_url("sqlite:////mnt/share/jobs.db"), wait_ms=1)
         db.dialect.connector.on_connect(Connection(), db)
 
 

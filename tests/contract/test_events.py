@@ -341,14 +341,14 @@ def test_what_is_counted_is_bounded_by_jobs_and_queues() -> None:
     # contract: H3
     """Names that nobody can foresee, of another program's records or of queues that a caller makes up, are bounded."""
     tally, meter = Tally(), Meter()
-    for n in range(metrics.MOST_SERIES + 500):
+    for n in range(metrics.MAX_SERIES + 500):
         tally.series("default", f"job {n}").claimed += 1
         meter.enqueued(f"queue {n}", "job", 1, 0)
-    assert len(tally.every()) == metrics.MOST_SERIES + 1
+    assert len(tally.every()) == metrics.MAX_SERIES + 1
     assert tally.series("default", "one more").claimed == 500
     enqueued = meter.read()["rowlock_enqueued"]
-    assert len(enqueued.samples) == metrics.MOST_SERIES + 1
-    assert enqueued.value() == metrics.MOST_SERIES + 500
+    assert len(enqueued.samples) == metrics.MAX_SERIES + 1
+    assert enqueued.value() == metrics.MAX_SERIES + 500
     histogram = tally.series("default", "job 1").latency
     for n in range(10_000):
         histogram.observe(n - 10)

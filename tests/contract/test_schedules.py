@@ -58,7 +58,7 @@ class Office:
     def db(self) -> Database:
         return self.case.databases["default"]
 
-    def look(self) -> cursors.Look:
+    def look(self) -> cursors.CursorSnapshot:
         return self.db.run(cursors.read)
 
     def cursor(self, name: str = "tick") -> cursors.Cursor:
@@ -95,7 +95,7 @@ def another(office: Office, *jobs: tuple[str | Cron, str, dict[str, Any]]) -> Of
 async def starts(office: Office) -> None:
     """What a start looks at, on the case's database."""
     with other_parts(office.app, {"default": office.db}, office.app.settings):
-        await startup._look_at(office.app, office.db, startup.planned(office.app))
+        await startup._check_database(office.app, office.db, startup.planned(office.app))
 
 
 # --- first sight, and each minute once (T3-T5) ------------------------------------------------------------------------

@@ -103,7 +103,7 @@ class Program:
         async with self.app.worker():
             [worker] = workers(self.app)
             [pipeline] = worker.pipelines
-            services = [*pipeline._looking, *pipeline.producers]
+            services = [*pipeline._pollers, *pipeline.producers]
             await wait_until_async(lambda: all(service._pause is not None for service in services))
             yield
         await self.app.aclose()

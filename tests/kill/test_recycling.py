@@ -188,7 +188,7 @@ def work(in_pool: bool) -> None:
 def test_a_process_that_starts_too_large_is_not_replaced_while_idle(kill_kit: Any, engine: sa.Engine) -> None:
     counting = """
 from rowlock.worker.process.supervision import child
-child.LOOK_S, check = 0.1, child.Supervised._reason_to_replace
+child.POLL_S, check = 0.1, child.Supervised._reason_to_replace
 child.Supervised._reason_to_replace = lambda self: (check(self), note("checked"))[0]
 """
     kit = kill_kit(LONG, after=counting)

@@ -36,7 +36,7 @@ def job(cron: str = "* * * * *", name: str = "tick", **options: Any) -> Any:
     return tick
 
 
-def look(db: Store) -> schedules.Look:
+def look(db: Store) -> schedules.CursorSnapshot:
     return db.run(schedules.read)
 
 

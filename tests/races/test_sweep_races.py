@@ -48,7 +48,7 @@ def left(table: JobTable) -> list[int]:
 def test_a_record_that_is_replayed_between_look_and_deletion_survives(table: JobTable) -> None:
     # contract: N2, N3
     first, second, third = ended(table, 3)
-    page = table.db.run(sweep.look, subject(table.db), 0, None)
+    page = table.db.run(sweep.find_due, subject(table.db), 0, None)
     assert page.keys == [(first,), (second,), (third,)]
     table.change(first, state="pending", finished_at=None)
     table.change(second, finished_at=table.now())  # it ran again, and ended just now
@@ -61,7 +61,7 @@ def test_a_row_that_somebody_holds_is_passed_over_and_waited_for_by_nobody(table
     # contract: N3, L2
     table.add(2_000, state="dead", finished_at=table.now())  # MariaDB reads a table of five rows whole, and waits
     ids = ended(table, 5)
-    page = table.db.run(sweep.look, subject(table.db), 0, None)
+    page = table.db.run(sweep.find_due, subject(table.db), 0, None)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=ids[2])
         assert remove(table.db, page.keys, turn_of(table))() == 4
@@ -76,7 +76,7 @@ def test_a_replay_that_holds_the_file_is_seen_by_the_deletion_that_waited_for_it
 ) -> None:
     # contract: N3, L2
     first, second = ended(table, 2)
-    page = table.db.run(sweep.look, subject(table.db), 0, None)
+    page = table.db.run(sweep.find_due, subject(table.db), 0, None)
     taken = turn_of(table)
     with Blocker(database) as blocker:
         blocker.execute("UPDATE rowlock_job SET state = 'pending' WHERE id = :id", id=first)

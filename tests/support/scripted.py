@@ -102,7 +102,7 @@ class Lane:
         self.outage = Outage(self.db, self.events)
         self.settler = settler or Settled()
         self.held: dict[str, Any] = {}
-        transactions: Any = SimpleNamespace(guard=self.guard("handlers"))
+        transactions: Any = SimpleNamespace(health=self.service_health("handlers"))
         self.slots = Slots(self.floor, self.roster, self.held, self.settler, transactions, queue="default", size=slots)
         self.job: Any = None  # the one that a test is about, if it is about one
         self._ids = iter(range(1, 1_000_000))
@@ -116,7 +116,7 @@ class Lane:
     def lost(self) -> int:
         return sum(series.lost for series in self.floor.tally.every())
 
-    def guard(self, service: str) -> ServiceHealth:
+    def service_health(self, service: str) -> ServiceHealth:
         return ServiceHealth(self.outage, self.health.beat(service))
 
     def record(self, job: Job[Any, Any], payload: str = "{}", /, **changes: Any) -> Claimed:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rowlock.features.batches import closer as closing
-from rowlock.features.batches.sql import Look
+from rowlock.features.batches.sql import EndedPage
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
@@ -20,13 +20,13 @@ from support.scripted import ScriptedDatabase
 async def test_with_many_open_batches_a_look_takes_longer_and_there_are_fewer(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: P3, K3
     monkeypatch.setattr(closing, "monotonic", partial(next, count(0.0, 0.02)))  # what 10,000 open batches take
-    db: Any = ScriptedDatabase(end_batches=lambda _after: Look([], 0))
+    db: Any = ScriptedDatabase(end_batches=lambda _after: EndedPage([], 0))
     events, meter = Events(Hooks()), object()
     guard = ServiceHealth(Outage(db, events), Health().beat("batches"))
     closer: Any = closing.Closer(db, guard, events, meter, on_made=lambda _: None)  # type: ignore[arg-type]
     loop, pauses = asyncio.get_running_loop(), list[float]()
     for _ in range(2):
-        closer.look_soon()
+        closer.poll_soon()
         pauses.append(closer._soon.when() - loop.time())
         assert await closer.work() == 5.0
     assert pauses[0] <= 0.1

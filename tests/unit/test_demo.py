@@ -156,7 +156,7 @@ def test_reading_takes_any_folder(tmp_path: Path) -> None:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("text")
     (tmp_path / "binary.md").write_bytes(b"# \xff\x00 `code` and [a link](x)")
-    (tmp_path / "large.md").write_bytes(b"x" * (reading.MOST_BYTES + 1))
+    (tmp_path / "large.md").write_bytes(b"x" * (reading.MAX_BYTES + 1))
     found, notes = reading.stories([tmp_path])
     assert {story.slug: story.title for story in found} == {
         "a-b": "A b",

@@ -48,7 +48,7 @@ class Holds:
         self.db = ScriptedDatabase(**({"renew": all_renewed, "verify_holds": none_lost} | answers))
         self.lane = Lane(jobs, db=self.db)
         db, source = cast("Any", self.db), JobLeases(self.lane.roster.source("default"))
-        self.kept = RenewedLeases(db, self.lane.guard("renewer"), self.lane.held, 60.0, source)
+        self.kept = RenewedLeases(db, self.lane.service_health("renewer"), self.lane.held, 60.0, source)
 
     async def begin(self, *ages: float) -> list[Any]:
         attempts = self.lane.start(*(self.lane.record(self.job) for _ in ages))
@@ -129,8 +129,8 @@ async def test_the_limit_counts_from_the_handlers_start() -> None:
     """contract: L4, R3"""
     holds = Holds()
     [attempt] = await holds.begin(0.0)
-    assert attempt.limit == attempt.deadline + attempt.plan.overrun_s
-    assert attempt.plan.overrun_s == 60.0, "one lease"
+    assert attempt.limit == attempt.deadline + attempt.spec.overrun_s
+    assert attempt.spec.overrun_s == 60.0, "one lease"
     await holds.end()
 
 

@@ -55,9 +55,9 @@ def test_it_is_set_to_the_earliest_and_rings_for_those_that_are_due(now: list[fl
     # contract: R3
     loop, told = Hand(), list[float]()
     running = {str(deadline): attempt(deadline, told) for deadline in (130.0, 110.0, 110.0004, 120.0)}
-    alarm = DeadlineTimer(loop, running)  # type: ignore[arg-type]
+    deadline_timer = DeadlineTimer(loop, running)  # type: ignore[arg-type]
     for one in running.values():
-        alarm.set(one.check_at)
+        deadline_timer.set(one.check_at)
     assert [timer.delay for timer in loop.armed] == [10.0]
     now[0] = 110.0
     loop.armed[0].ring()
@@ -69,11 +69,11 @@ def test_it_rings_for_nobody_once_and_then_waits_for_those_that_are_there(now: l
     # contract: R3, H3
     loop, told = Hand(), list[float]()
     running = {"gone": attempt(110.0, told)}
-    alarm = DeadlineTimer(loop, running)  # type: ignore[arg-type]
-    alarm.set(110.0)
+    deadline_timer = DeadlineTimer(loop, running)  # type: ignore[arg-type]
+    deadline_timer.set(110.0)
     del running["gone"]
     running["next"] = attempt(139.0, told)
-    alarm.set(139.0)  # later than it rings: left as it is
+    deadline_timer.set(139.0)  # later than it rings: left as it is
     assert len(loop.timers) == 1
     now[0] = 110.0
     loop.armed[0].ring()
@@ -81,7 +81,7 @@ def test_it_rings_for_nobody_once_and_then_waits_for_those_that_are_there(now: l
     running.clear()
     now[0] = 139.0
     loop.armed[0].ring()
-    assert (told, loop.armed, alarm.at) == ([], [], float("inf"))
+    assert (told, loop.armed, deadline_timer.at) == ([], [], float("inf"))
 
 
 def test_an_attempt_and_its_task_are_freed_when_they_end_without_the_collector() -> None:
@@ -106,7 +106,7 @@ def test_an_attempt_and_its_task_are_freed_when_they_end_without_the_collector()
         lane.settler.__init__()  # type: ignore[misc]
         await asyncio.sleep(0)
         assert [task() for task in seen] == [None, None]
-        lane.slots.alarm.stop()
+        lane.slots.deadline_timer.stop()
         lane.close()
 
     gc.disable()

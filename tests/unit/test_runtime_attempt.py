@@ -229,7 +229,7 @@ async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
     lane = Lane(jobs)
     [attempt] = lane.start(lane.record(works))
     await started.wait()
-    attempt.say_lost_early()
+    attempt.mark_lost()
     attempt.lose()
     await lane.ended()
     assert reasons == [StopReason.LOST]

@@ -39,7 +39,7 @@ async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(
     @jobs.job(max_attempts=2, timeout=5, transactional=True)
     def adds() -> None:
         if seen_by == "the renewal":
-            cast("Attempt", current.get()).parts[1].say_lost_early()
+            cast("Attempt", current.get()).parts[1].mark_lost()
 
     lane = Lane(jobs)
     lost = SettleResult.LOST if seen_by == "the settlement" else SettleResult.SETTLED
@@ -50,9 +50,9 @@ async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(
         yield transaction
 
     lane.slots.batch = 3
-    for plan in lane.slots.supply.plans.values():  # the job stands in for a subscription, which gets a list of rows
-        plan.handler = lambda _rows, _context: adds.handler()
-    lane.slots.transactions = SimpleNamespace(guard=lane.guard("handlers"), open=begun)  # type: ignore[assignment]
+    for spec in lane.slots.registry.specs.values():  # the job stands in for a subscription, which gets a list of rows
+        spec.handler = lambda _rows, _context: adds.handler()
+    lane.slots.transactions = SimpleNamespace(health=lane.service_health("handlers"), open=begun)  # type: ignore[assignment]
     lane.start(*(lane.record(adds) for _ in range(3)))
     await lane.ended()
     if seen_by == "nobody":

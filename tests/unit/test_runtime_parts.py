@@ -211,7 +211,7 @@ def test_a_failing_listener_is_logged_once_and_hurts_nobody(caplog: pytest.LogCa
 
     events = Events(Hooks(events={"settled": [fails, told.append]}))
     for n in range(3):
-        events.tell(Event("settled", id=n))
+        events.emit(Event("settled", id=n))
     assert len(told) == 3
     assert len(caplog.records) == 1
 

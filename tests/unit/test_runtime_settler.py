@@ -32,7 +32,7 @@ async def settling(**answers: Any) -> AsyncIterator[tuple[Lane, Settler]]:
     lane = Lane(jobs, db=db, slots=1000)
     lane.job = works
     source: Any = JobLeases(lane.roster.source("default"))
-    settler = Settler(db, lane.guard("settler"), source)
+    settler = Settler(db, lane.service_health("settler"), source)
     lane.settler = lane.slots.settler = settler
     beat = lane.health.beat("settler")
     task = asyncio.create_task(supervised(settler.run, beat, lane.stuck.append))

@@ -9,7 +9,7 @@ from rowlock.model.validation import shown
 from rowlock.store.admin import audit
 from rowlock.store.admin.audit import Action, AuditPage
 from rowlock.store.database import Database
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 
 class Audit:
@@ -18,7 +18,7 @@ class Audit:
     `database` is as in `app.jobs`. If there is a database named `telemetry`, it has the entries of all databases.
     """
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def list(

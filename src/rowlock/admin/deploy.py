@@ -6,12 +6,12 @@ from rowlock.store import payload_schemas
 from rowlock.store.admin.release import own_jobs
 from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.feature import start_refusals
 from rowlock.worker.registry import KnownPairs
 
 
-def standing_still(program: Program, db: Database) -> list[str]:
+def standing_still(program: AppView, db: Database) -> list[str]:
     """Return a sentence for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
     db.run(payload_schemas.load)
     known = KnownPairs(program, db)

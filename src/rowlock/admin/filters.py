@@ -114,7 +114,7 @@ def checked_limit(limit: int) -> int:
     return check_int(limit, what="limit", low=1, high=LIMIT_MAX, error_class=ArgumentError)
 
 
-def checked_most(limit: int | None) -> int | None:
+def checked_max(limit: int | None) -> int | None:
     """Check the most jobs to change. None means all."""
     return None if limit is None else check_int(limit, what="limit", low=1, high=MAX_ID, error_class=ArgumentError)
 

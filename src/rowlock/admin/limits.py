@@ -15,7 +15,7 @@ from rowlock.store.admin.limits import LimitInfo
 from rowlock.store.database import Database
 from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 _DECLARED = {"set_concurrency": None, "set_rate": None}
 
@@ -23,7 +23,7 @@ _DECLARED = {"set_concurrency": None, "set_rate": None}
 class Limits:
     """The limits of an application, for operators."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def list(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:

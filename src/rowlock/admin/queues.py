@@ -18,7 +18,7 @@ from rowlock.store.admin.counts import Count, counts
 from rowlock.store.database import Database
 from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.registry import slots_of, slots_of_subscription
 
 
@@ -40,7 +40,7 @@ class QueueInfo:
 class Queues:
     """The queues of an application, for operators."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:

@@ -15,7 +15,7 @@ from rowlock.admin.filters import (
     checked_id,
     checked_ids,
     checked_limit,
-    checked_most,
+    checked_max,
 )
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
@@ -39,7 +39,7 @@ from rowlock.store.failed_attempts import FailedAttempt, last_of
 from rowlock.store.operation import Operation
 from rowlock.store.payload_schemas import with_schemas
 from rowlock.store.types import JobVersion
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.registry import KnownPairs
 
 
@@ -50,7 +50,7 @@ class StoredJobs:
     first and 200 in a transaction.
     """
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def get(self, id: int, *, database: str | None = None) -> JobRecord:
@@ -347,7 +347,7 @@ class StoredJobs:
     ) -> tuple[Database, Operation[Any]]:
         """Check the options that all changes share. Returns the operation, and the database that it is for."""
         db, wanted = self._database(database), replace(checked_filter(**filter), ids=checked_ids(ids))
-        by, limit = checked_by(by), checked_most(limit)
+        by, limit = checked_by(by), checked_max(limit)
         if id is not None and (wanted != Filter() or limit is not None):
             raise ArgumentError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")
         if id is None and wanted == Filter() and action is not Action.RELEASE:

@@ -6,13 +6,13 @@ from rowlock.databases import pick
 from rowlock.store import workers
 from rowlock.store.db import in_snapshot
 from rowlock.store.workers import WorkerInfo
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 
 class Workers:
     """The worker processes of all programs that use a database, for operators."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def list(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:

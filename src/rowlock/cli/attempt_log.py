@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rowlock")
 
-MOST = 50
+MAX_LINES = 50
 """The most lines about ended attempts in one second."""
 _ENDS = {
     "succeeded": "succeeded",
@@ -45,7 +45,7 @@ class AttemptLog:
             self.sum_up()
             self._until, self._lines = now + 1, 0
         self._lines += 1
-        if self._lines > MOST:
+        if self._lines > MAX_LINES:
             if not self._others:
                 asyncio.get_running_loop().call_later(self._until - now, self.sum_up)
             self._others[event.outcome or ""] += 1

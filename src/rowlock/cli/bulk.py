@@ -15,7 +15,18 @@ from rowlock.cli import output
 from rowlock.cli.failing import CommandError, sentences
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.cli.records import MOST, Error, ErrorCategory, Key, Name, OlderThan, Queue, StateOption, age, note_unknown
+from rowlock.cli.records import (
+    MAX_BIGINT,
+    Error,
+    ErrorCategory,
+    Key,
+    Name,
+    OlderThan,
+    Queue,
+    StateOption,
+    age,
+    note_unknown,
+)
 from rowlock.model.validation import counted
 
 if TYPE_CHECKING:
@@ -23,9 +34,11 @@ if TYPE_CHECKING:
     from rowlock.store.admin.bulk import BulkResult
 
 One = Annotated[str | None, typer.Argument(metavar="ID", help="Only this job.", show_default=False)]
-Most = Annotated[
+MaxOption = Annotated[
     int | None,
-    typer.Option("--limit", min=1, max=MOST, help="The most jobs to change, the oldest first.", show_default=False),
+    typer.Option(
+        "--limit", min=1, max=MAX_BIGINT, help="The most jobs to change, the oldest first.", show_default=False
+    ),
 ]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
@@ -45,7 +58,7 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
         error: Error = None,
         key: Key = None,
         older_than: OlderThan = None,
-        limit: Most = None,
+        limit: MaxOption = None,
         by: By = None,
         database: DatabaseOption = None,
         dry_run: DryRun = False,
@@ -78,9 +91,9 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
             if id is None and not result.count:
                 note_unknown(program, job)
         if id is not None and verb == "cancel":
-            _tell_one(id, result, dry_run=dry_run, json=json)
+            _print_one(id, result, dry_run=dry_run, json=json)
         else:
-            _tell(result, done, dry_run=dry_run, json=json)
+            _print_result(result, done, dry_run=dry_run, json=json)
 
     change.__doc__ = help
     return change
@@ -157,7 +170,7 @@ def named(first: str | None, second: str | None) -> tuple[int | None, str | None
     if first is None or (second is None and not first.isdecimal()):
         return None, first
     number = int(first[:20]) if first.isdecimal() else 0
-    if not 1 <= number <= MOST:
+    if not 1 <= number <= MAX_BIGINT:
         raise CommandError(
             f"{first!r} is neither a job's ID, which is a whole number from 1, nor an application such as "
             f"newsroom.main:app; write [ID] [APP]"
@@ -173,7 +186,7 @@ def _ask(verb: str, done: str, count: int) -> None:
     typer.confirm(f"{verb.capitalize()} {counted(count, 'job')}?", abort=True, err=True)
 
 
-def _tell(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
+def _print_result(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
     more = ", or asked to stop if running" if done == "cancelled" else ""
     if result.conflicts:
         more = f"; {result.conflicts} stay as they are, because other jobs that are pending or running have their keys"
@@ -190,7 +203,7 @@ def _tell(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
     )
 
 
-def _tell_one(id: int, state: str, *, dry_run: bool, json: bool) -> None:
+def _print_one(id: int, state: str, *, dry_run: bool, json: bool) -> None:
     now = "would be" if dry_run else "is"
     said = f"is running; its worker {now} asked to stop it" if state == "running" else f"{now} {state}"
     output.answer(f"job {id} {said}", {"id": id, "state": state, "dry_run": dry_run}, json=json)

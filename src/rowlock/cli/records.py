@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rowlock.store.admin.records import JobRecord
     from rowlock.store.failed_attempts import FailedAttempt
 
-MOST = 2**63 - 1
+MAX_BIGINT = 2**63 - 1
 StateOption = Annotated[State | None, typer.Option("--state", "-s", help="Only in this state.", show_default=False)]
 Name = Annotated[str | None, typer.Option("--job", "-j", metavar="NAME", help="Only of this job.", show_default=False)]
 Queue = Annotated[
@@ -47,9 +47,10 @@ OlderThan = Annotated[
 ]
 Limit = Annotated[int, typer.Option(min=1, max=1000, help="How many at most.")]
 After = Annotated[
-    int | None, typer.Option(min=1, max=MOST, metavar="ID", help="Show the page after this job.", show_default=False)
+    int | None,
+    typer.Option(min=1, max=MAX_BIGINT, metavar="ID", help="Show the page after this job.", show_default=False),
 ]
-Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MOST, help="The job's id.", show_default=False)]
+Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MAX_BIGINT, help="The job's id.", show_default=False)]
 Payload = Annotated[
     bool, typer.Option("--payload", help="Show the payload and the result, too. They may contain secrets.")
 ]

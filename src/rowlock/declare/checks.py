@@ -18,7 +18,7 @@ from rowlock.model.job import Job
 from rowlock.model.source_location import Site
 from rowlock.model.validation import counted
 from rowlock.store.database import Database
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.lease_length import lease_of
 
@@ -35,7 +35,7 @@ class Finding(NamedTuple):
         return f"{self.file}:{self.line}: {self.code} {self.message}"
 
 
-def findings(app: Program, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
+def findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
     """Return what a start would refuse. `site` is where the application is made, `queues` are served, None for all."""
     found = [Finding(site.file, site.line, "queue", message) for message in _of_queues(app)]
     try:
@@ -79,7 +79,7 @@ def ignored() -> list[Finding]:
     ]
 
 
-def called(app: Program) -> list[Finding]:
+def called(app: AppView) -> list[Finding]:
     """Return the places in the source that call one of the jobs like a function."""
     return [Finding(file, line, "called", message) for file, line, message in direct_calls(app.declared_jobs.values())]
 
@@ -97,7 +97,7 @@ def refuse(found: list[Finding]) -> None:
         raise StartRefused("\n".join([f"{len(found)} refusals:", *(f"- {each.message}" for each in found)]))
 
 
-def _of_queues(app: Program) -> Iterator[str]:
+def _of_queues(app: AppView) -> Iterator[str]:
     for name, workers in app.declared_queues.items():
         if workers is not None and name in app.settings.job.queues:
             yield (
@@ -107,7 +107,7 @@ def _of_queues(app: Program) -> Iterator[str]:
 
 
 def _of_served(
-    app: Program, served: Job[Any, Any] | Subscription[Any], databases: Mapping[str, Database]
+    app: AppView, served: Job[Any, Any] | Subscription[Any], databases: Mapping[str, Database]
 ) -> Iterator[tuple[str, str]]:
     """Find why a handler could never begin. Without this check, its records would be tried for ever."""
     if isinstance(served, Job) and (why := served._wrong_limit(app.declared_limits)):
@@ -150,7 +150,7 @@ def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]
             )
 
 
-def _of_pools(app: Program, databases: Mapping[str, Database], queues: Collection[str] | None) -> Iterator[str]:
+def _of_pools(app: AppView, databases: Mapping[str, Database], queues: Collection[str] | None) -> Iterator[str]:
     try:
         needs = needs_of(app, queues)
     except StartRefused as exc:

@@ -13,7 +13,7 @@ from rowlock.errors import DeclarationError
 from rowlock.model.job import Job
 from rowlock.model.outcomes import Outcome
 from rowlock.model.signature import read_result_type
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 _ADVICE = {
     "untyped": "has no type, or Any, so any JSON value passes; annotate it",
@@ -21,7 +21,7 @@ _ADVICE = {
 }
 
 
-def strict_findings(app: Program) -> Iterator[Finding]:
+def strict_findings(app: AppView) -> Iterator[Finding]:
     """Yield untyped parameters, unions other than optional, and returned values that nobody keeps."""
     for job in dict.fromkeys(app.declared_jobs.values()):
         for code, path in job._parameters.loosely_typed:

@@ -20,7 +20,7 @@ from rowlock.demo.workers import Worker
 LONGEST_S = 28.0
 EMBARGOES_S = (3.0, 4.0, 5.0)
 """Counted from the start. Even on a slow machine, the workers are ready before the first one is over."""
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
 class Play:
@@ -134,7 +134,7 @@ class Play:
                 raise DemoError(f"worker {gone[0]} ended by itself; its log is {gone[0].log}")
             if self.screen.seconds > LONGEST_S:
                 raise DemoError(f"after {LONGEST_S:g} s, the demo still waits for {what}; the logs are in {self.home}")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
 
 
 def _submit(

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from rowlock.errors import RowlockError
 
-MOST_ARTICLES = 300
-MOST_BYTES = 1_048_576
+MAX_ARTICLES = 300
+MAX_BYTES = 1_048_576
 
 _TITLE = re.compile(r"^#{1,2}\s+(.+?)\s*#*\s*$", re.MULTILINE)
 _FRONT_MATTER = re.compile(r"\A---\s*\n.*?\n---\s*\n", re.DOTALL)
@@ -38,9 +38,9 @@ def stories(paths: Iterable[Path]) -> tuple[list[Story], list[str]]:
     taken = {"index"}  # the front page
     for path in paths:
         for file in _files(path):
-            if len(found) == MOST_ARTICLES:
-                return found, [*notes, f"only the first {MOST_ARTICLES} articles are taken"]
-            if file.stat().st_size > MOST_BYTES:
+            if len(found) == MAX_ARTICLES:
+                return found, [*notes, f"only the first {MAX_ARTICLES} articles are taken"]
+            if file.stat().st_size > MAX_BYTES:
                 notes.append(f"{file} is left out: it is larger than 1 MiB")
                 continue
             story = _story(file, path, taken)

@@ -12,10 +12,10 @@ from rowlock.errors import DeclarationError
 from rowlock.model.validation import did_you_mean, shown
 
 
-def table_of(given: object, *, what: str, apart: str = "") -> Table[Any]:
+def table_of(given: object, *, what: str, shared_table_hint: str = "") -> Table[Any]:
     """Return the table of a SQLAlchemy Table or mapped class.
 
-    `apart` says how to tell the rows apart if classes share a table. Raises `DeclarationError`.
+    `shared_table_hint` says how to tell the rows apart if classes share a table. Raises `DeclarationError`.
     """
     if isinstance(given, Table):
         return cast("Table[Any]", given)
@@ -30,7 +30,7 @@ def table_of(given: object, *, what: str, apart: str = "") -> Table[Any]:
     if mapper.inherits is not None:
         raise DeclarationError(
             f"{what}: {given.__name__} shares the table {table.fullname!r} with {mapper.inherits.class_.__name__}; "
-            f"declare that one{apart}"
+            f"declare that one{shared_table_hint}"
         )
     return cast("Table[Any]", table)
 

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from sqlalchemy import text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached, StoreFeature
 
 
-def save(conn: Connection, db: Db, attached: Iterable[Attached]) -> None:
+def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None:
     """Save attachments whose tokens this transaction has checked."""
     by_feature: dict[str, list[Attached]] = {}
     for each in attached:
@@ -21,7 +21,7 @@ def save(conn: Connection, db: Db, attached: Iterable[Attached]) -> None:
         _feature(db, name).save(conn, db, of_feature)
 
 
-def save_if_current(conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+def save_if_current(conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:
     """Save attachments, except those whose jobs have another token by now.
 
     This doesn't lock the jobs, because that could delay lease renewal. A claim can therefore overtake the write. So the
@@ -35,10 +35,10 @@ def save_if_current(conn: Connection, db: Db, attached: Sequence[Attached]) -> N
         save(conn, db, [each for each in in_order if (each.job_id, each.token) in current])
 
 
-def load(conn: Connection, db: Db, feature: str, job_id: int) -> bytes | None:
+def load(conn: Connection, db: SqlContext, feature: str, job_id: int) -> bytes | None:
     """Return what a feature has stored for a job, undecoded. None if there is nothing."""
     return _feature(db, feature).load(conn, db, job_id)
 
 
-def _feature(db: Db, name: str) -> StoreFeature:
+def _feature(db: SqlContext, name: str) -> StoreFeature:
     return {each.name: each for each in db.features}[name]

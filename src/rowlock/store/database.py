@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from rowlock.errors import MissingDriver, UnsupportedDatabase
 from rowlock.model.settings.url import masked
 from rowlock.store import engines
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.engines import PoolerFound
 from rowlock.store.feature import StoreFeature
@@ -41,7 +41,7 @@ _INHERITED: list[object] = []
 on a connection that the parent still uses."""
 
 
-class Database(Db):
+class Database(SqlContext):
     """A database by name. Makes its engines on first use: one sync, one async for each loop, and new ones after a fork.
 
     Arguments: `target` a URL as users write it, an `Engine`, an `AsyncEngine` or both; `pool` the most
@@ -249,7 +249,7 @@ class Database(Db):
         with self._lock:
             self._after_fork()
             if self._engine is None:
-                self._engine = engines.sync_engine(self, self.target, self._most())
+                self._engine = engines.sync_engine(self, self.target, self._max_connections())
             return self._engine
 
     def async_engine(self, *, for_blocks: bool = False) -> AsyncEngine:
@@ -260,8 +260,8 @@ class Database(Db):
             if (loop, for_blocks) not in self._async_engines:
                 for old in [old for old in self._async_engines if old[0].is_closed()]:
                     self._async_engines.pop(old).engine.sync_engine.dispose(close=False)
-                most = 1 if for_blocks else self._most()
-                engine = engines.async_engine(self, self.target, most, for_handlers=for_blocks)
+                max_connections = 1 if for_blocks else self._max_connections()
+                engine = engines.async_engine(self, self.target, max_connections, for_handlers=for_blocks)
                 self._async_engines[loop, for_blocks] = LoopEngine(engine)
             return self._async_engines[loop, for_blocks].engine
 
@@ -290,7 +290,7 @@ class Database(Db):
         for each in closing:
             await each.dispose()
 
-    def _most(self) -> int | None:
+    def _max_connections(self) -> int | None:
         """Return the most connections of each engine, without those that handlers have for themselves."""
         return None if self.pool is None else max(1, self.pool - self.for_handlers)
 

@@ -16,12 +16,12 @@ from rowlock.store.dialects.base import Dialect
 from rowlock.store.notify_throttle import NotifyThrottle
 from rowlock.store.types import SYSTEM, Clock
 
-D = TypeVar("D", bound="Db")
+D = TypeVar("D", bound="SqlContext")
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class Db:
+class SqlContext:
     """A database by name, without connections. `Database` adds those.
 
     Arguments: `wait_ms` how long one of Rowlock's own statements waits for a lock; `pooler` whether a transaction
@@ -142,7 +142,7 @@ def in_snapshot(read: Callable[Concatenate[Connection, D, P], T]) -> Callable[Co
     return wrapped
 
 
-def database_now(conn: Connection, db: Db) -> datetime:
+def database_now(conn: Connection, db: SqlContext) -> datetime:
     """Return now by the clock of all workers: the database's, or the test's. Also on a caller's connection."""
     if db.clock.bound is not None:
         return db.clock.bound()

@@ -31,7 +31,7 @@ from rowlock.errors import (
 from rowlock.store.types import driver_error, error_number
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 # libpq gives no SQLSTATE for a failed connection, and MySQL's drivers give a bad certificate the number of a network
@@ -61,7 +61,7 @@ _SECRET_OPTION = re.compile(r"pass(word|wd)|secret|token", re.IGNORECASE)
 
 
 @contextmanager
-def translated(db: Db) -> Generator[None]:
+def translated(db: SqlContext) -> Generator[None]:
     """Turn a missing table and a database that is not there into Rowlock's errors, and let the rest pass."""
     try:
         yield
@@ -79,7 +79,7 @@ def translated(db: Db) -> Generator[None]:
         raise unavailable(db, error) from error
 
 
-def connect_failed(db: Db, error: Exception) -> LoginRefused | DatabaseUnavailable:
+def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseUnavailable:
     """Return the error for a server connection that couldn't be opened, with the server's or the driver's reason.
 
     No payload has been sent at that point, so the reason can't contain one.
@@ -107,7 +107,7 @@ def connect_failed(db: Db, error: Exception) -> LoginRefused | DatabaseUnavailab
     return refused(db, error, look_at, reason) if look_at else unavailable(db, error, reason)
 
 
-def is_bad_dsn(db: Db, error: Exception) -> bool:
+def is_bad_dsn(db: SqlContext, error: Exception) -> bool:
     """Return whether the driver can't parse a connection string. Its message may then quote the password."""
     if not _is_from_driver(db, error):
         return False
@@ -124,7 +124,7 @@ def _message(error: Exception) -> str:
     return " ".join(text.split())
 
 
-def _is_from_driver(db: Db, error: Exception) -> bool:
+def _is_from_driver(db: SqlContext, error: Exception) -> bool:
     """Return whether a driver, SQLAlchemy or Rowlock raised the error, or the standard library on their behalf."""
     ours = {*db.dialect.connector.drivers, "sqlalchemy", "rowlock"}
     callers = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_tb(error.__traceback__)]
@@ -132,14 +132,14 @@ def _is_from_driver(db: Db, error: Exception) -> bool:
     return [name for name in packages if name not in sys.stdlib_module_names and name != "uvloop"][-1] in ours
 
 
-def not_migrated(db: Db) -> NotMigrated:
+def not_migrated(db: SqlContext) -> NotMigrated:
     """Return the error for a database without Rowlock's tables."""
     return NotMigrated(
         f"database {db.name!r} ({where(db)}) doesn't have Rowlock's tables; run `rowlock migrate`, or app.migrate()"
     )
 
 
-def unavailable(db: Db, error: BaseException, reason: str = "") -> DatabaseUnavailable:
+def unavailable(db: SqlContext, error: BaseException, reason: str = "") -> DatabaseUnavailable:
     """Return the error for a database that can't be reached. The text of `error` is left out."""
     if db.dialect.errors.is_read_only(error):
         return DatabaseUnavailable(
@@ -152,7 +152,7 @@ def unavailable(db: Db, error: BaseException, reason: str = "") -> DatabaseUnava
     )
 
 
-def refused(db: Db, error: BaseException, look_at: str = _LOGIN, reason: str = "") -> LoginRefused:
+def refused(db: SqlContext, error: BaseException, look_at: str = _LOGIN, reason: str = "") -> LoginRefused:
     """Return the error for a database that refuses the connection."""
     user = f" as {db.url.username!r}" if db.url.username else ""
     return LoginRefused(
@@ -181,14 +181,14 @@ def not_in_order(error: InvalidRequestError, what: str) -> RowlockError:
     )
 
 
-def _is_refusal(db: Db, error: DBAPIError) -> bool:
+def _is_refusal(db: SqlContext, error: DBAPIError) -> bool:
     """Return whether the connection itself failed, not a statement on it, and not for lack of time."""
     if error.statement is not None:
         return False
     return not (db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error))
 
 
-def is_outage(db: Db, error: BaseException) -> bool:
+def is_outage(db: SqlContext, error: BaseException) -> bool:
     """Return whether the server, the network or the disk failed, so that the same statement may succeed later."""
     if isinstance(error, DatabaseUnavailable | OSError | PoolTimeout):
         return True
@@ -203,7 +203,7 @@ def is_outage(db: Db, error: BaseException) -> bool:
     return vague and not db.dialect.errors.is_statement_fault(error)
 
 
-def broke_off(db: Db, error: BaseException | None, *, disconnected: bool) -> bool:
+def broke_off(db: SqlContext, error: BaseException | None, *, disconnected: bool) -> bool:
     """Return whether the server is to blame for an error of a handler, and not the handler.
 
     `disconnected` is whether the handler's own connection is gone. The handler may have wrapped the database's error.
@@ -217,7 +217,7 @@ def broke_off(db: Db, error: BaseException | None, *, disconnected: bool) -> boo
     return False
 
 
-def where(db: Db) -> str:
+def where(db: SqlContext) -> str:
     """Return a database's address for a message, with all its hosts, and without user and password."""
     return address(db.url, db.schema)
 

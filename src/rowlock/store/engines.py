@@ -28,7 +28,7 @@ from rowlock.store.qualify import qualify_engine
 from rowlock.store.targets import Target, given_engines
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 IDLE_BEFORE_CHECK = 5.0
 """A connection that was idle for this many seconds is checked before its next use. Load balancers drop idle ones."""
@@ -57,7 +57,7 @@ for _kind in ("QueuePool", "AsyncAdaptedQueuePool"):
 class _OwnEngine(Engine):
     """An engine that raises Rowlock's errors when it can't connect to its server."""
 
-    def __init__(self, db: Db, pool: Pool, dialect: Dialect, url: URL) -> None:
+    def __init__(self, db: SqlContext, pool: Pool, dialect: Dialect, url: URL) -> None:
         super().__init__(pool, dialect, url, logging_name=LOGGING_NAME, hide_parameters=True)
         self._db = db
         self.checks_build = False
@@ -87,21 +87,23 @@ class _OwnEngine(Engine):
         raise failure  # outside of `except`, so that the driver's message isn't even its context
 
 
-def sync_engine(db: Db, target: Target, most: int | None, *, for_handlers: bool = False) -> Engine:
-    """Make a sync engine with a pool of its own, of at most `most` connections.
+def sync_engine(db: SqlContext, target: Target, max_connections: int | None, *, for_handlers: bool = False) -> Engine:
+    """Make a sync engine with a pool of its own, of at most `max_connections` connections.
 
     They are in autocommit mode. `for_handlers` makes sessions as a user's program has them, and more than
-    `most` when they are needed.
+    `max_connections` when they are needed.
     """
-    return _engine(db, target, most, is_async=False, for_handlers=for_handlers)
+    return _engine(db, target, max_connections, is_async=False, for_handlers=for_handlers)
 
 
-def async_engine(db: Db, target: Target, most: int | None, *, for_handlers: bool = False) -> AsyncEngine:
+def async_engine(
+    db: SqlContext, target: Target, max_connections: int | None, *, for_handlers: bool = False
+) -> AsyncEngine:
     """Make an async engine like `sync_engine`, for the running loop."""
-    return AsyncEngine(_engine(db, target, most, is_async=True, for_handlers=for_handlers))
+    return AsyncEngine(_engine(db, target, max_connections, is_async=True, for_handlers=for_handlers))
 
 
-def plain_engine(db: Db, target: Target, **options: Any) -> Engine:
+def plain_engine(db: SqlContext, target: Target, **options: Any) -> Engine:
     """Make a sync engine without Rowlock's session settings. `options` go to `create_engine` if `target` is a URL."""
     if (given := _given(db, target, is_async=False)) is None:
         engine = _from_url(db, is_async=False, **options)
@@ -111,8 +113,10 @@ def plain_engine(db: Db, target: Target, **options: Any) -> Engine:
     return _bridged(db, source, {}) if given.dialect.is_async else source()
 
 
-def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_handlers: bool) -> Engine:
-    sizes = _pool_options(most, for_handlers=for_handlers)
+def _engine(
+    db: SqlContext, target: Target, max_connections: int | None, *, is_async: bool, for_handlers: bool
+) -> Engine:
+    sizes = _pool_options(max_connections, for_handlers=for_handlers)
     given = _given(db, target, is_async=is_async)
 
     def direct(template: Engine, *, roomy: bool) -> _OwnEngine:
@@ -137,7 +141,7 @@ def _engine(db: Db, target: Target, most: int | None, *, is_async: bool, for_han
     return engine
 
 
-def _given(db: Db, target: Target, *, is_async: bool) -> Engine | None:
+def _given(db: SqlContext, target: Target, *, is_async: bool) -> Engine | None:
     """Return the application's engine to connect through, of the same kind if there is one."""
     engines = given_engines(target)
     for engine in engines:
@@ -146,7 +150,7 @@ def _given(db: Db, target: Target, *, is_async: bool) -> Engine | None:
     return engines[0] if engines and not db.dialect.one_writer else None  # a SQLite file is opened by its path
 
 
-def _from_url(db: Db, *, is_async: bool, **options: Any) -> Engine | None:
+def _from_url(db: SqlContext, *, is_async: bool, **options: Any) -> Engine | None:
     if (recipe := db.dialect.connector.recipe(db, is_async=is_async)) is None:
         return None
     options |= {"connect_args": recipe.connect_args, "pool_logging_name": LOGGING_NAME}
@@ -162,22 +166,22 @@ def _from_url(db: Db, *, is_async: bool, **options: Any) -> Engine | None:
     return engine
 
 
-def _pool_options(most: int | None, *, for_handlers: bool) -> dict[str, Any]:
+def _pool_options(max_connections: int | None, *, for_handlers: bool) -> dict[str, Any]:
     if for_handlers:
-        return {"pool_size": most, "max_overflow": -1}
-    size, overflow = (POOL_SIZE, POOL_OVERFLOW) if most is None else (most, 0)
+        return {"pool_size": max_connections, "max_overflow": -1}
+    size, overflow = (POOL_SIZE, POOL_OVERFLOW) if max_connections is None else (max_connections, 0)
     # Nothing is left open when a connection is returned, so the pool need not roll back: one trip less.
     return {"pool_size": size, "max_overflow": overflow, "pool_timeout": 10, "pool_reset_on_return": None}
 
 
-def _recreated(db: Db, template: Engine, *, roomy: bool) -> _OwnEngine:
+def _recreated(db: SqlContext, template: Engine, *, roomy: bool) -> _OwnEngine:
     pool = template.pool.recreate()
     if roomy and isinstance(pool, QueuePool):  # a connection for every slot, however small the user's own pool is
         pool._max_overflow = -1  # noqa: SLF001 - no other way keeps the rest
     return _OwnEngine(db, pool, template.dialect, template.url)
 
 
-def _bridged(db: Db, make_source: Callable[[], Engine], pool_options: dict[str, Any]) -> _OwnEngine:
+def _bridged(db: SqlContext, make_source: Callable[[], Engine], pool_options: dict[str, Any]) -> _OwnEngine:
     """Make an async engine on the connections of a sync one, or the other way round."""
     source = make_source()
     dialect = bridged_dialect(source.dialect)
@@ -198,7 +202,7 @@ def _bridged(db: Db, make_source: Callable[[], Engine], pool_options: dict[str, 
     )
 
 
-def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
+def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) -> None:
     """Set up each new connection.
 
     Everywhere READ COMMITTED and UTC. Handlers send their own SQL, so their connections have no bound on lock waits and
@@ -247,7 +251,7 @@ def _listen(engine: Engine, db: Db, *, given: bool, for_handlers: bool) -> None:
         event.listen(engine, "begin", begin)
 
 
-def _server_kind(engine: Engine, db: Db, dbapi_connection: Any) -> str:
+def _server_kind(engine: Engine, db: SqlContext, dbapi_connection: Any) -> str:
     """Return the name of the server's dialect. Raises `UnsupportedDatabase`."""
     dialect = DIALECTS[db.dialect.connector.meet(dbapi_connection)]
     if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
@@ -258,7 +262,7 @@ def _server_kind(engine: Engine, db: Db, dbapi_connection: Any) -> str:
     return dialect.name
 
 
-def _listen_idle(engine: Engine, db: Db) -> None:
+def _listen_idle(engine: Engine, db: SqlContext) -> None:
     """Close a connection instead of using it, if others of its time failed, or if it was idle for long and is gone."""
 
     def connected(_dbapi_connection: Any, record: Any) -> None:

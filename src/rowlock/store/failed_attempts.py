@@ -15,7 +15,7 @@ from rowlock.store.dialects.base import fetch
 
 if TYPE_CHECKING:
     from rowlock.model.settlement import Settlement
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 HAND_BACKS_FREE = 9
 """How often a shutdown can cut off a job's handler without spending an attempt."""
@@ -45,7 +45,7 @@ class FailedAttempt:
 _SHOWN = [schema.attempt.c[name] for name in FailedAttempt.__dataclass_fields__]
 
 
-def keep_settled(conn: Connection, db: Db, settlements: Sequence[Settlement]) -> None:
+def save_settled(conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> None:
     """Write a row for each of these attempts, in the transaction that has settled them."""
     alike: dict[tuple[str | None, ...], list[int]] = {}
     for s in settlements:
@@ -53,11 +53,11 @@ def keep_settled(conn: Connection, db: Db, settlements: Sequence[Settlement]) ->
         alike.setdefault(told, []).append(s.id)
     for (outcome, *error), ids in alike.items():
         assert outcome is not None
-        keep(conn, db, ids, outcome, *error)
+        save(conn, db, ids, outcome, *error)
 
 
-def keep(
-    conn: Connection, db: Db, ids: Sequence[int], outcome: str,
+def save(
+    conn: Connection, db: SqlContext, ids: Sequence[int], outcome: str,
     category: str | None = None, error_class: str | None = None, place: str | None = None, kept: str | None = None,
 ) -> None:  # fmt: skip
     """Write a row for the last attempt of each of these jobs. They have ended in the same way."""
@@ -77,7 +77,7 @@ def keep(
     conn.execute(statement, told | db.now_params())
 
 
-def delete_of(conn: Connection, db: Db, records: Sequence[int]) -> None:
+def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
     """Delete the rows of jobs that this transaction deletes."""
     # By their ids: in a caller's transaction, MySQL would lock the gaps between records, too.
     rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
@@ -85,7 +85,7 @@ def delete_of(conn: Connection, db: Db, records: Sequence[int]) -> None:
         conn.execute(text(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row.id for row in rows])}"))
 
 
-def last_of(conn: Connection, _db: Db, id: int, limit: int) -> list[FailedAttempt]:
+def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[FailedAttempt]:
     """Return the last attempts of a job that didn't succeed, newest first."""
     c = schema.attempt.c
     rows = conn.execute(select(*_SHOWN).where(c.job_id == id).order_by(c.id.desc()).limit(limit))

@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.attachments import Attachment
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 
 Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
 
@@ -53,22 +53,22 @@ class StoreFeature:
     tables: ClassVar[Mapping[Table, Expiry | None]] = {}
     """The feature's tables. With None, rows aren't deleted by age."""
 
-    def enqueue_writes(self, db: Db, requests: Requests) -> EnqueueWrites | None:
+    def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
         """Return statements that must commit together with these jobs. Every enqueue calls this, so keep it cheap."""
         return None
 
-    def save(self, conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+    def save(self, conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:
         """Write this feature's attachments, in the transaction that has checked their tokens."""
         raise NotImplementedError
 
-    def load(self, conn: Connection, db: Db, job_id: int) -> bytes | None:
+    def load(self, conn: Connection, db: SqlContext, job_id: int) -> bytes | None:
         """Return what `save` has stored for a job, undecoded. None if there is nothing."""
         raise NotImplementedError
 
-    def before_delete(self, conn: Connection, db: Db, job_ids: Sequence[int]) -> None:
+    def before_delete(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
         """Update rows that refer to these finished jobs, in the transaction that is about to delete the jobs."""
 
-    def after_expiry(self, conn: Connection, db: Db, table: Table, ids: Sequence[Any]) -> None:
+    def after_expiry(self, conn: Connection, db: SqlContext, table: Table, ids: Sequence[Any]) -> None:
         """Clean up in the transaction that has deleted expired rows from one of `tables`."""
 
     def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:

@@ -15,7 +15,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 QUARTER = timedelta(minutes=15)
 
@@ -41,7 +41,7 @@ def quarter_of(moment: datetime) -> datetime:
     return moment.replace(minute=moment.minute // 15 * 15, second=0, microsecond=0)
 
 
-def add(conn: Connection, db: Db, succeeded: int, failed: int, last: Place | None) -> Place:
+def add(conn: Connection, db: SqlContext, succeeded: int, failed: int, last: Place | None) -> Place:
     """Add what a worker has done since its last call."""
     c, at = schema.history.c, quarter_of(database_now(conn, db))
     if last is not None and last.at == at:
@@ -53,7 +53,7 @@ def add(conn: Connection, db: Db, succeeded: int, failed: int, last: Place | Non
     return Place(made.inserted_primary_key[0], at)
 
 
-def history(conn: Connection, db: Db, quarters: int) -> list[Quarter]:
+def history(conn: Connection, db: SqlContext, quarters: int) -> list[Quarter]:
     """Return the last quarters of an hour, the present one last. Those in which nothing happened are there, too."""
     last, c = quarter_of(database_now(conn, db)), schema.history.c
     times = [last - n * QUARTER for n in reversed(range(quarters))]

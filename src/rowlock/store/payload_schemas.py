@@ -21,7 +21,7 @@ from rowlock.store import schema
 from rowlock.store.operation import On, Operation, Step
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 log = logging.getLogger("rowlock")
 
@@ -32,7 +32,7 @@ _uncommitted: WeakKeyDictionary[Transaction, set[str]] = WeakKeyDictionary()
 """The fingerprints that were written in a caller's transaction or savepoint."""
 
 
-def load(conn: Connection, db: Db, fingerprints: Collection[str] | None = None) -> None:
+def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None = None) -> None:
     """Cache the schemas with these fingerprints, or all. `conn` must be Rowlock's own, and see only committed rows."""
     c = schema.payload_schema.c
     statement = select(c.fingerprint, c.definition)
@@ -48,7 +48,7 @@ def load(conn: Connection, db: Db, fingerprints: Collection[str] | None = None) 
             db.payload_schemas[fingerprint] = definition
 
 
-def with_schemas(db: Db, operation: Operation[T]) -> Operation[T]:
+def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:
     """Load all schemas, and then run an operation that asks which jobs this program can run."""
     joined = (yield Step(lambda conn: load(conn, db), On.BESIDE)) is None
     if not joined:  # without a caller, the first step is skipped
@@ -56,7 +56,7 @@ def with_schemas(db: Db, operation: Operation[T]) -> Operation[T]:
     return (yield from operation)
 
 
-def save(conn: Connection, db: Db, schemas: Mapping[str, str]) -> None:
+def save(conn: Connection, db: SqlContext, schemas: Mapping[str, str]) -> None:
     """Write the schemas that aren't stored yet."""
     c = schema.payload_schema.c
     stored = set(conn.execute(select(c.fingerprint).where(c.fingerprint.in_(schemas))).scalars())
@@ -64,7 +64,7 @@ def save(conn: Connection, db: Db, schemas: Mapping[str, str]) -> None:
         db.dialect.insert_new(conn, _INSERT, {"fingerprint": fingerprint, "definition": schemas[fingerprint]})
 
 
-def save_for_enqueue(db: Db, schemas: Mapping[str, str], caller: Connection | None) -> Operation[None]:
+def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connection | None) -> Operation[None]:
     """Store the schemas of jobs that are about to be written. Sends nothing once they are known to be committed.
 
     They are written on Rowlock's own connection. In the caller's transaction, the row would make every other enqueue of
@@ -89,7 +89,7 @@ def save_for_enqueue(db: Db, schemas: Mapping[str, str], caller: Connection | No
         db.payload_schemas.update(schemas)
 
 
-def _save_in_transaction(db: Db, schemas: Mapping[str, str], caller: Connection) -> Operation[None]:
+def _save_in_transaction(db: SqlContext, schemas: Mapping[str, str], caller: Connection) -> Operation[None]:
     """With a single writer, another connection would wait. So each transaction writes, until one has committed."""
 
     def written() -> set[str]:

@@ -18,7 +18,7 @@ from sqlalchemy import Connection, Engine, event
 from rowlock.store import connection_events, schema
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 _TABLE = re.compile(
     r"'[^']*'|--.*"  # literals and comments stay as they are
@@ -26,7 +26,7 @@ _TABLE = re.compile(
 )
 
 
-def qualified(db: Db, statement: str) -> str:
+def qualified(db: SqlContext, statement: str) -> str:
     """Return the statement with the database's schema, if it has one, in front of Rowlock's tables."""
     return statement if db.schema is None else _qualified(db.dialect.quoted(db.schema), statement)
 
@@ -36,7 +36,7 @@ def _qualified(quoted_schema: str, statement: str) -> str:
     return _TABLE.sub(lambda found: f"{found[0]}{quoted_schema}." if found["keyword"] else found[0], statement)
 
 
-def qualify_engine(engine: Engine, db: Db) -> None:
+def qualify_engine(engine: Engine, db: SqlContext) -> None:
     """Qualify the statements of one of Rowlock's own engines, except where `set_verbatim` turns that off."""
 
     def rewrite(conn: Connection, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
@@ -47,14 +47,14 @@ def qualify_engine(engine: Engine, db: Db) -> None:
         event.listen(engine, "before_cursor_execute", rewrite, retval=True)
 
 
-def set_verbatim(conn: Connection, db: Db, *, verbatim: bool) -> None:
+def set_verbatim(conn: Connection, db: SqlContext, *, verbatim: bool) -> None:
     """Set whether one of Rowlock's own connections leaves SQL unchanged, because a handler is using it."""
     if db.schema is not None:
         conn.execution_options(rowlock_verbatim=verbatim)
 
 
 @contextmanager
-def qualifying(conn: Connection | None, db: Db) -> Generator[None]:
+def qualifying(conn: Connection | None, db: SqlContext) -> Generator[None]:
     """Qualify the statements that the block sends on a caller's or a handler's connection, if there is one."""
     if conn is None or db.schema is None:
         yield

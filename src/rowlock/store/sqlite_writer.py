@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from sqlalchemy.engine import Connection
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 T = TypeVar("T")
-MOST_TOGETHER = 64
+MAX_TOGETHER = 64
 
 
 class Kind(Enum):
@@ -48,7 +48,7 @@ class WriterStopped(Exception):  # noqa: N818 - it tells what happened; the call
 class WriterThread:
     """Runs functions on one connection, in the order in which they were submitted, until `stop`."""
 
-    def __init__(self, db: Db, connect: Callable[[], Connection]) -> None:
+    def __init__(self, db: SqlContext, connect: Callable[[], Connection]) -> None:
         self._db = db
         self._connect = connect
         self._queue: queue.SimpleQueue[_Task | None] = queue.SimpleQueue()
@@ -108,7 +108,7 @@ class WriterThread:
         if first is None:
             return [], False
         tasks = [first]
-        while first.kind is not Kind.READ and len(tasks) < MOST_TOGETHER:
+        while first.kind is not Kind.READ and len(tasks) < MAX_TOGETHER:
             try:
                 following = self._queue.get_nowait()
             except queue.Empty:

@@ -34,8 +34,8 @@ class Clock:
 SYSTEM = Clock()
 
 
-class DbLike(Protocol):
-    """The part of `Db` that a dialect needs."""
+class DialectContext(Protocol):
+    """The part of `SqlContext` that a dialect needs."""
 
     url: URL
     schema: str | None
@@ -247,7 +247,7 @@ IS_SUSPECT = "(t.attempt > 0 AND t.token IS NULL)"
 
 
 @dataclass(frozen=True, slots=True)
-class Looking:
+class IndexHints:
     """Index hints for searches of the job table by state or id, and whether it has partial indexes."""
 
     by_state: Mapping[str, str] = field(default_factory=dict[str, str])

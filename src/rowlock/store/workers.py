@@ -16,7 +16,7 @@ from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 LIVELY = timedelta(seconds=150)
 """Workers speak up each minute. One that hasn't for this long is gone, or doesn't reach the database."""
@@ -44,7 +44,7 @@ class WorkerInfo:
 
 
 def write_alive(
-    conn: Connection, db: Db, name: str, version: str, queues: Mapping[str, int], pid_namespace: str = ""
+    conn: Connection, db: SqlContext, name: str, version: str, queues: Mapping[str, int], pid_namespace: str = ""
 ) -> None:
     """Write that this worker is alive."""
     now, table = database_now(conn, db), schema.worker
@@ -58,24 +58,24 @@ def write_alive(
         db.dialect.insert_new(conn, new, {"name": name, "now": db.dialect.to_db(now), **said})
 
 
-def in_namespace(conn: Connection, _db: Db, pid_namespace: str) -> list[str]:
+def in_namespace(conn: Connection, _db: SqlContext, pid_namespace: str) -> list[str]:
     """Return the workers in this namespace that haven't said that they end. They can have been killed."""
     c = schema.worker.c
     return list(conn.execute(select(c.name).where(c.pid_namespace == pid_namespace, c.ended_at.is_(None))).scalars())
 
 
-def write_end(conn: Connection, db: Db, names: Collection[str]) -> None:
+def write_end(conn: Connection, db: SqlContext, names: Collection[str]) -> None:
     """Write that these workers have ended."""
     table = schema.worker
     conn.execute(table.update().where(table.c.name.in_(names)).values(ended_at=database_now(conn, db)))
 
 
-def list_(conn: Connection, db: Db) -> list[WorkerInfo]:
+def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
     """Return the workers that are alive, and those that fell silent within the last hour."""
     now, c = database_now(conn, db), schema.worker.c
     rows = conn.execute(select(schema.worker).where(c.ended_at.is_(None), c.seen_at > now - MISSED).order_by(c.name))
     found = list(rows)
-    hint = db.dialect.looking.by_state.get("running", "")
+    hint = db.dialect.index_hints.by_state.get("running", "")
     in_work = text(
         f"SELECT claimed_by, job, count(*) FROM rowlock_job {hint} WHERE state = 'running' GROUP BY claimed_by, job"
     )
@@ -92,7 +92,7 @@ def list_(conn: Connection, db: Db) -> list[WorkerInfo]:
     ]  # fmt: skip
 
 
-def serving(conn: Connection, db: Db, queue: str) -> list[WorkerInfo] | None:
+def serving(conn: Connection, db: SqlContext, queue: str) -> list[WorkerInfo] | None:
     """Return the workers that are alive and serve this queue. None if workers of an earlier version may do so."""
     found = [worker for worker in list_(conn, db) if worker.is_alive and queue in worker.queues]
     return found if found or conn.execute(select(schema.worker.c.name).limit(1)).first() else None

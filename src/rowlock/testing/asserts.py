@@ -13,7 +13,7 @@ from rowlock.model.validation import counted
 from rowlock.store.admin.records import JobRecord
 from rowlock.testing.finding import EnqueuedJob, Wanted
 
-MOST = 10
+MAX_SHOWN = 10
 """The most records, and the most other jobs, that a message shows."""
 
 
@@ -32,9 +32,9 @@ def wrong_number(
         misses.sort(key=lambda record: len(wanted.differences(record)))
         lines += ["  closest:", *_listed(misses, now, wanted)]
     others = [f"{name} ({number})" for name, number in sorted(numbers.items()) if name not in job.names]
-    lines.append(f"  other jobs: {', '.join(others[:MOST]) or 'none'}")
-    if len(others) > MOST:
-        lines[-1] += f" and {len(others) - MOST} more"
+    lines.append(f"  other jobs: {', '.join(others[:MAX_SHOWN]) or 'none'}")
+    if len(others) > MAX_SHOWN:
+        lines[-1] += f" and {len(others) - MAX_SHOWN} more"
     return "\n".join(lines)
 
 
@@ -48,23 +48,23 @@ def unseen(failures: Sequence[tuple[JobRecord, BaseException]]) -> str:
     lines = [f"{counted(len(failures), 'attempt')} failed, and the test didn't look at `failures`:"]
     lines += [
         f"  {record.job} #{record.id}, attempt {record.attempt}: {format_exception_only(error)[0].rstrip()}"
-        for record, error in failures[:MOST]
+        for record, error in failures[:MAX_SHOWN]
     ]
-    if len(failures) > MOST:
-        lines.append(f"  … and {len(failures) - MOST} more")
+    if len(failures) > MAX_SHOWN:
+        lines.append(f"  … and {len(failures) - MAX_SHOWN} more")
     return "\n".join([*lines, "If they are expected, assert them, or allow them: allow_failures=True."])
 
 
 def _listed(found: Sequence[EnqueuedJob], now: datetime, wanted: Wanted | None = None) -> list[str]:
     """Describe each record in a line. With `wanted`, a second line says where it differs."""
     lines: list[str] = []
-    for each in found[:MOST]:
+    for each in found[:MAX_SHOWN]:
         record = each.record
         key = "" if record.key is None else f", key {record.key!r}"
         lines.append(f"    #{record.id} {_state(record, now)}, queue {record.queue!r}{key}: {each.shown_input()}")
         if wanted is not None:
             lines.append(f"      {'; '.join(wanted.differences(each))}")
-    return lines if len(found) <= MOST else [*lines, f"    … and {len(found) - MOST} more"]
+    return lines if len(found) <= MAX_SHOWN else [*lines, f"    … and {len(found) - MAX_SHOWN} more"]
 
 
 def _state(record: JobRecord, now: datetime) -> str:

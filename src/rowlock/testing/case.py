@@ -40,7 +40,7 @@ from rowlock.worker.worker import Worker
 
 T = TypeVar("T")
 
-MOST = 10_000
+MAX_LIMIT = 10_000
 
 
 class Failure(NamedTuple):
@@ -194,7 +194,7 @@ class TestApp:
 
     # --- running ------------------------------------------------------------------------------------------
 
-    def drain(self, limit: int = MOST, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
+    def drain(self, limit: int = MAX_LIMIT, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
         """Run due jobs until none is due, at most `limit` (1..10,000). Return how many attempts were made.
 
         This includes what handlers enqueue meanwhile, and the jobs of schedules that are due. If a handler fails,
@@ -212,7 +212,7 @@ class TestApp:
         self._may_drain(limit)
         return self._run(lambda: self._drain(limit, job, schedules), "drain")
 
-    async def adrain(self, limit: int = MOST, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
+    async def adrain(self, limit: int = MAX_LIMIT, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
         """`drain` for coroutines."""
         self._may_drain(limit)
         # Its own task, so that the caller doesn't see the context variables that handlers set.
@@ -355,7 +355,7 @@ class TestApp:
         return self._one(job.database)
 
     def _may_drain(self, limit: int) -> None:
-        check_int(limit, what="limit", low=1, high=MOST, error_class=KitValueError)
+        check_int(limit, what="limit", low=1, high=MAX_LIMIT, error_class=KitValueError)
         self._opened()
         if self._draining:
             raise KitError("this case is being drained already, or has a worker; that runs what handlers enqueue, too")

@@ -17,7 +17,7 @@ from rowlock.testing.crashes import Crashes
 from rowlock.testing.finding import require_job
 from rowlock.testing.snapshot import snapshot
 
-MOST = 10
+MAX_SHOWN = 10
 ROUNDS = 100
 """A job that is delayed this often counts as one that never ends."""
 
@@ -56,11 +56,11 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
                 points.append(f"  {crashes.where}: {_told(found)}")
         assert t.failures is not None  # those after a crash are in the message, if they matter
     if points:
-        more = [f"  … and {len(points) - MOST} more"] if len(points) > MOST else []
+        more = [f"  … and {len(points) - MAX_SHOWN} more"] if len(points) > MAX_SHOWN else []
         raise AssertionError(
             "\n".join([
                 f"job {job.name!r} doesn't survive every crash. Without one: {_told(expected)}. After a crash",
-                *points[:MOST], *more,
+                *points[:MAX_SHOWN], *more,
             ])
         )  # fmt: skip
 

@@ -11,7 +11,7 @@ from rowlock.errors import NotFinished
 from rowlock.features.results.operations import Results
 from rowlock.model.durations import Duration
 from rowlock.model.job import Job
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 
 class Drains(Protocol):
@@ -29,7 +29,7 @@ class Drains(Protocol):
 class CaseResults(Results):
     """The results of the current case. `idle_case` returns it, or None while a drain or a worker runs its jobs."""
 
-    def __init__(self, program: Program, idle_case: Callable[[], Drains | None]) -> None:
+    def __init__(self, program: AppView, idle_case: Callable[[], Drains | None]) -> None:
         super().__init__(program)
         self._idle_case = idle_case
 

@@ -17,7 +17,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from rowlock.errors import KitError, KitValueError, MissingDriver
 from rowlock.model.settings.url import masked
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.engines import plain_engine
 from rowlock.store.targets import url_of
 
@@ -85,7 +85,7 @@ def _local(kind: str) -> Iterator[URL]:
 
 def engine_for(url: URL, **options: Any) -> Engine:
     """Create a sync engine that reads the URL as `App` does. `options` go to `create_engine`."""
-    return plain_engine(Db("test", url), url, **options)
+    return plain_engine(SqlContext("test", url), url, **options)
 
 
 def _engine(url: URL) -> Engine:

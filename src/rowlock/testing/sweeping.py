@@ -20,8 +20,8 @@ async def sweep(program: CaseProgram) -> SweepReport:
     """Sweep every database until nothing is due."""
     total, events = SweepReport(), Events(program._hooks)
     for db in program.databases.values():
-        guard = ServiceHealth(Outage(db, events), Beat("sweeper"))
-        sweeper = Sweeper(program, db, guard, events, blocking=_here, token=OWNER, paced=False)
+        health = ServiceHealth(Outage(db, events), Beat("sweeper"))
+        sweeper = Sweeper(program, db, health, events, blocking=_here, token=OWNER, paced=False)
         while True:
             report = await sweeper.sweep()
             assert report is not None  # no other process sweeps the databases of a case

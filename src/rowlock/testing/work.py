@@ -67,11 +67,11 @@ class AtWork:
             lost = [part for running in tuple(self._running.values()) for part in self._renew(running, target)]
             self._clock.set(target)
             for part in lost:
-                part.say_lost_early()
+                part.mark_lost()
                 part.owner.resources.threads.call(part.lose)
             for running in tuple(self._running.values()):
                 attempt = running.attempt
-                _look_for_cancel(attempt)
+                _poll_cancel(attempt)
                 if running.context.deadline <= target and attempt.state is AttemptState.OPEN:
                     _time_out(attempt)
 
@@ -86,7 +86,7 @@ class AtWork:
         if not isinstance(settler, Settler) or not isinstance(settler.source, JobLeases | LeasedRows):
             return []  # nothing is leased
         # If a handler keeps all other writers out, nothing can be renewed while it runs. Its lease covers its time.
-        writes_alone = db.writes_alone and attempt.plan.transactional
+        writes_alone = db.writes_alone and attempt.spec.transactional
         due_ms = attempt.record.lease_ms / (1 if writes_alone else 3)
         if target - running.renewed < timedelta(milliseconds=due_ms):
             return []
@@ -102,10 +102,10 @@ class AtWork:
         return [parts[id_] for id_ in result.lost]
 
 
-def _look_for_cancel(attempt: Attempt) -> None:
+def _poll_cancel(attempt: Attempt) -> None:
     """Tell the attempt if somebody has asked to cancel its record. Rows of queue tables can't be cancelled."""
     slots = cast("Slots", attempt.owner)
-    if isinstance(slots.supply, RowRegistry) or attempt.cancelled or not slots.db.run(cancel_requested, [attempt.id]):
+    if isinstance(slots.registry, RowRegistry) or attempt.cancelled or not slots.db.run(cancel_requested, [attempt.id]):
         return
     resources = slots.resources
     if attempt.task is None or threading.get_ident() == resources.thread:

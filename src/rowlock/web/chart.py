@@ -21,10 +21,10 @@ class Bar(NamedTuple):
 
 def bars(quarters: Sequence[Quarter]) -> list[Bar]:
     """Return a bar for each quarter. The highest has 100 percent."""
-    most = max(each.succeeded + each.failed for each in quarters) or 1
+    peak = max(each.succeeded + each.failed for each in quarters) or 1
     drawn: list[Bar] = []
     for each in quarters:
-        failed = max(each.failed / most * 100, LEAST) if each.failed else 0.0
-        succeeded = min(max(each.succeeded / most * 100, LEAST), 100 - failed) if each.succeeded else 0.0
+        failed = max(each.failed / peak * 100, LEAST) if each.failed else 0.0
+        succeeded = min(max(each.succeeded / peak * 100, LEAST), 100 - failed) if each.succeeded else 0.0
         drawn.append(Bar(each, succeeded, failed))
     return drawn

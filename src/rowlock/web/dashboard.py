@@ -26,7 +26,7 @@ from rowlock.web import pages, words
 from rowlock.web.access import Access, Authorize
 from rowlock.web.guards import LOGIN, LOGIN_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import Page, Views
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 FORM_BYTES = 250_000  # enough for the ids of the largest preview
 _HERE = Path(__file__).parent
@@ -43,7 +43,7 @@ _HEADERS = {
 Show = Callable[[Page], Response]
 
 
-def dashboard(program: Program, authorize: Authorize | None = None) -> Starlette:
+def dashboard(program: AppView, authorize: Authorize | None = None) -> Starlette:
     """Return the dashboard of a program. Raises DeclarationError if nothing says who may open it."""
     password = program.settings.web.password
     if authorize is None and password is not None:
@@ -57,7 +57,7 @@ def dashboard(program: Program, authorize: Authorize | None = None) -> Starlette
 
 
 class _Dashboard:
-    def __init__(self, program: Program, authorize: Authorize) -> None:
+    def __init__(self, program: AppView, authorize: Authorize) -> None:
         self._authorize = authorize
         environment = Environment(
             loader=FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=StrictUndefined,

@@ -24,7 +24,7 @@ from rowlock.model.settlement import State
 from rowlock.store.database import Database
 from rowlock.web.access import Access
 from rowlock.web.guards import TOKEN, token_of
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 SAID = "rowlock_said"
 FAILED = (State.DEAD, State.BLOCKED)
@@ -39,7 +39,7 @@ def _as_ids(strings: list[str]) -> list[int]:
 class Views:
     """What all pages share."""
 
-    def __init__(self, program: Program, environment: Environment, *, can_log_out: bool) -> None:
+    def __init__(self, program: AppView, environment: Environment, *, can_log_out: bool) -> None:
         self.program = program
         self.environment = environment
         self.can_log_out = can_log_out

@@ -39,7 +39,7 @@ QUARTERS = 96
 """The length of the history on the overview: a day."""
 DESERTED = timedelta(seconds=10)
 """If records wait for this long, and no worker is known, the page says that none runs."""
-MOST = 10_000
+MAX_CHANGED = 10_000
 """The most records that one click changes."""
 TRIED = 1_000
 """The most records of which a preview leaves out those that can't be changed. It would take too long for more."""
@@ -279,13 +279,15 @@ def preview(page: Page) -> Response:
     found = ids
     if not ids:
         wanted = checked_filter(**filter)
-        found = [] if wanted.state is None else page.db.run(matching, wanted, wanted.state, MOST + 1)
+        found = [] if wanted.state is None else page.db.run(matching, wanted, wanted.state, MAX_CHANGED + 1)
         if len(found) <= TRIED:
-            dry: BulkResult = _method(page, action)(dry_run=True, limit=MOST + 1, database=page.database, **filter)
+            dry: BulkResult = _method(page, action)(
+                dry_run=True, limit=MAX_CHANGED + 1, database=page.database, **filter
+            )
             found = dry.ids
-    previewed = " ".join(map(str, found[:MOST]))
+    previewed = " ".join(map(str, found[:MAX_CHANGED]))
     return page.draw(
-        "change.html", action=action, ids=ids, previewed=previewed, filter=filter, count=len(found), most=MOST
+        "change.html", action=action, ids=ids, previewed=previewed, filter=filter, count=len(found), most=MAX_CHANGED
     )
 
 

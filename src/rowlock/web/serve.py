@@ -7,10 +7,10 @@ import sys
 from contextlib import closing
 
 from rowlock.errors import StartRefused
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 
-def serve(program: Program) -> None:
+def serve(program: AppView) -> None:
     """Serve the dashboard at `web.host` and `web.port` until SIGTERM or SIGINT. Raises StartRefused."""
     try:
         import uvicorn

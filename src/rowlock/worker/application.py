@@ -57,7 +57,7 @@ class SubscriptionView(Protocol):
         ...
 
 
-class Program(Protocol):
+class AppView(Protocol):
     """The part of `App` that a worker uses. The worker can't import `App` itself, which belongs to a higher layer."""
 
     @property

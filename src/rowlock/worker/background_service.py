@@ -43,10 +43,10 @@ class Service(ABC):
     longest_backoff_s = LONGEST_PAUSE_S
     """The longest pause after a database failure."""
 
-    def __init__(self, db: Database, guard: ServiceHealth) -> None:
+    def __init__(self, db: Database, health: ServiceHealth) -> None:
         self.db = db
-        self.guard = guard
-        self.ask = guard.ask
+        self.health = health
+        self.ask = health.ask
         self._stopped = False
         self._woken = False
         self._pause: asyncio.Future[None] | None = None
@@ -66,7 +66,7 @@ class Service(ABC):
         """Work until cancelled or stopped. A database failure only makes the pauses longer."""
         try:
             while not self._stopped:
-                self.guard.begin_round()
+                self.health.begin_round()
                 self._woken = False
                 try:
                     pause_s = await self.work()
@@ -74,14 +74,14 @@ class Service(ABC):
                     # A new connection can need a thread: to resolve a host name, or for SQLite.
                     if not isinstance(error, DATABASE_FAILURES) and shortage_of(error) is None:
                         raise
-                    pause_s = min(self.guard.failed(error), self.longest_backoff_s)
+                    pause_s = min(self.health.failed(error), self.longest_backoff_s)
                 else:
                     # A round that asked the database nothing doesn't show that an outage is over.
-                    (self.guard.worked if self.guard.answered else self.guard.rests)(pause_s)
+                    (self.health.worked if self.health.answered else self.health.rests)(pause_s)
                 if pause_s > 0:
                     await self._rest(pause_s)
         finally:
-            self.guard.ended()
+            self.health.ended()
 
     def wake(self) -> None:
         """End the pause at once. During a round, skip the pause after it. Call this on the service's event loop."""
@@ -108,7 +108,7 @@ class Service(ABC):
 
     def start(self, on_stuck: Callable[[str], None]) -> asyncio.Task[None]:
         """Run as a task of the running loop, which restarts after a defect. See `supervised` for `on_stuck`."""
-        beat = self.guard.beat
+        beat = self.health.beat
         return asyncio.Task(supervised(self.run, beat, on_stuck), name=f"rowlock {beat.name}")
 
 

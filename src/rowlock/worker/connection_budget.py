@@ -11,7 +11,7 @@ from rowlock.worker.registry import jobs_of, queues_of, slots_of
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
-    from rowlock.worker.application import Program
+    from rowlock.worker.application import AppView
 
 PER_DATABASE = 2
 """For a claim and a settlement at the same time."""
@@ -36,7 +36,7 @@ class ConnectionBudget(NamedTuple):
         return self.slots + PER_SUBSCRIPTION * self.subscriptions + PER_DATABASE
 
 
-def needs_of(app: Program, queues: Collection[str] | None) -> dict[str, ConnectionBudget]:
+def needs_of(app: AppView, queues: Collection[str] | None) -> dict[str, ConnectionBudget]:
     """Return the need in each database of a worker that serves `queues`, None for all. Raises `StartRefused`."""
     served = queues_of(app, queues)
     return {
@@ -44,7 +44,7 @@ def needs_of(app: Program, queues: Collection[str] | None) -> dict[str, Connecti
     }
 
 
-def _need(app: Program, db: Database, queues: Collection[str], consumers: Sequence[Consumer]) -> ConnectionBudget:
+def _need(app: AppView, db: Database, queues: Collection[str], consumers: Sequence[Consumer]) -> ConnectionBudget:
     transactional = {job.queue for job in jobs_of(app, db) if job.transactional}
     held = {f"queue {queue!r}": slots_of(app, queue) for queue in sorted(queues) if queue in transactional}
     for consumer in consumers:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from rowlock.store.database import Database
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
 from rowlock.worker.claim.producer import Producer
 from rowlock.worker.claim.transaction_slots import TransactionSlots
@@ -81,12 +81,12 @@ class ConsumerFeature(Feature, ABC):
     """A feature that has queues of its own."""
 
     @abstractmethod
-    def consumer(self, app: Program, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
+    def consumer(self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
         """Return its consumer for `db`, without any query. `queues` and `largest_lease` are those of `Worker`."""
 
 
 def consumers_of(
-    app: Program, db: Database, queues: Collection[str] | None, *, largest_lease: bool = False
+    app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool = False
 ) -> list[Consumer]:
     """Return all features' consumers for `db`. `queues` narrows them to these names."""
     features = (each for each in app._features if isinstance(each, ConsumerFeature))

@@ -18,13 +18,13 @@ class CrashIsolation:
         self._held: Container[str | None] = ()
 
     def reserve(self) -> bool:
-        """Reserve the place for a claim, until `keep`. Return False if a suspect has it."""
+        """Reserve the place for a claim, until `assign`. Return False if a suspect has it."""
         if self._reserved or self._token in self._held:
             return False
         self._reserved = True
         return True
 
-    def keep(self, token: str | None, held: Container[str | None]) -> None:
+    def assign(self, token: str | None, held: Container[str | None]) -> None:
         """End the reservation. The suspect with this token has the place as long as it is among the records in work."""
         self._reserved = False
         self._token, self._held = token, held

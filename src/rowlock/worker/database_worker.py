@@ -30,7 +30,7 @@ from rowlock.worker.timeouts import end_all
 
 if TYPE_CHECKING:
     from rowlock.store.sessions.handler_pool import Handlers
-    from rowlock.worker.application import Program
+    from rowlock.worker.application import AppView
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.background_service import Service
     from rowlock.worker.claim.slots import SettlementWriter
@@ -45,7 +45,7 @@ class DatabaseWorker:
     """
 
     def __init__(
-        self, app: Program, resources: WorkerResources, registry: JobRegistry, queues: Mapping[str, int],
+        self, app: AppView, resources: WorkerResources, registry: JobRegistry, queues: Mapping[str, int],
         consumers: Mapping[Consumer, Mapping[str, int]], handlers: Handlers, suffix: str,
     ) -> None:  # fmt: skip
         db = self.db = registry.db
@@ -64,11 +64,11 @@ class DatabaseWorker:
         self.kept: list[RenewalService] = []
         """What runs on the thread that renews leases."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
-        self._presence = Presence(db, self._guard("heartbeat"), slots)
+        self._presence = Presence(db, self._health("heartbeat"), slots)
         self._serving: list[Service] = [self._presence]
         """What attempts need for as long as one of them runs."""
-        self._listener = Listener(db, self._guard("listener"), resources, self._wake)
-        self._looking: list[Service] = [self._listener]
+        self._listener = Listener(db, self._health("listener"), resources, self._wake)
+        self._pollers: list[Service] = [self._listener]
         """What looks for more to do. It ends when the shutdown begins."""
         self._feature_services: list[Service] = []
         self._historian: Historian | None = None
@@ -78,41 +78,41 @@ class DatabaseWorker:
         if queues:
             self._serve_jobs(app, queues)
         for consumer, sizes in consumers.items():
-            services = consumer.services(sizes, resources, self._handling, self._guard)
+            services = consumer.services(sizes, resources, self._handling, self._health)
             self.producers += services.producers
-            self._looking += services.maintenance
+            self._pollers += services.maintenance
             self._feature_services += services.maintenance
             self.kept += services.renewal
 
-    def _serve_jobs(self, app: Program, queues: Mapping[str, int]) -> None:
-        db, resources, registry, guard, settings = (
+    def _serve_jobs(self, app: AppView, queues: Mapping[str, int]) -> None:
+        db, resources, registry, health, settings = (
             self.db,
             self._resources,
             self.registry,
-            self._guard,
+            self._health,
             app.settings.job,
         )
         poll_s, lease_s = settings.poll_ms / 1000, registry.shortest_lease_s
         sources = {queue: JobLeases(registry.source(queue)) for queue in queues}
-        apart: dict[str, tuple[JobLeases, ...]] = {}
+        split: dict[str, tuple[JobLeases, ...]] = {}
 
         def learned() -> None:
             for queue, source in sources.items():
                 source.use(registry.source(queue))
-                for each, its_source in zip(apart.get(queue, ()), registry.sources_apart(queue), strict=False):
+                for each, its_source in zip(split.get(queue, ()), registry.split_sources(queue), strict=False):
                     each.use(its_source)
             self.wake()
 
         table = next(iter(sources.values()))  # each of them can settle and renew the whole table's
-        settler = Settler(db, guard("settler"), table)
-        settler.on_written(self._room)
+        settler = Settler(db, health("settler"), table)
+        settler.on_written(self._on_written)
         hooks = JobHooks(self._attachments, on_limit_freed=self._freed)
         for queue, source in sources.items():
             transactions = PooledTransactions(self._handling, source)
             writer = None
             if registry.transactional:
-                apart[queue] = tuple(map(JobLeases, registry.sources_apart(queue)))
-                writer = self._handling.alone(*apart[queue])
+                split[queue] = tuple(map(JobLeases, registry.split_sources(queue)))
+                writer = self._handling.alone(*split[queue])
             slots = Slots(
                 resources,
                 registry,
@@ -125,32 +125,32 @@ class DatabaseWorker:
                 writer=writer,
                 processes=self._processes,
             )
-            claiming = guard(f"claim:{queue}")
+            claiming = health(f"claim:{queue}")
             claimer = JobClaimer(slots, claiming, source, settler)
             self.producers.append(Producer(slots, claimer, claiming, poll_s=poll_s))
-        self.kept.append(RenewedLeases(db, guard("renewer"), self.held, lease_s, table, self._attachments))
-        self._serving.append(Canceller(db, guard("canceller"), self.held, poll_s=poll_s))
-        self._historian = Historian(db, guard("stats"), resources.tally, registry.names)
+        self.kept.append(RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments))
+        self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
+        self._historian = Historian(db, health("stats"), resources.tally, registry.names)
         self._serving.append(self._historian)
-        self._looking += [
-            Rescuer(db, guard("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake),
+        self._pollers += [
+            Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake),
             Announcer(
                 registry,
-                guard("announcer"),
+                health("announcer"),
                 resources,
                 unknown_ms=settings.unknown_ms,
                 poll_s=poll_s,
                 on_learned=learned,
             ),
         ]
-        context = ServiceContext(app, db, resources, registry.enqueueable, hooks, guard, self._wake)
+        context = ServiceContext(app, db, resources, registry.enqueueable, hooks, health, self._wake)
         self._feature_services = [each for feature in features_of(app) for each in feature.job_services(context)]
-        self._looking += self._feature_services
+        self._pollers += self._feature_services
 
     def start(self) -> None:
         """Start all services."""
         self.start_settling()
-        for service in [*self._serving, *self._looking, *self.producers]:
+        for service in [*self._serving, *self._pollers, *self.producers]:
             self._start(service)
 
     def start_settling(self) -> None:
@@ -196,9 +196,9 @@ class DatabaseWorker:
             if self._historian is not None:
                 await self._historian.work()
 
-    async def look_after(self) -> None:
+    async def run_maintenance(self) -> None:
         """Do one round of what a worker does beside claiming, for a drain by hand."""
-        for service in self._looking:
+        for service in self._pollers:
             if isinstance(service, Rescuer | Announcer) or service in self._feature_services:
                 await service.catch_up()
 
@@ -212,7 +212,7 @@ class DatabaseWorker:
 
     def drain(self) -> list[asyncio.Task[None]]:
         """Look for nothing more. Return the claims that are under way."""
-        for service in self._looking:
+        for service in self._pollers:
             self._tasks[service].cancel()
         for producer in self.producers:
             producer.stop()
@@ -229,7 +229,7 @@ class DatabaseWorker:
     async def stop(self) -> None:
         """End all services. Records that aren't settled by now keep their leases."""
         for slots in self.slots:
-            slots.alarm.stop()
+            slots.deadline_timer.stop()
         await end_all(self._tasks.values())
         if self._processes is not None:
             await self._processes.aclose()
@@ -252,9 +252,9 @@ class DatabaseWorker:
             elif producer.slots.queue in queues:
                 producer.enqueued()
 
-    def _room(self) -> None:
+    def _on_written(self) -> None:
         for producer in self.producers:
-            producer.room()
+            producer.on_capacity()
 
     def _freed(self) -> None:
         """Look for records that waited for a lock or a limit, in any queue."""
@@ -263,5 +263,5 @@ class DatabaseWorker:
                 producer.claimer.expect_limited()
                 producer.call()
 
-    def _guard(self, service: str) -> ServiceHealth:
+    def _health(self, service: str) -> ServiceHealth:
         return ServiceHealth(self.outage, self._resources.health.beat(service + self._suffix))

@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.job import Job
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
-from rowlock.worker.application import Program, SubscriptionView
+from rowlock.worker.application import AppView, SubscriptionView
 from rowlock.worker.background_service import Service
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
@@ -22,7 +22,7 @@ from rowlock.worker.resources import WorkerResources
 class ServiceContext:
     """What a worker offers to a feature, for one database whose jobs it runs."""
 
-    app: Program
+    app: AppView
     db: Database
     resources: WorkerResources
     jobs: Sequence[Job[Any, Any]]
@@ -37,15 +37,15 @@ class ServiceContext:
 class Feature(StoreFeature):
     """The base class of a feature that also has startup checks or background services."""
 
-    def has_work(self, app: Program) -> bool:
+    def has_work(self, app: AppView) -> bool:
         """Return whether the application needs a worker even if it has no handlers."""
         return False
 
-    def check_subscription(self, app: Program, subscription: SubscriptionView) -> str | None:
+    def check_subscription(self, app: AppView, subscription: SubscriptionView) -> str | None:
         """Return why a worker must not consume this subscription, or None."""
         return None
 
-    def check_database(self, conn: Connection, db: Database, app: Program) -> Sequence[str]:
+    def check_database(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
         """Return the reasons why no worker may start on this database. It must only read."""
         return ()
 
@@ -57,17 +57,17 @@ class Feature(StoreFeature):
         return ()
 
     def worker_services(
-        self, app: Program, resources: WorkerResources, outages: Mapping[str, Outage]
+        self, app: AppView, resources: WorkerResources, outages: Mapping[str, Outage]
     ) -> Sequence[Service]:
         """Return services that every worker runs, whatever its queues. `outages` has those of its served databases."""
         return ()
 
 
-def features_of(app: Program) -> list[Feature]:
+def features_of(app: AppView) -> list[Feature]:
     """Return the features that have worker hooks."""
     return [each for each in app._features if isinstance(each, Feature)]
 
 
-def start_refusals(conn: Connection, db: Database, app: Program) -> list[str]:
+def start_refusals(conn: Connection, db: Database, app: AppView) -> list[str]:
     """Return all features' reasons why no worker may start on this database."""
     return [reason for each in features_of(app) for reason in each.check_database(conn, db, app)]

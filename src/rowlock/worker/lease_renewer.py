@@ -66,10 +66,10 @@ class RenewedLeases(Service):
     """
 
     def __init__(
-        self, db: Database, guard: ServiceHealth, held: dict[str, Attempt], shortest_lease_s: float,
+        self, db: Database, health: ServiceHealth, held: dict[str, Attempt], shortest_lease_s: float,
         source: LeaseSource, attachments: AttachmentBuffer | None = None,
     ) -> None:  # fmt: skip
-        super().__init__(db.twin(), guard)
+        super().__init__(db.twin(), health)
         self._attachments = attachments
         self._source = source
         self.held = held
@@ -77,7 +77,7 @@ class RenewedLeases(Service):
         # While leases last, try again hardly later than the next round would be.
         self.longest_backoff_s = max(self.pace_s, 0.1)
         self.singles: dict[str, asyncio.Task[None]] = {}
-        self._most_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 1))
+        self._max_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 1))
 
     async def work(self) -> float:
         """Renew the leases that are due, check the others, and tell the attempts that have lost theirs."""
@@ -104,7 +104,7 @@ class RenewedLeases(Service):
             pairs = [(hold.id, hold.token) for hold in batch]
             gone = await self._ask_soon(batch, self.db.aread(self._source.verify_holds, pairs))
             self._lost_of(batch, gone)
-        if self._attachments is not None and self._attachments.due and not self.guard.outage.writes_wait():
+        if self._attachments is not None and self._attachments.due and not self.health.outage.writes_wait():
             # As long as a renewal may take, so that the next one is in time.
             await self.ask(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / SHARE))
         return self.pace_s
@@ -115,8 +115,8 @@ class RenewedLeases(Service):
         await self.db.aclose()
 
     def _batches(self, holds: Sequence[Attempt]) -> Iterable[Sequence[Attempt]]:
-        most = self.db.dialect.max_batch
-        return (holds[start : start + most] for start in range(0, len(holds), most))
+        max_batch = self.db.dialect.max_batch
+        return (holds[start : start + max_batch] for start in range(0, len(holds), max_batch))
 
     async def _renew(self, batch: Sequence[Attempt]) -> None:
         sent = monotonic()
@@ -125,7 +125,7 @@ class RenewedLeases(Service):
         for hold in batch:
             if hold.id in answer.renewed:
                 hold.renewed(sent)
-            elif hold.id in answer.busy and len(self.singles) < self._most_singles:
+            elif hold.id in answer.busy and len(self.singles) < self._max_singles:
                 self._renew_singly(hold)
         self._lost_of(batch, answer.lost)
 
@@ -164,7 +164,7 @@ class RenewedLeases(Service):
         # If it was settled meanwhile, it has left the dict, and isn't lost.
         if self.held.pop(hold.token, None) is None:
             return
-        hold.say_lost_early()
+        hold.mark_lost()
         hold.owner.resources.threads.call(hold.lose)
 
 

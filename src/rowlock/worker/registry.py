@@ -26,7 +26,7 @@ from rowlock.store.admin.release import Known
 from rowlock.store.database import Database
 from rowlock.store.types import Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import process_name
-from rowlock.worker.application import Program, SubscriptionView
+from rowlock.worker.application import AppView, SubscriptionView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
 from rowlock.worker.lease_length import lease_of
 
@@ -63,7 +63,7 @@ def _decoder(job: Job[Any, Any], fingerprint: str) -> Callable[[bytes | str], An
 class JobRegistry:
     """The jobs of one database that this program has handlers for."""
 
-    def __init__(self, app: Program, db: Database, *, largest_lease: bool = False) -> None:
+    def __init__(self, app: AppView, db: Database, *, largest_lease: bool = False) -> None:
         self.db = db
         self.jobs = jobs_of(app, db)
         self.enqueueable = list(self.jobs)
@@ -79,7 +79,7 @@ class JobRegistry:
         self.backoff = backoff = Backoff(
             timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
         )
-        self.plans: dict[tuple[str, str], JobHandler] = {}
+        self.specs: dict[tuple[str, str], JobHandler] = {}
         self.names: dict[str, Job[Any, Any]] = {}
         for job in self.jobs:
             lease = default if largest_lease else lease_of(job, default, db)
@@ -87,7 +87,7 @@ class JobRegistry:
             for name in job.names:
                 self.names[name] = job
                 for fingerprint in job.fingerprints:
-                    self.plans[name, fingerprint] = JobHandler(
+                    self.specs[name, fingerprint] = JobHandler(
                         job, fingerprint, lease, job.backoff or backoff, overrun_s, settings.payload_max
                     )
         known = pairs_of(app, db)
@@ -110,8 +110,8 @@ class JobRegistry:
         new = {pair for pair in found if self.can_run(pair)} - self.pairs
         for pair in new:
             job = self.names[pair.job]
-            plan = self.plans[pair] = copy(self.plans[pair.job, job._parameters.fingerprint])
-            plan.decode = _decoder(job, pair.fingerprint)
+            spec = self.specs[pair] = copy(self.specs[pair.job, job._parameters.fingerprint])
+            spec.decode = _decoder(job, pair.fingerprint)
         self.pairs = self.pairs | new
         return new
 
@@ -119,24 +119,24 @@ class JobRegistry:
         """Return whether a job here can read payloads of this pair."""
         return pair.job in self.names and self.names[pair.job]._knows(pair.fingerprint, self.db.payload_schemas)
 
-    def plan_of(self, record: Claimed) -> HandlerSpec:
+    def spec_of(self, record: Claimed) -> HandlerSpec:
         """Return how to run the record. Raise `Refused` if its job isn't known here, or its limits make no sense."""
-        plan = self.plans.get((record.job, record.fingerprint))
-        if plan is None:
+        spec = self.specs.get((record.job, record.fingerprint))
+        if spec is None:
             raise Refused(
                 Blocked(ErrorCategory.SCHEMA_MISMATCH if record.job in self.names else ErrorCategory.UNKNOWN_JOB)
             )
         if not (
             1 <= record.attempt <= record.max_attempts <= MAX_ATTEMPTS
             and 1 <= record.timeout_ms <= self._timeout_max_ms
-        ) or (plan.transactional and self.db.writes_alone and record.lease_ms <= record.timeout_ms):
+        ) or (spec.transactional and self.db.writes_alone and record.lease_ms <= record.timeout_ms):
             raise Refused(Blocked(ErrorCategory.INVALID_POLICY))
-        return plan
+        return spec
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
         """Return what `end` means for the record."""
         own = isinstance(end, Blocked | GivenBack | Cancelled)  # a record that this program does not know has no plan
-        backoff = self.backoff if own else self.plans[record.job, record.fingerprint].backoff
+        backoff = self.backoff if own else self.specs[record.job, record.fingerprint].backoff
         final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
         max_attempts = record.attempt if final else record.max_attempts
         return decide(end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=max_attempts,
@@ -145,16 +145,16 @@ class JobRegistry:
     @property
     def shortest_lease_s(self) -> float:
         """Return the shortest lease. It sets the pace of renewal and of the search for expired records."""
-        return min((plan.lease_s for plan in self.plans.values()), default=60.0)
+        return min((spec.lease_s for spec in self.specs.values()), default=60.0)
 
     def source(self, queue: str) -> Source:
         """Return the source of `queue`."""
-        return self._source(queue, self.plans)
+        return self._source(queue, self.specs)
 
-    def sources_apart(self, queue: str) -> tuple[Source, Source]:
+    def split_sources(self, queue: str) -> tuple[Source, Source]:
         """Return two sources of `queue`: transactional jobs, and the others."""
-        transactional = {version for version, plan in self.plans.items() if plan.transactional}
-        return self._source(queue, transactional), self._source(queue, self.plans.keys() - transactional)
+        transactional = {version for version, spec in self.specs.items() if spec.transactional}
+        return self._source(queue, transactional), self._source(queue, self.specs.keys() - transactional)
 
     @property
     def transactional(self) -> bool:
@@ -163,11 +163,11 @@ class JobRegistry:
 
     def _source(self, queue: str, versions: Iterable[tuple[str, str]]) -> Source:
         claimed = (version for version in versions if version[0] in self.claimed_names)
-        lease_ms = {version: round(self.plans[version].lease_s * 1000) for version in claimed}
+        lease_ms = {version: round(self.specs[version].lease_s * 1000) for version in claimed}
         return Source(queue, VersionSet(lease_ms), process_name.name())
 
 
-def jobs_of(app: Program, db: Database) -> list[Job[Any, Any]]:
+def jobs_of(app: AppView, db: Database) -> list[Job[Any, Any]]:
     """Return the jobs of `db` that this program has handlers for."""
     return [
         job
@@ -176,7 +176,7 @@ def jobs_of(app: Program, db: Database) -> list[Job[Any, Any]]:
     ]
 
 
-def pairs_of(app: Program, db: Database) -> dict[JobVersion, Job[Any, Any]]:
+def pairs_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
     """Return all jobs of `db` that the program knows, also those whose handlers are in another program."""
     return {
         JobVersion(name, fingerprint): job
@@ -193,7 +193,7 @@ class KnownPairs(Mapping[JobVersion, Known]):
     After `payload_schemas.load`, a lookup also finds other signatures of a job that fit.
     """
 
-    def __init__(self, app: Program, db: Database) -> None:
+    def __init__(self, app: AppView, db: Database) -> None:
         self._db = db
         self._timeout_max_ms = app.settings.job.timeout_max_ms
         self._lease = timedelta(milliseconds=app.settings.job.lease_ms)
@@ -219,7 +219,7 @@ def _overrun(milliseconds: int | None) -> timedelta | None:
     return None if milliseconds is None else timedelta(milliseconds=milliseconds)
 
 
-def queues_of(app: Program, only: Collection[str] | None = None) -> dict[str, list[str]]:
+def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, list[str]]:
     """Return the queues of jobs that a worker serves, by database. `only` narrows them, and can also name
     subscriptions. Raises `StartRefused` for an unknown name.
 
@@ -241,11 +241,11 @@ def queues_of(app: Program, only: Collection[str] | None = None) -> dict[str, li
     return {name: [queue for queue in queues if queue in only] for name, queues in served.items()}
 
 
-def slots_of_subscription(app: Program, subscription: SubscriptionView) -> int:
+def slots_of_subscription(app: AppView, subscription: SubscriptionView) -> int:
     """Return how many calls of its handler one process runs at once."""
     return subscription.workers or app.settings.workers_for(subscription.name)
 
 
-def slots_of(app: Program, queue: str) -> int:
+def slots_of(app: AppView, queue: str) -> int:
     """Return how many attempts of `queue` one process runs at once."""
     return app.declared_queues.get(queue) or app.settings.workers_for(queue)

@@ -40,7 +40,7 @@ class WorkerResources:
         self.jitter = jitter
         self.on_stuck = on_stuck
         """Called with the reason why the worker can't go on."""
-        self.apart = CrashIsolation()
+        self.isolation = CrashIsolation()
         self.state = state
         """What the application's lifespan has yielded, for all handlers."""
         self.draining = False
@@ -49,5 +49,5 @@ class WorkerResources:
         self.middleware = tuple(hooks.middleware)
         self.failure = tuple(hooks.on_failure)
         # Asked once, so that an event without listeners costs nothing for each record.
-        self.tell_claimed = events.wanted("claimed")
-        self.tell_settled = events.wanted("settled")
+        self.emits_claimed = events.wanted("claimed")
+        self.emits_settled = events.wanted("settled")

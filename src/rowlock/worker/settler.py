@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from rowlock.store.sessions.protocols import PooledSource
     from rowlock.worker.attempts.attempt import Attempt
 
-MOST = 500
+MAX_BATCH = 500
 SINGLES = 2
 AGAIN_S = 0.2
 """A locked row is tried again after this time. At most `SINGLES` rows are waited for on connections of their own."""
@@ -54,13 +54,15 @@ class Entry(NamedTuple):
 class Settler(Service):
     """Settles the leased records of one table. Use it only on the event loop."""
 
-    def __init__(self, db: Database, guard: ServiceHealth, source: PooledSource, *, most: int = MOST) -> None:
-        super().__init__(db, guard)
+    def __init__(
+        self, db: Database, health: ServiceHealth, source: PooledSource, *, max_batch: int = MAX_BATCH
+    ) -> None:
+        super().__init__(db, health)
         self.source = source
-        self._most = min(most, db.dialect.max_batch)
-        self._size = self._most
+        self._max_batch = min(max_batch, db.dialect.max_batch)
+        self._size = self._max_batch
         # Leave connections for claims and other settlements.
-        self._most_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 2))
+        self._max_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 2))
         self._waiting: deque[Entry] = deque()
         self._under_way: list[Entry] = []
         self._unsure: set[str] = set()
@@ -153,7 +155,7 @@ class Settler(Service):
             self._waiting.extend(batch)
             raise
         self._under_way = []
-        self._size = min(self._most, self._size * 2)
+        self._size = min(self._max_batch, self._size * 2)
         for entry, verdict in zip(batch, verdicts, strict=True):
             if verdict is SettleResult.BUSY:
                 self._wait_singly(entry)
@@ -243,7 +245,7 @@ class Settler(Service):
         if entry.attempt.lost and token not in self._unsure:
             self._answer(entry, SettleResult.LOST)
             return
-        waits = self._single(entry) if len(self._singles) < self._most_singles else self._later(entry)
+        waits = self._single(entry) if len(self._singles) < self._max_singles else self._later(entry)
         task = self._singles[token] = asyncio.create_task(waits, name="rowlock settle one")
 
         def done(task: asyncio.Task[None]) -> None:
@@ -270,7 +272,7 @@ class Settler(Service):
                 verdict = await settle
             except Exception as error:  # noqa: BLE001 - whatever it is, this settlement must not disappear
                 self._unsure.add(token)
-                self.guard.failed(error)
+                self.health.failed(error)
                 await asyncio.sleep(pauses.next())
                 continue
             if verdict is not SettleResult.BUSY:

@@ -76,12 +76,12 @@ class ThreadCall(Generic[T]):
 
 
 class Threads:
-    """A pool that grows to as many threads as were ever needed at once, at most `most`."""
+    """A pool that grows to as many threads as were ever needed at once, at most `max_threads`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, most: int, name: str = "job") -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, max_threads: int, name: str = "job") -> None:
         self._name = name
         self._loop = loop
-        self._most = most
+        self._max_threads = max_threads
         self._queue: queue.SimpleQueue[Work | None] = queue.SimpleQueue()
         self._idle = threading.Semaphore(0)
         self._threads: list[threading.Thread] = []
@@ -96,7 +96,7 @@ class Threads:
         Return False if the system refuses the new thread. Then `work` doesn't run.
         """
         # If all threads exist, the first one that becomes idle takes this work.
-        if not self._idle.acquire(blocking=False) and len(self._threads) < self._most:
+        if not self._idle.acquire(blocking=False) and len(self._threads) < self._max_threads:
             try:
                 self.grow()
             except (RuntimeError, MemoryError) as error:

@@ -11,7 +11,7 @@ from typing import Any
 from rowlock.errors import StartRefused
 from rowlock.store.database import Database
 from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, stray_tasks
 from rowlock.worker.connection_budget import needs_of
 from rowlock.worker.consumer import Consumer, consumers_of
@@ -44,7 +44,7 @@ class Worker:
     """
 
     def __init__(
-        self, app: Program, *, queues: Collection[str] | None = None, jitter: Callable[[], float] = random.random,
+        self, app: AppView, *, queues: Collection[str] | None = None, jitter: Callable[[], float] = random.random,
         largest_lease: bool = False, handlers: Callable[[Database, int], Handlers] = Handlers,
     ) -> None:  # fmt: skip
         self._app = app
@@ -192,10 +192,10 @@ class Worker:
             name: {each: {queue: slots or size for queue, size in each.slots.items()} for each in self.consumers[name]}
             for name in names
         }
-        most = sum(number for each in queues.values() for number in each.values())
-        most += sum(sum(sizes.values()) for each in consumed.values() for sizes in each.values())
+        max_threads = sum(number for each in queues.values() for number in each.values())
+        max_threads += sum(sum(sizes.values()) for each in consumed.values() for sizes in each.values())
         # One more than there are handlers: a connection for the next record is looked for meanwhile.
-        threads = Threads(loop, most + 1)
+        threads = Threads(loop, max_threads + 1)
         events = Events(self._app._hooks)
         self._resources = WorkerResources(
             loop,
@@ -307,13 +307,13 @@ class Worker:
         assert resources is not None
         claimed = 0
         for pipeline in self.pipelines:
-            await pipeline.look_after()
+            await pipeline.run_maintenance()
             for producer in pipeline.producers:
                 slots = producer.slots
                 if claimed >= limit:
                     break
                 if slots.batch is not None:
-                    slots.batch = min(slots.supply.batch or 1, limit - claimed)
+                    slots.batch = min(slots.registry.batch or 1, limit - claimed)
                 await producer.claimer.peek()  # a handler may have enqueued records with a lock or a limit
                 claimed += await producer.claimer.claim(1)
                 await slots.until(lambda slots=slots: slots.open <= 0)

@@ -11,7 +11,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueValueError
 from rowlock.features.batches import sql as batches
-from rowlock.features.batches.sql import Look, Then
+from rowlock.features.batches.sql import EndedPage, Then
 from rowlock.model.batches import BatchEnded
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob
@@ -19,7 +19,7 @@ from rowlock.model.limits import fill
 from rowlock.store.jobs.insert import Insertion
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 class _Callback(msgspec.Struct):
@@ -52,7 +52,7 @@ def callback_of(then: object) -> Call:
     return Call(call.job, call.request, call.options)
 
 
-def begin(conn: Connection, db: Db, then: Call) -> int:
+def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     """Write a new batch, and return its id. `then` is enqueued when it ends, with the options that it has now."""
     job, parameters = then.job, then.job._parameters
     templates: dict[str, str] = {}
@@ -70,17 +70,17 @@ def begin(conn: Connection, db: Db, then: Call) -> int:
     return batches.begin(conn, db, job.name, json.dumps(msgspec.to_builtins(callback)))
 
 
-def end_batches(conn: Connection, db: Db, after: int = 0) -> Look:
+def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:
     """End the batches above the id `after` whose jobs have all ended, and enqueue their callbacks."""
     return batches.end_ready(conn, db, after, _enqueue)
 
 
-def end_empty(conn: Connection, db: Db, id: int) -> Then | None:
+def end_empty(conn: Connection, db: SqlContext, id: int) -> Then | None:
     """End a batch of this transaction if it has no job."""
     return batches.end_empty(conn, db, id, _enqueue)
 
 
-def _enqueue(conn: Connection, db: Db, stored: str, ended: BatchEnded) -> Then:
+def _enqueue(conn: Connection, db: SqlContext, stored: str, ended: BatchEnded) -> Then:
     callback = msgspec.json.decode(stored, type=_Callback)
     request, counts = callback.request, asdict(ended)
     if callback.ended_parameter is not None:

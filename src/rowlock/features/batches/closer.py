@@ -31,10 +31,10 @@ class Closer(Service):
     """
 
     def __init__(
-        self, db: Database, guard: ServiceHealth, events: Events, meter: Meter, *,
+        self, db: Database, health: ServiceHealth, events: Events, meter: Meter, *,
         on_made: Callable[[Collection[str]], None],
     ) -> None:  # fmt: skip
-        super().__init__(db, guard)
+        super().__init__(db, health)
         self._events = events
         self._meter = meter
         self._on_made = on_made
@@ -42,7 +42,7 @@ class Closer(Service):
         self._soon: asyncio.TimerHandle | None = None
         self._soon_s = SOON_S
 
-    def look_soon(self) -> None:
+    def poll_soon(self) -> None:
         """Look in a moment, since a record of a batch has ended. Records that end until then need no further look."""
         if self._soon is None:
             self._soon = asyncio.get_running_loop().call_later(self._soon_s, self.wake)
@@ -54,11 +54,11 @@ class Closer(Service):
             self._soon.cancel()
             self._soon = None
         begun = monotonic()
-        look = await self.ask(self.db.arun_if_due(end_batches, self._after))
+        page = await self.ask(self.db.arun_if_due(end_batches, self._after))
         self._soon_s = min(LONGEST_PAUSE_S, max(SOON_S, REST * (monotonic() - begun)))
-        self._after = look.next
-        for then in look.ended:
+        self._after = page.next
+        for then in page.ended:
             self._events.enqueued(self._meter, then.job, self.db.name, [then.request], [then.enqueued])
-        if look.ended:
-            self._on_made({then.request.queue for then in look.ended})
-        return 0.0 if look.next else LONGEST_PAUSE_S
+        if page.ended:
+            self._on_made({then.request.queue for then in page.ended})
+        return 0.0 if page.next else LONGEST_PAUSE_S

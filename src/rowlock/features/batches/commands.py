@@ -12,12 +12,12 @@ from rowlock.cli import output
 from rowlock.cli.failing import sentences
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
-from rowlock.cli.records import MOST, cell
+from rowlock.cli.records import MAX_BIGINT, cell
 
 if TYPE_CHECKING:
     from rowlock.features.batches.sql import BatchStatus
 
-Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MOST, help="The batch's id.", show_default=False)]
+Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MAX_BIGINT, help="The batch's id.", show_default=False)]
 
 
 @sentences

@@ -16,7 +16,7 @@ from rowlock.features.batches.closer import Closer
 from rowlock.model.batches import HEADER, batch_id
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.store import schema
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.feature import EnqueueWrites, Expiry, Requests
 from rowlock.store.types import Claimed
 from rowlock.worker.background_service import Service
@@ -33,16 +33,16 @@ class BatchesFeature(Feature):
     }
 
     @override
-    def enqueue_writes(self, db: Db, requests: Requests) -> EnqueueWrites | None:
+    def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
         ids = _batches_of(db, requests)
         return _AddMembers(db, ids) if ids else None
 
     @override
-    def before_delete(self, conn: Connection, db: Db, job_ids: Sequence[int]) -> None:
+    def before_delete(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
         sql.let_go(conn, db, job_ids)
 
     @override
-    def after_expiry(self, conn: Connection, db: Db, table: Table, ids: Sequence[Any]) -> None:
+    def after_expiry(self, conn: Connection, db: SqlContext, table: Table, ids: Sequence[Any]) -> None:
         if table is schema.batch:
             sql.forget(conn, db, ids)
 
@@ -66,7 +66,7 @@ class BatchesFeature(Feature):
         def settled(record: Claimed) -> None:
             # Cheaper than parsing the headers. A false match only costs a poll.
             if record.headers is not None and HEADER in str(record.headers):
-                closer.look_soon()
+                closer.poll_soon()
 
         context.hooks.after_settlement.append(settled)
         return [closer]
@@ -74,7 +74,7 @@ class BatchesFeature(Feature):
 
 @dataclass(frozen=True, slots=True)
 class _AddMembers:
-    db: Db
+    db: SqlContext
     batch_ids: set[int]
 
     def before_insert(self, conn: Connection) -> None:
@@ -85,7 +85,7 @@ class _AddMembers:
         sql.add(conn, self.db, [(request.batch, job.id) for request, job in jobs if request.batch is not None])
 
 
-def _batches_of(db: Db, requests: Requests) -> set[int]:
+def _batches_of(db: SqlContext, requests: Requests) -> set[int]:
     given = {each.batch: job for job, of_job in requests.items() for each in of_job if each.batch is not None}
     for batch, job in given.items():
         if batch.database != db.name:

@@ -6,13 +6,13 @@ from rowlock.admin.filters import checked_id
 from rowlock.databases import pick
 from rowlock.features.batches.sql import BatchStatus, get
 from rowlock.store.db import in_snapshot
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 
 class Batches:
     """The batches of an application. `app.batch(…)` begins one."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def get(self, id: int, *, database: str | None = None) -> BatchStatus:

@@ -25,7 +25,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.types import one_of
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 PAGE = 100
 """The most batches that one look ends."""
@@ -45,10 +45,10 @@ class Then(NamedTuple):
     enqueued: Enqueued
 
 
-EnqueueCallback = Callable[[Connection, "Db", str, BatchEnded], Then]
+EnqueueCallback = Callable[[Connection, "SqlContext", str, BatchEnded], Then]
 
 
-class Look(NamedTuple):
+class EndedPage(NamedTuple):
     """The batches that were ended, and what to pass as `after` for the next page. 0 begins anew."""
 
     ended: list[Then]
@@ -90,7 +90,7 @@ class BatchStatus:
 # --- making a batch, and adding records --------------------------------------------------------------------------
 
 
-def begin(conn: Connection, db: Db, job: str, callback: str) -> int:
+def begin(conn: Connection, db: SqlContext, job: str, callback: str) -> int:
     """Write a new batch with its encoded callback, and return its id."""
     values = {"job": db.dialect.as_text(job), "request": callback}
     made = conn.execute(schema.batch.insert().values(created_at=database_now(conn, db), **values))
@@ -99,7 +99,7 @@ def begin(conn: Connection, db: Db, job: str, callback: str) -> int:
     return int(key[0])
 
 
-def before_savepoint(conn: Connection, db: Db) -> None:
+def before_savepoint(conn: Connection, db: SqlContext) -> None:
     """Make the driver begin the caller's transaction.
 
     sqlite3 begins it only at the first write. A savepoint before that would commit when it is released.
@@ -108,7 +108,7 @@ def before_savepoint(conn: Connection, db: Db) -> None:
         conn.exec_driver_sql("UPDATE rowlock_batch SET id = id WHERE 0 = 1")
 
 
-def keep_open(conn: Connection, db: Db, batches: Iterable[int]) -> None:
+def keep_open(conn: Connection, db: SqlContext, batches: Iterable[int]) -> None:
     """Keep these batches from ending before this transaction does. Raises InvalidState if one has ended."""
     c = schema.batch.c
     for id in sorted(batches):
@@ -124,7 +124,7 @@ def keep_open(conn: Connection, db: Db, batches: Iterable[int]) -> None:
             raise InvalidState(f"batch {id} has ended, and takes no more jobs; nothing was enqueued")
 
 
-def add(conn: Connection, db: Db, members: Collection[tuple[Batch, int]]) -> None:
+def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]) -> None:
     """Add jobs to batches. `members` are pairs of a batch and an id. A job that is there stays as it is."""
     added_by = {(batch.id, id): "NULL" if batch.member is None else int(batch.member) for batch, id in members}
     pairs = sorted(added_by)
@@ -148,7 +148,7 @@ SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.job_id)
 """Count the jobs of a batch by state. One statement sees all of them at one time."""
 
 
-def end_ready(conn: Connection, db: Db, after: int, enqueue: EnqueueCallback) -> Look:
+def end_ready(conn: Connection, db: SqlContext, after: int, enqueue: EnqueueCallback) -> EndedPage:
     """End the batches above the id `after` whose jobs have all ended. Enqueue the callback of each."""
     ids = [row.id for row in fetch(conn, text(_READY), {"after": after})]
     ended: list[Then] = []
@@ -157,16 +157,16 @@ def end_ready(conn: Connection, db: Db, after: int, enqueue: EnqueueCallback) ->
             then = _end(conn, db, id, enqueue)
         if then is not None:
             ended.append(then)
-    return Look(ended, ids[-1] if len(ids) == PAGE else 0)
+    return EndedPage(ended, ids[-1] if len(ids) == PAGE else 0)
 
 
-def end_empty(conn: Connection, db: Db, id: int, enqueue: EnqueueCallback) -> Then | None:
+def end_empty(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> Then | None:
     """End a batch of this transaction if it has no job."""
     there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
     return _end(conn, db, id, enqueue) if there is None else None
 
 
-def _end(conn: Connection, db: Db, id: int, enqueue: EnqueueCallback) -> Then | None:
+def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> Then | None:
     """End a batch, or note which job it waits for. Do nothing if somebody has locked it, or has ended it."""
     c = schema.batch.c
     wanted = select(c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
@@ -232,7 +232,7 @@ def _counts(conn: Connection, id: int) -> dict[str, _Count]:
     return {state: _Count(number, newest) for state, number, newest in fetch(conn, text(_COUNTS), {"id": id})}
 
 
-def let_go(conn: Connection, db: Db, records: Sequence[int]) -> None:
+def let_go(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
     """Call this before jobs are deleted, in the same transaction. Open batches then know how each has ended."""
     these = f"job_id {db.dialect.in_ids(records)}"
     conn.execute(
@@ -250,7 +250,7 @@ def let_go(conn: Connection, db: Db, records: Sequence[int]) -> None:
     )
 
 
-def forget(conn: Connection, db: Db, batches: Sequence[int]) -> None:
+def forget(conn: Connection, db: SqlContext, batches: Sequence[int]) -> None:
     """Call this when ended batches are deleted, to delete what `let_go` has noted. The rest goes with its jobs."""
     conn.execute(
         text(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
@@ -260,7 +260,7 @@ def forget(conn: Connection, db: Db, batches: Sequence[int]) -> None:
 # --- looking ------------------------------------------------------------------------------------------------------
 
 
-def get(conn: Connection, db: Db, id: int) -> BatchStatus:
+def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
     """Return one batch. Raises NotFound."""
     row = conn.execute(select(schema.batch).where(schema.batch.c.id == id)).first()
     if row is None:
@@ -293,14 +293,14 @@ class Summary(NamedTuple):
     purged: int | None
 
 
-def newest(conn: Connection, _db: Db, before: int | None, limit: int) -> list[Summary]:
+def newest(conn: Connection, _db: SqlContext, before: int | None, limit: int) -> list[Summary]:
     """Return the newest batches, or those before an id."""
     c = schema.batch.c
     wanted = select(*(c[name] for name in Summary._fields)).order_by(c.id.desc()).limit(limit)
     return [Summary(*row) for row in conn.execute(wanted if before is None else wanted.where(c.id < before))]
 
 
-def of_record(conn: Connection, _db: Db, record: int) -> list[int]:
+def of_record(conn: Connection, _db: SqlContext, record: int) -> list[int]:
     """Return the batches that a job belongs to, also those that have ended."""
     c = schema.batch_job.c
     return list(conn.execute(select(c.batch).where(c.job_id == record).order_by(c.batch)).scalars())

@@ -10,7 +10,7 @@ from typing_extensions import override
 
 from rowlock.features.progress import sql
 from rowlock.store import schema
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached, Expiry, StoreFeature
 
 
@@ -21,7 +21,7 @@ class ProgressFeature(StoreFeature):
     tables = {schema.progress: Expiry("updated_at", "7d")}
 
     @override
-    def save(self, conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+    def save(self, conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:
         sql.save(conn, db, attached)
 
     @override

@@ -13,10 +13,10 @@ from rowlock.store import schema
 from rowlock.store.feature import Attached
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
-def save(conn: Connection, db: Db, reports: Sequence[Attached]) -> None:
+def save(conn: Connection, db: SqlContext, reports: Sequence[Attached]) -> None:
     """Insert or replace the progress of these jobs."""
     rows = [
         {"job_id": id, "token": token, "done": value.done, "total": value.total, "note": value.note} | db.now_params()

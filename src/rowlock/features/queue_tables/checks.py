@@ -12,7 +12,7 @@ from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import where
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
 from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
@@ -20,7 +20,7 @@ from rowlock.worker.timeouts import bounded
 TRY_S = 30.0
 
 
-async def refuse_useless_locks(app: Program, db: Database, subscriptions: Sequence[Subscription[Any]]) -> None:
+async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequence[Subscription[Any]]) -> None:
     """Raise `StartRefused` for a subscription whose locks another worker wouldn't notice."""
     locked = [each.name for each in subscriptions if is_held(each.table.claim)]
     keyed = [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
@@ -41,7 +41,7 @@ async def refuse_useless_locks(app: Program, db: Database, subscriptions: Sequen
         )
 
 
-def subscription_findings(app: Program, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:
+def subscription_findings(app: AppView, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:
     """Yield a code and a message for each problem that can be found without a query."""
     if why := _refused_form(subscription.table.claim, db):
         yield "claim", f"{subscription.where}: {why}"

@@ -19,7 +19,7 @@ from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.worker import SubscriptionWorker
 from rowlock.store.database import Database
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.claim.transaction_slots import TransactionSlots
 from rowlock.worker.consumer import Consumer, ConsumerFeature, ConsumerServices
 from rowlock.worker.lease_length import outlives_lease
@@ -36,7 +36,7 @@ class QueueTablesFeature(ConsumerFeature):
     name = "queue_tables"
 
     @override
-    def consumer(self, app: Program, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
+    def consumer(self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
         served = [
             each
             for each in subscriptions_of(app)
@@ -45,7 +45,7 @@ class QueueTablesFeature(ConsumerFeature):
         return TableConsumer(app, db, served, largest_lease=largest_lease)
 
 
-def subscriptions_of(app: Program) -> Sequence[Subscription[Any]]:
+def subscriptions_of(app: AppView) -> Sequence[Subscription[Any]]:
     """Return the application's subscriptions with their full type, which the engine doesn't know."""
     return cast("Sequence[Subscription[Any]]", app.subscriptions)
 
@@ -54,7 +54,7 @@ class TableConsumer(Consumer):
     """The subscriptions that one worker serves in one database."""
 
     def __init__(
-        self, app: Program, db: Database, subscriptions: Sequence[Subscription[Any]], *, largest_lease: bool
+        self, app: AppView, db: Database, subscriptions: Sequence[Subscription[Any]], *, largest_lease: bool
     ) -> None:
         self._app = app
         self._db = db

@@ -68,12 +68,12 @@ class RowRegistry:
         overrun = subscription.overrun or timedelta(milliseconds=settings.overrun_ms or 0) or lease
         poll = subscription.poll or timedelta(milliseconds=settings.poll_ms)
         self.timing = Timing(_ms(lease), _ms(subscription.timeout), _ms(poll))
-        self._plan = RowHandler(subscription, overrun.total_seconds())
+        self._spec = RowHandler(subscription, overrun.total_seconds())
         self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
 
-    def plan_of(self, record: Claimed) -> HandlerSpec:
+    def spec_of(self, record: Claimed) -> HandlerSpec:
         """Return how to run a row."""
-        return self._plan
+        return self._spec
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
         """Return what `end` means for the row."""
@@ -101,7 +101,7 @@ class RowRegistry:
     def _why(self, payload: Any) -> str:
         """Say what is wrong with the payload, without any of its values. The table has no place for that."""
         try:
-            self._plan.decode(payload)
+            self._spec.decode(payload)
         except CorruptPayload as error:
             return error.reason
         except RecursionError:

@@ -41,14 +41,14 @@ MAX_PAUSE_S = 5.0
 
 
 class SubscriptionWorker:
-    """One subscription in a worker. `guard` returns the `ServiceHealth` for a service's name."""
+    """One subscription in a worker. `health` returns the `ServiceHealth` for a service's name."""
 
     def __init__(
         self,
         resources: WorkerResources,
         rows: RowRegistry,
         handling: TransactionSlots,
-        guard: Callable[[str], ServiceHealth],
+        health: Callable[[str], ServiceHealth],
         keys: LocalKeys,
         size: int,
     ) -> None:
@@ -58,15 +58,15 @@ class SubscriptionWorker:
         """The renewal of its leases. None if it has none."""
         self.monitored: Monitored | None = None
         """The connections that hold its rows. None for leases, and on SQLite."""
-        self._resources, self._rows, self._handling, self._guard = resources, rows, handling, guard
+        self._resources, self._rows, self._handling, self._health = resources, rows, handling, health
         db, subscription, name = rows.db, rows.subscription, rows.subscription.name
-        self._claiming = guard(f"claim:{name}")
+        self._claiming = health(f"claim:{name}")
         self._queue = queue = TableQueue(db, subscription, rows.timing)
         claim = subscription.table.claim
         if isinstance(claim, Lease):
             source = LeasedRows(queue)
             self.slots, claimer, bury = self._by_statements(source, size)
-            self.kept = RenewedLeases(db, guard(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source)
+            self.kept = RenewedLeases(db, health(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source)
         elif db.holds_by_session:
             source = RowLockedRows(queue) if isinstance(claim, RowLock) else AdvisoryLockedRows(queue)
             self.slots, claimer, bury = self._by_locks(source, size)
@@ -75,16 +75,16 @@ class SubscriptionWorker:
         self.producer = Producer(
             self.slots, claimer, self._claiming, poll_s=rows.timing.poll_ms / 1000, excludes=bool(queue.lanes)
         )
-        self.slots.settler.on_written(self.producer.room)
+        self.slots.settler.on_written(self.producer.on_capacity)
         self.exhausted: ExhaustedRows | None = None
         """The service for rows without attempts left. None if there can't be any."""
         if subscription.max_attempts is not None and queue.column("attempt") is not None:
-            self.exhausted = ExhaustedRows(resources, rows, guard(f"set aside:{name}"), bury)
+            self.exhausted = ExhaustedRows(resources, rows, health(f"set aside:{name}"), bury)
 
     def _by_statements(self, source: LeasedRows | ProcessLockedRows, size: int) -> tuple[Slots, Claimer, Bury]:
         """Return the parts for rows that any connection can claim and settle."""
         db, name = self._rows.db, self._rows.subscription.name
-        settler = Settler(db, self._guard(f"settler:{name}"), source)
+        settler = Settler(db, self._health(f"settler:{name}"), source)
         transactions = PooledTransactions(self._handling, source)
         writer = self._handling.alone(source, None) if self._rows.subscription.transactional else None
         slots = Slots(
@@ -123,8 +123,8 @@ class SubscriptionWorker:
 class ExhaustedRows(Service):
     """Moves rows without attempts left to the dead letter."""
 
-    def __init__(self, resources: WorkerResources, rows: RowRegistry, guard: ServiceHealth, bury: Bury) -> None:
-        super().__init__(rows.db, guard)
+    def __init__(self, resources: WorkerResources, rows: RowRegistry, health: ServiceHealth, bury: Bury) -> None:
+        super().__init__(rows.db, health)
         self._resources = resources
         self._name = rows.subscription.name
         self._pause_s = min(MAX_PAUSE_S, rows.timing.lease_ms / 4000)
@@ -133,8 +133,8 @@ class ExhaustedRows(Service):
     async def work(self) -> float:
         """Take one bounded step. Return 0 if there may be more to do."""
         found = await self._bury(MAX_BURIED)
-        self.guard.note_answer()
+        self.health.note_answer()
         if found:
             log.warning("%s: gave up %s without attempts left", self._name, counted(len(found), "row"))
-            self._resources.events.tell_moved(found, self.db.name, self._resources.tally)
+            self._resources.events.emit_moved(found, self.db.name, self._resources.tally)
         return self._pause_s if len(found) < MAX_BURIED else 0.0

@@ -11,7 +11,7 @@ from typing_extensions import override
 from rowlock.features.results import sql
 from rowlock.features.results.poller import ResultPoller
 from rowlock.store import schema
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached, Expiry
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
@@ -24,11 +24,11 @@ class ResultsFeature(Feature):
     tables = {schema.result: Expiry("expires_at", "1h")}
 
     @override
-    def save(self, conn: Connection, db: Db, attached: Sequence[Attached]) -> None:
+    def save(self, conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:
         sql.save(conn, db, attached)
 
     @override
-    def load(self, conn: Connection, db: Db, job_id: int) -> bytes | None:
+    def load(self, conn: Connection, db: SqlContext, job_id: int) -> bytes | None:
         return sql.stored(conn, db, job_id)
 
     @override

@@ -20,7 +20,7 @@ from rowlock.model.settlement import State
 from rowlock.store.admin.explain import Explanation
 from rowlock.store.admin.records import MAX_ID
 from rowlock.store.database import Database
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 GRACE_S = 30.0
 """How long after its timeout a wait ends even if the database doesn't answer."""
@@ -30,7 +30,7 @@ UNFINISHED = (State.PENDING, State.RUNNING)
 class Results:
     """The results of an application's jobs."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
         self._records = StoredJobs(program)
 

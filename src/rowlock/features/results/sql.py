@@ -16,7 +16,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.feature import Attached
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 class Found(NamedTuple):
@@ -29,7 +29,7 @@ class Found(NamedTuple):
     """The result as JSON. None if there is none, or it has expired."""
 
 
-def save(conn: Connection, db: Db, results: Sequence[Attached]) -> None:
+def save(conn: Connection, db: SqlContext, results: Sequence[Attached]) -> None:
     """Write results, in the transaction that has settled their jobs."""
     now = database_now(conn, db)
     rows: list[dict[str, object]] = []
@@ -42,12 +42,12 @@ def save(conn: Connection, db: Db, results: Sequence[Attached]) -> None:
     conn.execute(text(f"{statement} {db.dialect.or_update('job_id', 'value', 'expires_at')}"), rows)
 
 
-def find(conn: Connection, db: Db, id: int) -> Found:
+def find(conn: Connection, db: SqlContext, id: int) -> Found:
     """Return what is there of a record and its result. The record may be gone before its result."""
     return find_many(conn, db, [id])[id]
 
 
-def find_many(conn: Connection, db: Db, ids: Collection[int]) -> dict[int, Found]:
+def find_many(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, Found]:
     """`find` for each id. One statement reads both the state and the result of a job, so they fit together."""
     found, wanted, dialect = dict.fromkeys(ids, Found(None, None, None)), sorted(ids), db.dialect
     for start in range(0, len(wanted), dialect.max_batch):
@@ -62,7 +62,7 @@ def find_many(conn: Connection, db: Db, ids: Collection[int]) -> dict[int, Found
     return found
 
 
-def stored(conn: Connection, db: Db, id: int) -> bytes | None:
+def stored(conn: Connection, db: SqlContext, id: int) -> bytes | None:
     """Return a record's result as it is stored. None if there is none, or it has expired."""
     value = find(conn, db, id).value
     return value.encode() if isinstance(value, str) else value

@@ -9,13 +9,13 @@ from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
 from rowlock.features.retention.sweeper import EVERY
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store.database import Database
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 
 class RetentionView:
     """What retention will do. `database` is the name of a configured database, or None for all of them."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def plan(self, *, dry_run: bool = False, database: str | None = None) -> list[RetentionPlan]:

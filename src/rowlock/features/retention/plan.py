@@ -17,12 +17,12 @@ from rowlock.model.error_text import error_class
 from rowlock.store.driver_errors import is_outage
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 def plan(
     conn: Connection,
-    db: Db,
+    db: SqlContext,
     subjects: Sequence[tuple[SweptTable, MinimumRetention | None]],
     every: timedelta,
     *,
@@ -54,7 +54,7 @@ def plan(
     return found
 
 
-def _counted(conn: Connection, db: Db, subject: SweptTable) -> tuple[int | None, datetime | None, str | None]:
+def _counted(conn: Connection, db: SqlContext, subject: SweptTable) -> tuple[int | None, datetime | None, str | None]:
     try:
         return count_due(conn, db, subject), _goes_at(subject, next_due(conn, db, subject)), None
     except Exception as error:

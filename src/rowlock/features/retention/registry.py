@@ -24,10 +24,10 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import check_text, shown
 from rowlock.store import schema
 from rowlock.store.feature import StoreFeature
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
     from rowlock.worker.application import SubscriptionView
 
 TELEMETRY_CLASSES = frozenset({"telemetry", "event", "audit"})
@@ -66,8 +66,8 @@ def own_tables(features: Iterable[StoreFeature]) -> dict[str, Lifecycle]:
     return own
 
 
-def lifecycles_of(app: Program) -> Lifecycles:
-    """Return the life cycles of an application. The engine's `Program` protocol doesn't list this attribute."""
+def lifecycles_of(app: AppView) -> Lifecycles:
+    """Return the life cycles of an application. The engine's `AppView` protocol doesn't list this attribute."""
     return cast("Any", app)._lifecycles
 
 
@@ -156,7 +156,7 @@ class Lifecycles:
     # --- what runs ----------------------------------------------------------------------------------------
 
     def subjects(
-        self, db: Db, overrides: Mapping[str, str], subscriptions: Iterable[SubscriptionView]
+        self, db: SqlContext, overrides: Mapping[str, str], subscriptions: Iterable[SubscriptionView]
     ) -> list[SweptTable]:
         """Return all declared tables of this database, also those kept for ever, with the windows that apply.
 

@@ -18,12 +18,12 @@ from rowlock.features.retention.sweep_lease import SweepLease, renew
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store import failed_attempts, schema
 from rowlock.store.database import Database
-from rowlock.store.db import Db, database_now
+from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import Key
 
 BATCH = 500
 """Rows of one deletion."""
-LOOK = 5_000
+PAGE_SIZE = 5_000
 """Keys that one query finds. There are many, because without an index each query reads the whole table."""
 
 
@@ -47,7 +47,9 @@ class Page(NamedTuple):
         return Place(self.places[number - 1], self.keys[number - 1])
 
 
-def look(conn: Connection, db: Db, subject: SweptTable, branch: int, after: Place | None, limit: int = LOOK) -> Page:
+def find_due(
+    conn: Connection, db: SqlContext, subject: SweptTable, branch: int, after: Place | None, limit: int = PAGE_SIZE
+) -> Page:
     """Return the oldest due rows of one branch, after the place `after`. This locks nothing, and waits for no lock."""
     time = subject.time
     assert time is not None
@@ -63,7 +65,7 @@ def look(conn: Connection, db: Db, subject: SweptTable, branch: int, after: Plac
     return Page([tuple(row[1:]) for row in rows], [row[0] for row in rows], len(rows) == limit)
 
 
-def rows_of(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:
+def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:
     """Return those rows that are still due, with all columns, oldest first."""
     assert subject.time is not None
     due = _due(db, subject, branch, database_now(conn, db))
@@ -102,7 +104,7 @@ def remove(
         return gone
 
 
-def hold(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
+def hold(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
     """Lock those rows that still match, except those that others have locked. Return their keys."""
     if db.dialect.one_writer:  # the transaction is the lock
         return list(keys)
@@ -111,12 +113,12 @@ def hold(conn: Connection, db: Db, subject: SweptTable, branch: int, keys: Seque
     return [tuple(row) for row in conn.execute(statement)]
 
 
-def delete_held(conn: Connection, db: Db, subject: SweptTable, keys: Sequence[Key]) -> int:
+def delete_held(conn: Connection, db: SqlContext, subject: SweptTable, keys: Sequence[Key]) -> int:
     """Delete rows that this transaction has locked and checked."""
     return conn.execute(sa.delete(subject.table).where(subject.in_keys(db, keys))).rowcount
 
 
-def count_due(conn: Connection, db: Db, subject: SweptTable) -> int:
+def count_due(conn: Connection, db: SqlContext, subject: SweptTable) -> int:
     """Return how many rows a sweep would delete now."""
     now = database_now(conn, db)
     total = 0
@@ -126,7 +128,7 @@ def count_due(conn: Connection, db: Db, subject: SweptTable) -> int:
     return total
 
 
-def next_due(conn: Connection, db: Db, subject: SweptTable) -> Any:
+def next_due(conn: Connection, db: SqlContext, subject: SweptTable) -> Any:
     """Return the time in the oldest row that isn't due yet, as its column's type reads it, or None."""
     time = subject.time
     assert time is not None
@@ -140,11 +142,11 @@ def next_due(conn: Connection, db: Db, subject: SweptTable) -> Any:
     return min(found, default=None)
 
 
-def _due(db: Db, subject: SweptTable, branch: int, now: datetime) -> list[ColumnElement[bool]]:
+def _due(db: SqlContext, subject: SweptTable, branch: int, now: datetime) -> list[ColumnElement[bool]]:
     return [*subject.branches[branch], *subject.when, *subject.old(db, now)]
 
 
-def _behind(db: Db, subject: SweptTable, after: Place) -> list[ColumnElement[bool]]:
+def _behind(db: SqlContext, subject: SweptTable, after: Place) -> list[ColumnElement[bool]]:
     """Return the condition for rows after a place. It begins with a range of the index."""
     time = subject.time
     assert time is not None
@@ -160,7 +162,7 @@ PAGES = 200
 """Pages that one step gives back. It holds the write lock for a few milliseconds."""
 
 
-def reclaim(conn: Connection, db: Db) -> tuple[int, bool]:
+def reclaim(conn: Connection, db: SqlContext) -> tuple[int, bool]:
     """Give unused pages back to the file system. Return how many bytes, and whether there are more."""
     if not db.dialect.one_writer:
         return 0, False

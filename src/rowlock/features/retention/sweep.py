@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, TargetFailed, move
 from rowlock.features.retention.reports import SweepReport, TableSweep
-from rowlock.features.retention.sql import BATCH, Page, Place, key_of, look, remove, rows_of
+from rowlock.features.retention.sql import BATCH, Page, Place, find_due, key_of, remove, rows_of
 from rowlock.features.retention.sweep_lease import SweepLease, TurnLost
 from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.model.error_text import error_class
@@ -35,7 +35,7 @@ FASTEST, SLOWEST = 3_000, 2_200
 """Rows a second. After each piece the sweep rests three times as long as it worked, within these bounds."""
 TRIES = 3
 """How often a piece is tried as a whole when it meets a deadlock."""
-MOST_REFUSED = 20
+MAX_REFUSED = 20
 PATIENCE_S = 60.0
 """For one statement. Looking for due rows takes long in a table without an index."""
 
@@ -132,7 +132,7 @@ class Sweep:
             self._note(walk, f"failed with {_named(cause or error)}, and is left until the next sweep")
 
     async def _page(self, walk: Walk) -> None:
-        page: Page = await self._read(look, walk.subject, walk.branch, walk.after)
+        page: Page = await self._read(find_due, walk.subject, walk.branch, walk.after)
         for start in range(0, len(page.keys), BATCH):
             if not self._has_time():
                 return
@@ -198,7 +198,7 @@ class Sweep:
         """Report a row that can't be deleted. Raise `TableFailed` if there are too many, one after the other."""
         assert error is not None
         walk.refused += not isinstance(error, IntegrityError)
-        if walk.refused > MOST_REFUSED:
+        if walk.refused > MAX_REFUSED:
             raise TableFailed from error
         self._note(walk, f"keeps a due row, because its deletion or copy failed with {_named(error)}")
 

@@ -18,7 +18,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 LEASE = timedelta(minutes=2)
 """The length of the lease, which each batch renews. If a sweeper is killed, the others wait until it ends."""
@@ -37,7 +37,7 @@ class SweepLease:
     position: Mapping[str, Any]
 
 
-def peek(conn: Connection, db: Db, every: timedelta) -> tuple[float, datetime | None]:
+def peek(conn: Connection, db: SqlContext, every: timedelta) -> tuple[float, datetime | None]:
     """Return the seconds until a sweep is due, 0 for now, and the time of it. This only reads."""
     row = conn.execute(select(schema.sweep).where(schema.sweep.c.name == NAME)).first()
     if row is None:
@@ -52,7 +52,7 @@ def peek(conn: Connection, db: Db, every: timedelta) -> tuple[float, datetime | 
     return max(waits), row.next_at
 
 
-def take(conn: Connection, db: Db, token: str, every: timedelta, *, early: bool = False) -> SweepLease | None:
+def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, early: bool = False) -> SweepLease | None:
     """Take the lease if nobody has it and a sweep is due, else return None. With `early`, it needn't be due."""
     _make(conn)
     now, limit = db.dialect.now(db), db.dialect.plus_ms
@@ -72,7 +72,7 @@ def take(conn: Connection, db: Db, token: str, every: timedelta, *, early: bool 
     return SweepLease(token, _read(stored))
 
 
-def renew(conn: Connection, db: Db, turn: SweepLease) -> None:
+def renew(conn: Connection, db: SqlContext, turn: SweepLease) -> None:
     """Renew the lease. Raises `TurnLost` if another sweeper has it."""
     now = db.dialect.now(db)
     statement = text(
@@ -84,7 +84,9 @@ def renew(conn: Connection, db: Db, turn: SweepLease) -> None:
         raise TurnLost("another sweeper has the lease; this one stops")
 
 
-def give_back(conn: Connection, db: Db, turn: SweepLease, pause: timedelta, position: Mapping[str, Any]) -> None:
+def give_back(
+    conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta, position: Mapping[str, Any]
+) -> None:
     """Give the lease back. The next sweep is due after `pause`, and goes on at `position`."""
     now = db.dialect.now(db)
     statement = text(

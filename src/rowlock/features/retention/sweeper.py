@@ -25,7 +25,7 @@ from rowlock.worker.threads import on_a_thread
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
-    from rowlock.worker.application import Program
+    from rowlock.worker.application import AppView
     from rowlock.worker.resources import WorkerResources
 
 EVERY = timedelta(hours=1)
@@ -41,26 +41,26 @@ class Sweeper(Service):
 
     def __init__(
         self,
-        program: Program,
+        program: AppView,
         db: Database,
-        guard: ServiceHealth,
+        health: ServiceHealth,
         events: Events,
         *,
         blocking: Blocking = on_a_thread,
         token: str | None = None,
         paced: bool = True,
     ) -> None:
-        super().__init__(db, guard)
+        super().__init__(db, health)
         self._program = program
         self._events = events
         self._blocking = blocking
         self._token = token or secrets.token_hex(16)
         self._paced = paced
-        self._complained: set[str] = set()
+        self._logged: set[str] = set()
 
     async def run(self) -> None:
         """Work until cancelled, for the first time after a minute."""
-        self.guard.rests(FIRST_S)
+        self.health.rests(FIRST_S)
         await asyncio.sleep(FIRST_S)
         await super().run()
 
@@ -79,7 +79,9 @@ class Sweeper(Service):
         if turn is None:
             return None
         longest_s = program.settings.job.sweep_ms / 1000
-        self.guard.worked(longest_s + RECLAIM_S + PATIENCE_S)  # so a user's guard that hangs shows in the health report
+        self.health.worked(
+            longest_s + RECLAIM_S + PATIENCE_S
+        )  # so a user's guard that hangs shows in the health report
         begun = monotonic()
         lifecycles, overrides = lifecycles_of(program), program.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, program.subscriptions)
@@ -101,7 +103,7 @@ class Sweeper(Service):
         fault_points.hit("sweeper")
         pause = EVERY if report.finished else timedelta(seconds=took)
         await self.ask(db.arun(give_back, turn, pause, sweep.position()))
-        self._tell(report)
+        self._report(report)
         return report
 
     async def _reclaim(self) -> int:
@@ -113,10 +115,10 @@ class Sweeper(Service):
             total += given
         return total
 
-    def _tell(self, report: SweepReport) -> None:
+    def _report(self, report: SweepReport) -> None:
         for sentence in report.violations:
-            if sentence not in self._complained:
-                self._complained.add(sentence)
+            if sentence not in self._logged:
+                self._logged.add(sentence)
                 log.warning("%s", sentence)
         if report.swept or report.errors:
             where = ", ".join(f"{each.swept} of {each.table}" for each in report.tables if each.swept) or "nothing"
@@ -131,12 +133,12 @@ class Sweeper(Service):
         if self._events.wanted("swept"):
             for table in report.tables:
                 if table.swept:
-                    self._events.tell(Event(
+                    self._events.emit(Event(
                         "swept", outcome=table.table, seconds=report.seconds, database=self.db.name, count=table.swept
                     ))  # fmt: skip
 
 
-def sweepers(program: Program, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:
+def sweepers(program: AppView, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:
     """Make a sweeper for each database of a program, served or not. `outages` are those of the served ones."""
     made: list[Sweeper] = []
     for name, db in program.databases.items():

@@ -18,7 +18,7 @@ from rowlock.model.validation import shown
 from rowlock.store.dialects.time_columns import Key
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 Guard = Callable[[Sequence[Any]], object]
 """A function that gets due rows, and returns those that may be deleted."""
@@ -51,7 +51,7 @@ class SweptTable:
         """Return the table's name, with its schema if it is declared with one."""
         return f"{self.table.fullname}"  # a plain str, of whatever kind the name is
 
-    def in_keys(self, db: Db, keys: Sequence[Key]) -> ColumnElement[bool]:
+    def in_keys(self, db: SqlContext, keys: Sequence[Key]) -> ColumnElement[bool]:
         """Return the condition "is one of these rows"."""
         ids = None
         if len(self.keys) == 1 and isinstance(self.keys[0].type, sa.Integer) and all(type(k[0]) is int for k in keys):
@@ -59,13 +59,13 @@ class SweptTable:
         return db.dialect.aging.in_keys(ids, self.keys, keys)
 
     def these(
-        self, db: Db, keys: Sequence[Key], conditions: Sequence[ColumnElement[bool]]
+        self, db: SqlContext, keys: Sequence[Key], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
         """Return the conditions for rows with these keys that also match `conditions`."""
         beside = db.dialect.aging.beside(self.keys, conditions) if conditions else []
         return [self.in_keys(db, keys), *beside]
 
-    def old(self, db: Db, now: datetime) -> list[ColumnElement[bool]]:
+    def old(self, db: SqlContext, now: datetime) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that are old enough."""
         assert self.window is not None
         assert self.time is not None
@@ -98,7 +98,7 @@ def _back(now: datetime, span: timedelta) -> datetime:
 # --- from what users declare -----------------------------------------------------------------------------------
 
 
-table_of = partial(declared.table_of, apart=", and say which rows with only_when={…}")
+table_of = partial(declared.table_of, shared_table_hint=", and say which rows with only_when={…}")
 column_of = declared.column_of
 
 

@@ -19,7 +19,7 @@ from rowlock.model.durations import about
 if TYPE_CHECKING:
     from rowlock.features.schedules.operations import ScheduleInfo
 
-MOST = 1_000
+MAX_COUNT = 1_000
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The job's name.")]
 Expression = Annotated[str, typer.Argument(metavar="EXPR", help='Five cron fields, quoted: "0 9 * * 1-5".')]
 From = Annotated[
@@ -32,7 +32,7 @@ From = Annotated[
     ),
 ]
 Zone = Annotated[str, typer.Option("--timezone", metavar="NAME", help="The time zone, for example Europe/Berlin.")]
-CountOption = Annotated[int, typer.Option("--count", "-n", min=1, max=MOST, help="How many minutes to show.")]
+CountOption = Annotated[int, typer.Option("--count", "-n", min=1, max=MAX_COUNT, help="How many minutes to show.")]
 
 
 def bare(context: typer.Context) -> None:

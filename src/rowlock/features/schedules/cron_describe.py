@@ -7,7 +7,7 @@ from itertools import product
 
 from rowlock.features.schedules.cron_parser import FIELDS, Field
 
-MOST_TIMES = 6
+MAX_TIMES = 6
 """The most times of day that are listed one by one."""
 _MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY = FIELDS
 
@@ -22,7 +22,7 @@ def describe(fields: Sequence[frozenset[int]], zone: str) -> str:
 
 
 def _times(minutes: list[int], hours: list[int]) -> str:
-    if len(minutes) * len(hours) <= MOST_TIMES:
+    if len(minutes) * len(hours) <= MAX_TIMES:
         return f"at {_joined([f'{hour:02}:{minute:02}' for hour, minute in product(hours, minutes)])}"
     all_hours = len(hours) == _HOUR.size
     if minutes == [0] and (step := _step(hours, _HOUR)):

@@ -13,7 +13,7 @@ from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.model.job import Job
 from rowlock.store import schema
 from rowlock.store.database import Database
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
 from rowlock.worker.registry import jobs_of
@@ -26,7 +26,7 @@ class SchedulesFeature(Feature):
     tables = {schema.schedule: None}
 
     @override
-    def check_database(self, conn: Connection, db: Database, app: Program) -> Sequence[str]:
+    def check_database(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
         jobs = _scheduled(jobs_of(app, db))
         return _changed(jobs, sql.read(conn, db)) if jobs else ()
 
@@ -51,7 +51,7 @@ def _scheduled(jobs: Sequence[Job[Any, Any]]) -> list[Job[Any, Any]]:
     return [job for job in jobs if job.schedule is not None]
 
 
-def _changed(jobs: Sequence[Job[Any, Any]], look: sql.Look) -> list[str]:
+def _changed(jobs: Sequence[Job[Any, Any]], snapshot: sql.CursorSnapshot) -> list[str]:
     """Return a sentence for each schedule that has changed since it last ran."""
     return [
         f"{job.where}: schedule={str(job.schedule.cron)!r} differs from the schedule that "
@@ -59,5 +59,5 @@ def _changed(jobs: Sequence[Job[Any, Any]], look: sql.Look) -> list[str]:
         f"deploy's own step `rowlock migrate --accept-schedules`, to use the new one from then on, or restore the old "
         f"one"
         for job in jobs
-        if job.schedule is not None and sql.is_changed(job, look.of(job))
+        if job.schedule is not None and sql.is_changed(job, snapshot.of(job))
     ]

@@ -14,13 +14,13 @@ from rowlock.databases import pick
 from rowlock.errors import InvalidState, NotFound
 from rowlock.features.schedules import sql as schedules
 from rowlock.features.schedules.schedule import due_at
-from rowlock.features.schedules.sql import Cursor, Look
+from rowlock.features.schedules.sql import Cursor, CursorSnapshot
 from rowlock.model.job import Job
 from rowlock.model.job_options import job_name
 from rowlock.model.validation import did_you_mean, shown
 from rowlock.store.database import Database
 from rowlock.store.operation import Operation
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.registry import jobs_of
 
@@ -66,7 +66,7 @@ class ScheduleInfo:
 class Schedules:
     """The schedules of an application, for operators."""
 
-    def __init__(self, program: Program) -> None:
+    def __init__(self, program: AppView) -> None:
         self._program = program
 
     def list(self) -> list[ScheduleInfo]:
@@ -213,19 +213,19 @@ class Schedules:
         db = pick(self._program.databases, database)
         return db, schedules.forget(db, name, checked_by(by))
 
-    def _infos(self, db: Database, look: Look) -> list[ScheduleInfo]:
+    def _infos(self, db: Database, snapshot: CursorSnapshot) -> list[ScheduleInfo]:
         jobs = {job.name: job for job in jobs_of(self._program, db) if job.schedule is not None}
         named = {name for job in jobs.values() for name in job.names}
-        gone = [_gone(db, cursor) for name, cursor in look.cursors.items() if name not in named]
-        return sorted([*(_info(db, job, look) for job in jobs.values()), *gone], key=lambda info: info.name)
+        gone = [_gone(db, cursor) for name, cursor in snapshot.cursors.items() if name not in named]
+        return sorted([*(_info(db, job, snapshot) for job in jobs.values()), *gone], key=lambda info: info.name)
 
 
-def _info(db: Database, job: Job[Any, Any], look: Look) -> ScheduleInfo:
-    there, schedule = look.of(job), job.schedule
+def _info(db: Database, job: Job[Any, Any], snapshot: CursorSnapshot) -> ScheduleInfo:
+    there, schedule = snapshot.of(job), job.schedule
     assert schedule is not None
     cron = schedule.cron
     if not there:
-        following = next(cron.between(look.now, None), None)
+        following = next(cron.between(snapshot.now, None), None)
         return ScheduleInfo(
             job.name, db.name, ScheduleState.NEW, cron.text, None, following, timedelta(0), None, cron.timezone
         )
@@ -236,7 +236,7 @@ def _info(db: Database, job: Job[Any, Any], look: Look) -> ScheduleInfo:
         state, following = ScheduleState.PAUSED, None
     else:
         state, following = ScheduleState.OK, due_at(schedule, last.last_minute)
-    lag = timedelta(0) if following is None else max(look.now - following, timedelta(0))
+    lag = timedelta(0) if following is None else max(snapshot.now - following, timedelta(0))
     return ScheduleInfo(
         job.name, db.name, state, cron.text, last.last_run_at, following, lag, last.last_minute, cron.timezone
     )

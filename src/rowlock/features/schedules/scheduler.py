@@ -12,7 +12,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.schedules import sql as schedules
 from rowlock.features.schedules.schedule import due_at, floor_minute
-from rowlock.features.schedules.sql import Look, Made
+from rowlock.features.schedules.sql import CursorSnapshot, Made
 from rowlock.model.job import Job
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -39,10 +39,10 @@ class Scheduler(Service):
     """
 
     def __init__(
-        self, db: Database, guard: ServiceHealth, events: Events, meter: Meter, jobs: Sequence[Job[Any, Any]], *,
+        self, db: Database, health: ServiceHealth, events: Events, meter: Meter, jobs: Sequence[Job[Any, Any]], *,
         on_made: Callable[[Collection[str]], None], is_draining: Callable[[], bool],
     ) -> None:  # fmt: skip
-        super().__init__(db, guard)
+        super().__init__(db, health)
         self._events = events
         self._meter = meter
         self._jobs = sorted(jobs, key=lambda job: job.name)
@@ -56,23 +56,23 @@ class Scheduler(Service):
         """Make records for at most 256 minutes of each schedule. Return 0 if there may be more to make."""
         fault_points.hit("scheduler")
         sent = monotonic()
-        look = await self._look()
+        snapshot = await self._read_cursors()
         due: list[Job[Any, Any]] = []
         later: list[datetime] = []
         for job in self._jobs:
-            at = self._next_minute(job, look)
-            if at is not None and at <= floor_minute(look.now):
+            at = self._next_minute(job, snapshot)
+            if at is not None and at <= floor_minute(snapshot.now):
                 due.append(job)
             elif at is not None:
                 later.append(at)
-        made, busy = await self._make_all(due, look)
+        made, busy = await self._make_all(due, snapshot)
         if made:
             return 0.0
         if busy:
             return BUSY_PAUSE_S
         if not later:
             return LONGEST_PAUSE_S
-        pause_s = (min(later) - look.now) / timedelta(seconds=1) - (monotonic() - sent) + _JUST_AFTER_S
+        pause_s = (min(later) - snapshot.now) / timedelta(seconds=1) - (monotonic() - sent) + _JUST_AFTER_S
         return min(max(pause_s, _JUST_AFTER_S), LONGEST_PAUSE_S)
 
     async def catch_up(self) -> None:
@@ -80,17 +80,17 @@ class Scheduler(Service):
         while await self.work() == 0.0:
             pass
 
-    async def _look(self) -> Look:
-        look = await self.ask(self.db.aread(schedules.read))
-        missing = [job for job in self._jobs if job.name not in look.cursors]
-        if any(not schedules.is_changed(job, look.of(job)) for job in missing):
-            await self.ask(self.db.arun(schedules.begin, missing, look))
-            look = await self.ask(self.db.aread(schedules.read))
-        return look
+    async def _read_cursors(self) -> CursorSnapshot:
+        snapshot = await self.ask(self.db.aread(schedules.read))
+        missing = [job for job in self._jobs if job.name not in snapshot.cursors]
+        if any(not schedules.is_changed(job, snapshot.of(job)) for job in missing):
+            await self.ask(self.db.arun(schedules.begin, missing, snapshot))
+            snapshot = await self.ask(self.db.aread(schedules.read))
+        return snapshot
 
-    def _next_minute(self, job: Job[Any, Any], look: Look) -> datetime | None:
+    def _next_minute(self, job: Job[Any, Any], snapshot: CursorSnapshot) -> datetime | None:
         """Return the first minute without a record. None if there is none, or the schedule was changed or paused."""
-        found = look.of(job)
+        found = snapshot.of(job)
         assert job.schedule is not None
         if schedules.is_changed(job, found):
             if job.name not in self._warned:
@@ -104,7 +104,7 @@ class Scheduler(Service):
             return None
         return self._due_at(job.schedule, schedules.last_of(found).last_minute)
 
-    async def _make_all(self, due: Sequence[Job[Any, Any]], look: Look) -> tuple[bool, bool]:
+    async def _make_all(self, due: Sequence[Job[Any, Any]], snapshot: CursorSnapshot) -> tuple[bool, bool]:
         """Return whether a cursor advanced, and whether another process had locked one.
 
         If a statement fails for one schedule, the others still get their records. The error is raised afterwards.
@@ -116,7 +116,7 @@ class Scheduler(Service):
                 break
             try:
                 made = await self.ask(
-                    self.db.arun(schedules.materialise, job, look, _hit_fault, self._events.enqueuing)
+                    self.db.arun(schedules.materialise, job, snapshot, _hit_fault, self._events.enqueuing)
                 )
             except DBAPIError as error:
                 if not self.db.dialect.errors.is_statement_fault(error):
@@ -125,12 +125,12 @@ class Scheduler(Service):
                 continue
             advanced, busy = advanced or made is not None, busy or made is None
             if made is not None:
-                self._tell(job, made)
+                self._report(job, made)
         if fault is not None:
             raise fault
         return advanced, busy
 
-    def _tell(self, job: Job[Any, Any], made: Made) -> None:
+    def _report(self, job: Job[Any, Any], made: Made) -> None:
         since = f"{made.since:%Y-%m-%d %H:%M}Z"
         if made.left_out:
             log.warning("job %r: %d runs since %s were missed and are left out, as catch_up says",

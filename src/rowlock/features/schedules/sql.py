@@ -51,7 +51,7 @@ class Cursor(NamedTuple):
     paused_at: datetime | None
 
 
-class Look(NamedTuple):
+class CursorSnapshot(NamedTuple):
     """All cursors, and the instant at which they were read."""
 
     now: datetime
@@ -84,7 +84,7 @@ class Made(NamedTuple):
 _COLUMNS = tuple(schema.schedule.c[name] for name in Cursor._fields)
 
 
-def read(conn: Connection, db: Database) -> Look:
+def read(conn: Connection, db: Database) -> CursorSnapshot:
     """Return all cursors. It takes one statement, however many schedules there are."""
     bound = bool(db.now_params())
     now: list[ColumnElement[Any]] = [] if bound else [literal_column(db.dialect.scan_now(db)).label("rowlock_now")]
@@ -92,7 +92,7 @@ def read(conn: Connection, db: Database) -> Look:
     cursors = {row.name: Cursor(*row[: len(_COLUMNS)]) for row in rows}
     at = db.clock.host_now() if bound else db.dialect.from_db(rows[0].rowlock_now) if rows else database_now(conn, db)
     assert at is not None
-    return Look(at, cursors)
+    return CursorSnapshot(at, cursors)
 
 
 def last_of(cursors: Iterable[Cursor]) -> Cursor:
@@ -113,14 +113,16 @@ def is_paused(cursors: Iterable[Cursor]) -> bool:
 # --- first sight (T4) -----------------------------------------------------------------------------------------
 
 
-def begin(conn: Connection, db: Database, jobs: Sequence[AnyJob], look: Look, *, at: datetime | None = None) -> None:
+def begin(
+    conn: Connection, db: Database, jobs: Sequence[AnyJob], snapshot: CursorSnapshot, *, at: datetime | None = None
+) -> None:
     """Create the missing cursors, at the current minute, or at the minute of an alias's cursor.
 
     Two programs may do this at once. A schedule that has changed is left alone. The test kit passes another minute
     as `at`.
     """
-    new = [job for job in jobs if not look.of(job)]
-    renamed = [job for job in jobs if look.of(job) and job.name not in look.cursors]
+    new = [job for job in jobs if not snapshot.of(job)]
+    renamed = [job for job in jobs if snapshot.of(job) and job.name not in snapshot.cursors]
     if new:
         with db.transaction(conn):
             now = database_now(conn, db)
@@ -128,7 +130,7 @@ def begin(conn: Connection, db: Database, jobs: Sequence[AnyJob], look: Look, *,
             _insert(conn, db, [_first(db, job, now, minute, None) for job in new])
     for job in renamed:
         with db.transaction(conn):
-            there = _lock(conn, db, job, look)
+            there = _lock(conn, db, job, snapshot)
             if there and not is_changed(job, there):
                 of_alias = last_of(there)
                 _insert(conn, db, [_first(db, job, database_now(conn, db), of_alias.last_minute, of_alias)])
@@ -158,15 +160,15 @@ def _insert(conn: Connection, db: Database, rows: list[dict[str, Any]]) -> None:
 
 
 def materialise(
-    conn: Connection, db: Database, job: AnyJob, look: Look, advanced: Callable[[], None] = lambda: None,
+    conn: Connection, db: Database, job: AnyJob, snapshot: CursorSnapshot, advanced: Callable[[], None] = lambda: None,
     with_hooks: Callable[[Call], EnqueueRequest] = lambda call: call.request,
 ) -> Made | None:  # fmt: skip
-    """Make the due records of one schedule. `look` has its cursors, and `advanced` is called before the commit.
+    """Make the due records of one schedule. `snapshot` has its cursors, and `advanced` is called before the commit.
 
     Returns None if another process has locked a cursor, if it was changed or deleted, or if nothing is due.
     """
     with db.transaction(conn):
-        cursors = _lock(conn, db, job, look)
+        cursors = _lock(conn, db, job, snapshot)
         if not cursors or is_changed(job, cursors) or is_paused(cursors):
             return None
         last = last_of(cursors)
@@ -184,11 +186,11 @@ def materialise(
     return Made(requests, enqueued, planned.left_out, len(planned.minutes) - len(minutes), last.last_minute)
 
 
-def _lock(conn: Connection, db: Database, job: AnyJob, look: Look) -> list[Cursor]:
+def _lock(conn: Connection, db: Database, job: AnyJob, snapshot: CursorSnapshot) -> list[Cursor]:
     """Lock the job's cursors, and return them. Return none if somebody has one of them locked."""
     statement = select(*_COLUMNS).where(_named(db, job.names)).order_by(schema.schedule.c.name)
     found = [Cursor(*row) for row in conn.execute(statement.with_for_update(skip_locked=True))]
-    return found if {cursor.name for cursor in found} >= {cursor.name for cursor in look.of(job)} else []
+    return found if {cursor.name for cursor in found} >= {cursor.name for cursor in snapshot.of(job)} else []
 
 
 def _is_active(conn: Connection, id: int | None) -> bool:

@@ -56,8 +56,8 @@ class WireType(Generic[T]):
         """Return the name of the part that makes a payload too large."""
         return self.name
 
-    def encode(self, value: T, most: int | None = None) -> str:
-        """Return the value as JSON text of at most `most` bytes, with its fields in declared order.
+    def encode(self, value: T, max_bytes: int | None = None) -> str:
+        """Return the value as JSON text of at most `max_bytes` bytes, with its fields in declared order.
 
         Raises `EncodeError`, with the path to the field and without the value.
         """
@@ -77,10 +77,10 @@ class WireType(Generic[T]):
                 f"{self.name}: the value contains itself, or is nested too deeply for this place in the program; "
                 f"flatten it"
             ) from None
-        if most is not None and len(text) > most:
+        if max_bytes is not None and len(text) > max_bytes:
             raise EncodeError(
                 f"{self._largest(plain)}: the payload has {len(text):,} bytes, more than job.payload_max "
-                f"of {most:,}; store the data elsewhere, and put its id here"
+                f"of {max_bytes:,}; store the data elsewhere, and put its id here"
             )
         return text.decode()
 

@@ -29,7 +29,7 @@ from rowlock.store.operation import On, Operation, Step
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 BATCH = 200
 """The most jobs that one transaction changes."""
@@ -215,7 +215,12 @@ def _page(change: Change, filter: Filter, after: int, conn: Connection) -> Page:
 
 
 def oldest_page(
-    conn: Connection, db: Db, filter: Filter, states: Sequence[State], after: int, more: Sequence[ColumnElement[bool]]
+    conn: Connection,
+    db: SqlContext,
+    filter: Filter,
+    states: Sequence[State],
+    after: int,
+    more: Sequence[ColumnElement[bool]],
 ) -> Page:
     """Return the oldest ids above `after` that match the filter, in any of `states` if it names none."""
     wanted = [*more, *conditions(conn, db, replace(filter, state=None))]
@@ -237,7 +242,7 @@ def _rows(conn: Connection, change: Change, ids: list[int], *, lock: bool) -> li
     """Return the jobs that can still be changed, and lock them if asked to."""
     dialect = change.db.dialect
     columns = ", ".join(dialect.quoted(name) for name in _COLUMNS)
-    still, hint = dialect.is_still(*change.states), dialect.looking.by_id if lock else ""
+    still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
     rows = fetch(conn, text(f"{statement} {dialect.skip_locked() if lock else ''}"))
     return [Row(id=row.id, names=change.names(row), key=row.key) for row in rows if not change.why_not(row)]

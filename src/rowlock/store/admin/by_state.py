@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import State
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 NEAR = 5_000
 """The range of ids that is read by primary key."""
@@ -28,7 +28,7 @@ LETTERS = frozenset({State.DEAD, State.BLOCKED, State.CANCELLED})
 
 
 def newest(
-    conn: Connection, db: Db, state: State, wanted: Sequence[ColumnElement[bool]], *, before: int, limit: int
+    conn: Connection, db: SqlContext, state: State, wanted: Sequence[ColumnElement[bool]], *, before: int, limit: int
 ) -> list[int]:
     """Return the greatest `limit` ids below `before` of matching records in this state."""
     if _in_order(db, state):
@@ -44,7 +44,7 @@ def newest(
 
 
 def oldest(
-    conn: Connection, db: Db, state: State, wanted: Sequence[ColumnElement[bool]], *, after: int, limit: int
+    conn: Connection, db: SqlContext, state: State, wanted: Sequence[ColumnElement[bool]], *, after: int, limit: int
 ) -> list[int]:
     """Return the least `limit` ids above `after` of matching records in this state."""
     if _in_order(db, state):
@@ -60,16 +60,16 @@ def oldest(
 
 
 def among(
-    conn: Connection, db: Db, state: State, wanted: Sequence[ColumnElement[bool]], ids: Sequence[int]
+    conn: Connection, db: SqlContext, state: State, wanted: Sequence[ColumnElement[bool]], ids: Sequence[int]
 ) -> list[int]:
     """Return those of `ids` whose jobs are in this state and match."""
     table, in_state = _by_id(db, state)
     return _ids(conn, (table, f"id {db.dialect.in_ids(ids)} AND {in_state}"), wanted, _id.asc(), len(ids))
 
 
-def _in_order(db: Db, state: State) -> bool:
+def _in_order(db: SqlContext, state: State) -> bool:
     """Whether an index has them in order of id. For succeeded ones, most of the table, it is the primary key."""
-    return state is State.SUCCEEDED or (db.dialect.looking.partial and state in LETTERS)
+    return state is State.SUCCEEDED or (db.dialect.index_hints.partial and state in LETTERS)
 
 
 def _end(conn: Connection, condition: ColumnElement[bool], order: ColumnElement[int]) -> int | None:
@@ -77,19 +77,19 @@ def _end(conn: Connection, condition: ColumnElement[bool], order: ColumnElement[
     return conn.execute(found).scalar_one_or_none()
 
 
-def _by_id(db: Db, state: State) -> tuple[str, str]:
+def _by_id(db: SqlContext, state: State) -> tuple[str, str]:
     """Return the table and the condition to read by primary key."""
-    return f"rowlock_job {db.dialect.looking.by_id}", db.dialect.is_still(state)
+    return f"rowlock_job {db.dialect.index_hints.by_id}", db.dialect.is_still(state)
 
 
-def _by_index(db: Db, state: State) -> tuple[str, str]:
+def _by_index(db: SqlContext, state: State) -> tuple[str, str]:
     """Return the same to read the state's index. The state is written out: a parameter would hide partial indexes."""
     if state is State.SUCCEEDED:
         return _by_id(db, state)
     condition = f"state = '{state}'"
-    if db.dialect.looking.repeats and state in LETTERS:
+    if db.dialect.index_hints.repeats and state in LETTERS:
         condition += " AND state IN ('dead', 'blocked', 'cancelled')"  # the index's own condition
-    return f"rowlock_job {db.dialect.looking.by_state.get(state, '')}", condition
+    return f"rowlock_job {db.dialect.index_hints.by_state.get(state, '')}", condition
 
 
 def _ids(

@@ -125,7 +125,9 @@ def _locked(conn: Connection, db: Database, ids: set[int]) -> States:
     condition = f"id {db.dialect.in_ids(sorted(ids))} ORDER BY id {db.dialect.skip_locked()}"
     return {
         row.id: row.state
-        for row in fetch(conn, text(f"SELECT id, state FROM rowlock_job {db.dialect.looking.by_id} WHERE {condition}"))
+        for row in fetch(
+            conn, text(f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE {condition}")
+        )
     }
 
 
@@ -135,5 +137,5 @@ def _end(conn: Connection, db: Database, ids: Sequence[int]) -> int:
     change = AS_CANCELLED.format(now=db.dialect.callers_now(db))
     condition = f"id {db.dialect.in_ids(ids)} AND {db.dialect.is_still('pending')}"
     return conn.execute(
-        text(f"UPDATE rowlock_job {db.dialect.looking.by_id} SET {change} WHERE {condition}"), db.now_params()
+        text(f"UPDATE rowlock_job {db.dialect.index_hints.by_id} SET {change} WHERE {condition}"), db.now_params()
     ).rowcount

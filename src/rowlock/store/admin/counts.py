@@ -22,7 +22,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 EXACT = 10_000
 """The most ended jobs of a state that are counted one by one. More are estimated."""
@@ -54,7 +54,7 @@ class Count:
         return self.count - self.future if self.state is State.PENDING else 0
 
 
-def counts(conn: Connection, db: Db, states: Collection[State] = tuple(State)) -> list[Count]:
+def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(State)) -> list[Count]:
     """Return the counts by queue and state. Each state is counted at its own moment, one after the other."""
     found: list[Count] = []
     for state in states:
@@ -67,7 +67,7 @@ def counts(conn: Connection, db: Db, states: Collection[State] = tuple(State)) -
     return sorted(found, key=lambda count: (count.queue, count.state))
 
 
-def _pending(conn: Connection, db: Db) -> list[Count]:
+def _pending(conn: Connection, db: SqlContext) -> list[Count]:
     later = f"SUM(CASE WHEN run_at > {db.dialect.scan_now(db)} THEN 1 ELSE 0 END)"
     statement = text(
         f"SELECT queue, COUNT(*) AS records, {later} AS future, MIN(run_at) AS first"
@@ -79,17 +79,17 @@ def _pending(conn: Connection, db: Db) -> list[Count]:
     ]
 
 
-def _exact(conn: Connection, db: Db, state: State) -> list[Count]:
+def _exact(conn: Connection, db: SqlContext, state: State) -> list[Count]:
     rows = fetch(conn, text(f"SELECT queue, COUNT(*) FROM {table_of(db, state)} GROUP BY queue"))
     return [Count(queue, state, int(count), 0) for queue, count in rows]
 
 
-def _few(conn: Connection, db: Db, state: State) -> bool:
+def _few(conn: Connection, db: SqlContext, state: State) -> bool:
     statement = f"SELECT COUNT(*) FROM (SELECT 1 FROM {table_of(db, state)} LIMIT {EXACT + 1}) AS few"
     return conn.exec_driver_sql(statement).scalar_one() <= EXACT
 
 
-def _estimated(conn: Connection, db: Db, state: State) -> list[Count]:
+def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
     """Estimate from one run of ids in each of `RUNS` equal parts between the oldest and the newest job."""
     ends = [*_end(conn, db, state, "ASC"), *_end(conn, db, state, "DESC")]
     if not ends:  # they were deleted meanwhile
@@ -115,19 +115,19 @@ def _estimated(conn: Connection, db: Db, state: State) -> list[Count]:
     return [Count(queue, state, round(count * each), 0, estimated=True) for queue, count in found.items()]
 
 
-def _end(conn: Connection, db: Db, state: State, order: str) -> list[int]:
+def _end(conn: Connection, db: SqlContext, state: State, order: str) -> list[int]:
     statement = f"SELECT id FROM {table_of(db, state)} ORDER BY created_at {order}, id {order} LIMIT 1"
     return list(conn.exec_driver_sql(statement).scalars())
 
 
-def _of_newest(conn: Connection, db: Db, state: State) -> Counter[str]:
+def _of_newest(conn: Connection, db: SqlContext, state: State) -> Counter[str]:
     newest = f"SELECT queue FROM {table_of(db, state)} ORDER BY created_at DESC, id DESC LIMIT {_NEWEST}"
     rows = conn.exec_driver_sql(f"SELECT queue, COUNT(*) FROM ({newest}) AS newest GROUP BY queue")
     return Counter({queue: int(count) for queue, count in rows})
 
 
-def table_of(db: Db, state: State) -> str:
+def table_of(db: SqlContext, state: State) -> str:
     """Return the job table and the condition, written so that the state's index is used."""
-    has_condition = db.dialect.looking.partial and state not in {State.PENDING, State.RUNNING}
+    has_condition = db.dialect.index_hints.partial and state not in {State.PENDING, State.RUNNING}
     ended = " AND state NOT IN ('pending', 'running')" if has_condition else ""
-    return f"rowlock_job {db.dialect.looking.by_state.get(state, '')} WHERE state = '{state}'{ended}"
+    return f"rowlock_job {db.dialect.index_hints.by_state.get(state, '')} WHERE state = '{state}'{ended}"

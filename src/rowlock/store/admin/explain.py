@@ -17,7 +17,7 @@ from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
 from rowlock.store.admin.records import JobRecord, get
-from rowlock.store.admin.release import Program, own_jobs, why_not
+from rowlock.store.admin.release import KnownVersions, own_jobs, why_not
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.jobs.capacity import Capacity, in_work
@@ -26,10 +26,10 @@ from rowlock.store.types import JobVersion
 from rowlock.store.workers import LIVELY, serving
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 HIDDEN = "(hidden)"
-MOST_BEFORE = 1_000
+MAX_BEFORE = 1_000
 SOON = timedelta(seconds=5)
 """A free worker that knows the job claims it within this time."""
 _NO_TEXT = "; the exception's text isn't kept, but App(errors=\"full\") keeps it next time"
@@ -86,7 +86,7 @@ class _Answer(NamedTuple):
 
 
 def explain(
-    conn: Connection, db: Database, id: int, program: Program, unknown_ms: int, *, error_text: bool = True
+    conn: Connection, db: Database, id: int, program: KnownVersions, unknown_ms: int, *, error_text: bool = True
 ) -> Explanation:
     """Explain why job `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
     record = get(conn, db, id)
@@ -112,7 +112,9 @@ def explain(
     return Explanation(id, record.state, answer.reason, sentence, answer.facts, (*answer.clauses, *notes))
 
 
-def _pending(conn: Connection, db: Db, record: JobRecord, now: datetime, program: Program, unknown_ms: int) -> _Answer:
+def _pending(
+    conn: Connection, db: SqlContext, record: JobRecord, now: datetime, program: KnownVersions, unknown_ms: int
+) -> _Answer:
     if record.attempt >= record.max_attempts:
         facts: dict[str, object] = {"attempt": record.attempt, "max_attempts": record.max_attempts}
         summary = f"its {record.attempt} attempts of {record.max_attempts} are used up"
@@ -168,7 +170,7 @@ def _pending(conn: Connection, db: Db, record: JobRecord, now: datetime, program
     return _Answer(Reason.WAITING, clauses, {**facts, "before": before})
 
 
-def _limited(conn: Connection, db: Db, record: JobRecord) -> _Answer | None:
+def _limited(conn: Connection, db: SqlContext, record: JobRecord) -> _Answer | None:
     """Say which lock or limit the job waits for. Return None if it can start."""
     lock, limit = record.lock_name, record.limit_name
     holders = [] if lock is None else [each.id for each in in_work(conn, db) if each.lock == lock]
@@ -180,7 +182,7 @@ def _limited(conn: Connection, db: Db, record: JobRecord) -> _Answer | None:
     return None
 
 
-def _unknown(record: JobRecord, program: Program, silent: timedelta | None, unknown_ms: int) -> list[str]:
+def _unknown(record: JobRecord, program: KnownVersions, silent: timedelta | None, unknown_ms: int) -> list[str]:
     """Return why the job may wait for ever, and what follows. Return nothing if another program can run it."""
     if silent is None or silent > LIVELY:
         why = (
@@ -231,7 +233,7 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     return _Answer(Reason.LEASE_EXPIRED, clauses, {**facts, "next": following.value})
 
 
-def _ended(record: JobRecord, program: Program) -> _Answer:
+def _ended(record: JobRecord, program: KnownVersions) -> _Answer:
     facts: dict[str, object] = {"finished_at": record.finished_at}
     at = "" if record.finished_at is None else f" at {_time(record.finished_at)}"
     match record.state:
@@ -250,7 +252,7 @@ def _ended(record: JobRecord, program: Program) -> _Answer:
             return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 
 
-def _remedy(record: JobRecord, program: Program) -> tuple[list[str], str]:
+def _remedy(record: JobRecord, program: KnownVersions) -> tuple[list[str], str]:
     if record.error_category == ErrorCategory.CORRUPT_PAYLOAD:
         return ["replay", "purge"], "its payload can't be decoded: replay it with a program that can, or purge it"
     why = why_not(program, record)
@@ -267,7 +269,7 @@ def _before(conn: Connection, record: JobRecord, now: datetime) -> int:
         select(c.id)
         .where(c.queue == record.queue, c.state == State.PENDING.value, c.run_at <= now)
         .where(or_(c.priority < record.priority, earlier, same), c.attempt < c.max_attempts)
-        .limit(MOST_BEFORE)
+        .limit(MAX_BEFORE)
         .subquery()
     )
     return conn.execute(select(func.count()).select_from(found)).scalar_one()
@@ -302,6 +304,6 @@ def _time(when: datetime) -> str:
 
 
 def _many(before: int) -> str:
-    if before >= MOST_BEFORE:
-        return f"{MOST_BEFORE:,} due jobs or more are"
+    if before >= MAX_BEFORE:
+        return f"{MAX_BEFORE:,} due jobs or more are"
     return {0: "no due job is", 1: "1 due job is"}.get(before, f"{before:,} due jobs are")

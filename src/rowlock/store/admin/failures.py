@@ -16,7 +16,7 @@ from rowlock.store.dialects.base import fetch
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 _GROUP = "job, state, error_category, error_class"
 
@@ -38,7 +38,7 @@ class Failure:
     """The newest of them."""
 
 
-def failures(conn: Connection, db: Db) -> list[Failure]:
+def failures(conn: Connection, db: SqlContext) -> list[Failure]:
     """Return the groups, the last failure first. Of each state, only the newest 10,000 jobs are looked at."""
     found: list[Any] = []
     for state in (State.DEAD, State.BLOCKED):

@@ -24,7 +24,7 @@ from rowlock.store.operation import On, Operation, Step
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class LimitInfo:
     """How many of its jobs are in work, for all values of `per` together."""
 
 
-def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
+def declare(conn: Connection, db: SqlContext, limits: Iterable[Limit]) -> list[str]:
     """Write down the limits of a program that runs, and return those that were there with other numbers.
 
     What an operator has set stays.
@@ -67,7 +67,7 @@ def declare(conn: Connection, db: Db, limits: Iterable[Limit]) -> list[str]:
     return changed
 
 
-def _reopen(conn: Connection, db: Db, limit: str) -> None:
+def _reopen(conn: Connection, db: SqlContext, limit: str) -> None:
     """Let workers check the jobs again that wait for a changed limit.
 
     Call this with the lock of `limit_lock`. Otherwise a claim could park them again by the earlier numbers.
@@ -76,7 +76,7 @@ def _reopen(conn: Connection, db: Db, limit: str) -> None:
     conn.execute(schema.wait_list.update().where(waiting).values(opens_at=database_now(conn, db)))
 
 
-def left_over(conn: Connection, _db: Db, jobs: Collection[str], known: Collection[str]) -> list[str]:
+def left_over(conn: Connection, _db: SqlContext, jobs: Collection[str], known: Collection[str]) -> list[str]:
     """Return the limits beside the `known` ones that pending jobs with these names were enqueued with."""
     c = schema.job.c
     pending = select(c.id).where(c.state == "pending", c.job.in_(jobs)).limit(1)
@@ -89,7 +89,7 @@ def _is_of(name: ColumnElement[str], limit: str) -> ColumnElement[bool]:
     return or_(name == limit, func.substr(name, 1, len(limit) + 1) == f"{limit}:")
 
 
-def list_(conn: Connection, db: Db) -> tuple[LimitInfo, ...]:
+def list_(conn: Connection, db: SqlContext) -> tuple[LimitInfo, ...]:
     """Return the limits that workers know, by name."""
     counts = Counter((each.limit or "").partition(":")[0] for each in in_work(conn, db))
     return tuple(

@@ -22,7 +22,7 @@ from rowlock.store.failed_attempts import places_of
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 _SHOWN = [column for column in schema.job.c if column.name not in {"payload", "token", "handed_back", "wait_key"}]
 
@@ -91,7 +91,7 @@ class Filter:
     """In ascending order. Only bulk changes use it."""
 
 
-def no_record(db: Db, id: int) -> NotFound:
+def no_record(db: SqlContext, id: int) -> NotFound:
     """Return the error for an id that no job has."""
     return NotFound(f"no job has the id {id} in database {db.name!r}; an id is what enqueue returned")
 
@@ -110,7 +110,7 @@ def get(conn: Connection, db: Database, id: int) -> JobRecord:
     return record
 
 
-def payload(conn: Connection, db: Db, id: int) -> bytes:
+def payload(conn: Connection, db: SqlContext, id: int) -> bytes:
     """Return a job's payload as it is stored. Raises `NotFound`."""
     if not 0 <= id <= MAX_ID:
         raise no_record(db, id)
@@ -122,7 +122,7 @@ def payload(conn: Connection, db: Db, id: int) -> bytes:
 
 
 def list_(
-    conn: Connection, db: Db, filter: Filter, *, limit: int = 50, after: int | None = None, above: int = 0
+    conn: Connection, db: SqlContext, filter: Filter, *, limit: int = 50, after: int | None = None, above: int = 0
 ) -> Page:
     """Return at most `limit` (1..1,000) matching jobs, newest first. `after` is the `next` of the page before.
 
@@ -144,23 +144,23 @@ def list_(
     return Page(_told(conn, rows[:limit]), following)
 
 
-def matching(conn: Connection, db: Db, filter: Filter, state: State, limit: int) -> list[int]:
+def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, limit: int) -> list[int]:
     """Return the ids of the oldest `limit` jobs of this state that match."""
     return oldest(conn, db, state, conditions(conn, db, replace(filter, state=None)), after=0, limit=limit)
 
 
-def below_newest(conn: Connection, _db: Db, ids: int) -> int:
+def below_newest(conn: Connection, _db: SqlContext, ids: int) -> int:
     """Return the id from which on there are jobs beside the newest `ids`. 0 if there are none."""
     last, first = (conn.execute(select(end(schema.job.c.id))).scalar_one() for end in (func.max, func.min))
     return last - ids if last is not None and first <= last - ids else 0
 
 
-def listed(conn: Connection, db: Db, ids: Sequence[int]) -> list[JobRecord]:
+def listed(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[JobRecord]:
     """Return the jobs that have these ids, as far as they still exist."""
     return _told(conn, _shown(conn, db, ids, []))
 
 
-def _shown(conn: Connection, db: Db, ids: Sequence[int], wanted: Sequence[ColumnElement[bool]]) -> list[Any]:
+def _shown(conn: Connection, db: SqlContext, ids: Sequence[int], wanted: Sequence[ColumnElement[bool]]) -> list[Any]:
     rows: list[Any] = []
     for start in range(0, len(ids), db.dialect.max_batch):
         part = text(f"id {db.dialect.in_ids(ids[start : start + db.dialect.max_batch])}")
@@ -168,7 +168,7 @@ def _shown(conn: Connection, db: Db, ids: Sequence[int], wanted: Sequence[Column
     return rows
 
 
-def conditions(conn: Connection, db: Db, filter: Filter) -> list[ColumnElement[bool]]:
+def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnElement[bool]]:
     """Return a filter as conditions on the columns of the job table."""
     equal = {"job": filter.job, "queue": filter.queue, "error_category": filter.category, "key": filter.key}
     equal["error_class"] = filter.error

@@ -35,10 +35,10 @@ class Known(NamedTuple):
     timeout_max_ms: int = JobSettings().timeout_max_ms
 
 
-Program = Mapping[JobVersion, Known]
+KnownVersions = Mapping[JobVersion, Known]
 
 
-def own_jobs(program: Program) -> set[str]:
+def own_jobs(program: KnownVersions) -> set[str]:
     """Return the names of the jobs that this program runs."""
     return {pair.job for pair, known in program.items() if known.runs}
 
@@ -50,7 +50,7 @@ class Release(Change):
     done: ClassVar[str] = "released"
     states: ClassVar[tuple[State, ...]] = (State.BLOCKED,)
 
-    def __init__(self, db: Database, program: Program) -> None:
+    def __init__(self, db: Database, program: KnownVersions) -> None:
         super().__init__(db)
         self._program = program
 
@@ -71,7 +71,7 @@ class Release(Change):
         return Requeue(self.db, _NOT_TRIED, held, dry_run=dry_run).run(conn, rows)
 
 
-def why_not(program: Program, row: Any) -> str | None:
+def why_not(program: KnownVersions, row: Any) -> str | None:
     """Return why this program can't run the record, or None if it can."""
     if row.state != State.BLOCKED.value:
         return f"it is {row.state}, not blocked"

@@ -14,7 +14,7 @@ from rowlock.model.settlement import State
 from rowlock.store import failed_attempts, schema
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
-from rowlock.store.admin.release import Program, own_jobs
+from rowlock.store.admin.release import KnownVersions, own_jobs
 from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.known_jobs import may_wait_for_ever
@@ -44,7 +44,7 @@ class Replay(_OfDeadLetters):
     action: ClassVar[Action] = Action.REPLAY
     done: ClassVar[str] = "replayed"
 
-    def __init__(self, db: Database, program: Program) -> None:
+    def __init__(self, db: Database, program: KnownVersions) -> None:
         super().__init__(db)
         self._names = {pair.job: known.names for pair, known in program.items()}
         self._program = program

@@ -22,7 +22,7 @@ from rowlock.store.operation import On, Operation, Step
 from rowlock.store.types import UNPARK
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 class Row(NamedTuple):
@@ -57,7 +57,7 @@ class Requeued(NamedTuple):
     """The keys of `ids`."""
 
 
-def held_outside(db: Db, rows: Sequence[Row]) -> Operation[Holders]:
+def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
     """Return the holders of keys that the caller's snapshot hides. Those that it shows are left out."""
     held: Holders = {}
     for names, keys in _by_names(rows).items():
@@ -65,7 +65,7 @@ def held_outside(db: Db, rows: Sequence[Row]) -> Operation[Holders]:
         rest = sorted(set(keys) - {key for key, _, _ in seen})
         if rest:
             found: _Active = yield Step(
-                partial(db.dialect.enqueue.look_outside, db=db, jobs=names, keys=rest), On.BESIDE
+                partial(db.dialect.enqueue.find_active_waiting, db=db, jobs=names, keys=rest), On.BESIDE
             )
             gone: set[int] = yield Step(partial(freed, db=db, ids=[id_ for _, id_, _ in found]))
             held |= {(names[0], key): id_ for key, id_, _ in found if id_ not in gone}
@@ -75,7 +75,7 @@ def held_outside(db: Db, rows: Sequence[Row]) -> Operation[Holders]:
 class Requeue:
     """A change that makes records pending and due now, except if a key is taken. `more`: other columns to set."""
 
-    def __init__(self, db: Db, more: str, held: Holders, *, dry_run: bool) -> None:
+    def __init__(self, db: SqlContext, more: str, held: Holders, *, dry_run: bool) -> None:
         self._db = db
         self._more = more
         self._held = held
@@ -124,7 +124,7 @@ class Requeue:
         dialect = self._db.dialect
         ids, still = dialect.in_ids([row.id for row in rows]), dialect.is_still(State.BLOCKED, State.DEAD)
         statement = _BACK.format(
-            now=dialect.callers_now(self._db), ids=ids, still=still, more=self._more, hint=dialect.looking.by_id
+            now=dialect.callers_now(self._db), ids=ids, still=still, more=self._more, hint=dialect.index_hints.by_id
         )
         try:
             with _savepoint(conn, self._db):
@@ -149,7 +149,7 @@ def _by_names(rows: Sequence[Row]) -> dict[tuple[str, ...], list[str]]:
 
 
 @contextmanager
-def _savepoint(conn: Connection, db: Db) -> Generator[None]:
+def _savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
     if db.dialect.one_writer:  # a failed statement undoes only itself, and a driver may commit at a RELEASE
         yield
         return

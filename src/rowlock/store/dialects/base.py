@@ -27,9 +27,9 @@ from rowlock.store.types import (
     Claimed,
     Exchange,
     FencedUpdate,
+    IndexHints,
     JobVersion,
     Level,
-    Looking,
     Records,
     Signals,
     Source,
@@ -37,7 +37,7 @@ from rowlock.store.types import (
 )
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 LIMIT_LOCK_IDLE_S = 10
@@ -60,7 +60,7 @@ class Dialect(ABC):
     name_hash: ClassVar[str | None] = None  # of a cursor: its column, where names are too long for an index
     due_hint: ClassVar[str] = ""
     """An index hint for searches for pending rows. It stands behind the name of the job table."""
-    looking: ClassVar[Looking] = Looking()
+    index_hints: ClassVar[IndexHints] = IndexHints()
     row_locks: ClassVar[bool] = True
     """A session can keep single rows locked, and others pass over them."""
 
@@ -74,21 +74,21 @@ class Dialect(ABC):
     has_signals: ClassVar[bool] = False
     """Whether a worker can hear that other processes have enqueued. Elsewhere it finds out by looking."""
 
-    def signals(self, connection: Any, db: DbLike) -> Signals:
+    def signals(self, connection: Any, db: DialectContext) -> Signals:
         """Begin to listen on a connection of the driver's that is for nothing else."""
         raise NotImplementedError
 
     # --- time ---------------------------------------------------------------------------------------------
 
     @abstractmethod
-    def now(self, db: DbLike) -> str:
+    def now(self, db: DialectContext) -> str:
         """Return SQL for now, read when it is evaluated: after any wait for a lock."""
 
     @abstractmethod
-    def scan_now(self, db: DbLike) -> str:
+    def scan_now(self, db: DialectContext) -> str:
         """Return SQL for now, read once for the whole statement, so that an index can serve it."""
 
-    def callers_now(self, db: DbLike) -> str:
+    def callers_now(self, db: DialectContext) -> str:
         """Return SQL for now, also on a caller's connection, whose session has a time zone of its own."""
         return self.now(db)
 
@@ -107,7 +107,7 @@ class Dialect(ABC):
     # --- records ------------------------------------------------------------------------------------------
 
     def levels(
-        self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str], after: int
+        self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
         """Yield the first job of each wait key and priority behind `after`, up to the key's first that is due.
 
@@ -120,7 +120,7 @@ class Dialect(ABC):
 
     @abstractmethod
     def take(
-        self, conn: Connection, db: DbLike, source: Source, candidates: Sequence[Candidate], limit: int
+        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         """Claim the first `limit` candidates that are still due, and not locked by others. Needs a transaction."""
 
@@ -128,21 +128,27 @@ class Dialect(ABC):
     """Whether `claim` is implemented. Otherwise the store reads candidates, and calls `take`."""
 
     def claim(
-        self, conn: Connection, db: DbLike, source: Source, limit: int, suspects: int | None, also: FencedUpdate | None
+        self,
+        conn: Connection,
+        db: DialectContext,
+        source: Source,
+        limit: int,
+        suspects: int | None,
+        also: FencedUpdate | None,
     ) -> Exchange:
         """Find and claim at most `limit` due jobs without a lock or a limit. `also` runs in the same statement."""
         raise NotImplementedError
 
-    def take_limit_lock(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - with one writer, any write does it
+    def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - with one writer, any write does it
         """Take the lock of `limit_lock` in an open transaction, without changing a setting of the session."""
 
     @abstractmethod
-    def limit_lock(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
+    def limit_lock(self, conn: Connection, db: DialectContext) -> AbstractContextManager[None]:
         """Begin a transaction that no other worker can have at the same time. It ends if this process stands still."""
 
     @abstractmethod
     def fenced_update(
-        self, conn: Connection, db: DbLike, assignments: str, records: Records, *, wait: bool = False
+        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
     ) -> set[int]:
         """Update the records whose (id, token) pair holds an unexpired lease, and return their ids.
 
@@ -154,7 +160,7 @@ class Dialect(ABC):
         """Return an identifier as this database quotes it."""
         return '"' + name.replace('"', '""') + '"'
 
-    def in_schema(self, db: DbLike, name: str) -> str:
+    def in_schema(self, db: DialectContext, name: str) -> str:
         """Return the name of one of Rowlock's objects, qualified if the database has a schema."""
         return name if db.schema is None else f"{self.quoted(db.schema)}.{name}"
 
@@ -187,7 +193,7 @@ class Dialect(ABC):
         """Return the end of a SELECT that locks the rows it returns and passes over locked ones."""
         return "FOR UPDATE SKIP LOCKED"
 
-    def note_cancels(self, conn: Connection, db: DbLike, ids: Sequence[int], by: str | None) -> None:
+    def note_cancels(self, conn: Connection, db: DialectContext, ids: Sequence[int], by: str | None) -> None:
         """Write a request to cancel these records. An earlier request stays as it is.
 
         Also on a caller's connection. Waits only for an uncommitted cancel of one of the same records.
@@ -202,7 +208,7 @@ class Dialect(ABC):
         """Return the versions that have pending jobs, each with the id of one such job."""
         return {JobVersion(row.job, row.fingerprint): row.id for row in fetch(conn, claim_queries.PENDING_VERSIONS)}
 
-    def upsert_programs(self, conn: Connection, db: DbLike, rows: Sequence[Mapping[str, str]]) -> None:
+    def upsert_programs(self, conn: Connection, db: DialectContext, rows: Sequence[Mapping[str, str]]) -> None:
         """Write that the pairs (`pair`, `job`, `fingerprint`) are announced now."""
         statement = text(
             "INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at)"

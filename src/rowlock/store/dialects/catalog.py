@@ -11,7 +11,7 @@ from rowlock.store.dialects.ddl import Ddl
 from rowlock.store.dialects.online_ddl import OnlineDdl
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class CatalogHooks(ABC):
@@ -27,20 +27,20 @@ class CatalogHooks(ABC):
         return schema if self.has_schemas else None
 
     @abstractmethod
-    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+    def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
         """Return the id that the table's next row gets, or None if this user can't see it."""
 
     @abstractmethod
-    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+    def skip_ids(self, conn: Connection, db: DialectContext, table: str, highest: int) -> None:
         """Make the table's next id greater than `highest`."""
 
     @abstractmethod
-    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
+    def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
         """Return whether the table exists. Never fails the caller's transaction."""
 
     @abstractmethod
-    def lock_migration(self, conn: Connection, db: DbLike) -> None:
+    def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         """Wait until no other process migrates this database, and lock it until the transaction or session ends."""
 
-    def unlock_migration(self, conn: Connection, db: DbLike) -> None:  # noqa: B027 - most need none
+    def unlock_migration(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - most need none
         """Release the migration lock if the session holds it."""

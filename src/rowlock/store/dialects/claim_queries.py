@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import TextClause, text
 
-from rowlock.store.types import IS_SUSPECT, Claimed, DbLike, Source
+from rowlock.store.types import IS_SUSPECT, Claimed, DialectContext, Source
 
 LEASE_MS = """(SELECT v.lease_ms FROM rowlock_version_set v
               WHERE v.set_id = :set_id AND v.job = t.job AND v.fingerprint = t.fingerprint)"""
@@ -23,7 +23,7 @@ BEFORE_ALL = -(2**31) - 1
 NOT_PAUSED = "NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = :queue)"
 
 
-def parameters(db: DbLike, source: Source, wait_keys: Iterable[str] = ()) -> dict[str, Any]:
+def parameters(db: DialectContext, source: Source, wait_keys: Iterable[str] = ()) -> dict[str, Any]:
     """Return the parameters that these statements share. The wait keys become `key0`, `key1`, and so on."""
     keys = {f"key{n}": key for n, key in enumerate(wait_keys)}
     return {"queue": source.queue, "set_id": source.versions.id, **keys, **db.now_params()}

@@ -12,7 +12,7 @@ from sqlalchemy.engine import URL, Connection
 from rowlock.store.dialects.session_state import SessionState
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 LONGEST_HOLD_S = 10_800
 """The longest timeout and the longest overrun: no session of a living worker is idle for longer while it holds."""
@@ -34,7 +34,7 @@ class ConnectorHooks(ABC):
     """The drivers that the application's engine may use, by SQLAlchemy's names."""
 
     @abstractmethod
-    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+    def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         """Return how to create an engine for `db.url`. Raises `MissingDriver` and `UnsupportedDatabase`.
 
         Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
@@ -51,17 +51,17 @@ class ConnectorHooks(ABC):
         """
 
     @abstractmethod
-    def on_connect(self, connection: Any, db: DbLike) -> None:
+    def on_connect(self, connection: Any, db: DialectContext) -> None:
         """Set up the session of a connection of Rowlock's own: READ COMMITTED, UTC, a bound on lock waits.
 
         If a pooler gives the session to others as well, change nothing, and set `db.pooler`.
         """
 
     @abstractmethod
-    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+    def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         """`on_connect` for a connection that a handler works on: only what its settlement relies on."""
 
-    def place_of_handlers(self, db: DbLike) -> Path | None:
+    def place_of_handlers(self, db: DialectContext) -> Path | None:
         """Return the file to lock for a handler's transaction, where only one transaction can write."""
         return None
 
@@ -75,7 +75,7 @@ class ConnectorHooks(ABC):
     handler_session: ClassVar[str | None] = None
     """The first statement of a handler's transaction behind a pooler: settings that its session can't be given."""
 
-    def detect_pooler(self, connection: Any, db: DbLike) -> None:
+    def detect_pooler(self, connection: Any, db: DialectContext) -> None:
         """If a new connection leads to a pooler, set `db.pooler`, and stop the driver from preparing statements."""
         raise NotImplementedError
 

@@ -16,14 +16,14 @@ from rowlock.store.types import (
 )
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class EnqueueHooks(ABC):
     """The hooks for enqueueing."""
 
     @abstractmethod
-    def insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
         """Insert job rows, except those whose key is taken. Return the new ones, each with its nonce."""
 
     @abstractmethod
@@ -32,7 +32,7 @@ class EnqueueHooks(ABC):
 
     @abstractmethod
     def find_recent(
-        self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str], window_ms: int
+        self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
         """Return the last succeeded record of each of these keys, if it is younger than the window."""
 
@@ -47,19 +47,21 @@ class EnqueueHooks(ABC):
 
     checks_keys_on_own_connection: ClassVar[bool] = False
     """A caller's snapshot can be blind to committed records here, so keys are looked up on a connection of
-    Rowlock's own before a caller's transaction is touched (`look_outside`)."""
+    Rowlock's own before a caller's transaction is touched (`find_active_waiting`)."""
 
-    def reserve_keys(self, conn: Connection, db: DbLike, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - most need none
+    def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - most need none
         """Wait, up to a limit, for uncommitted enqueues of these keys, before a caller's transaction inserts them.
 
         Raises `EnqueueBusy`. The transaction stays usable.
         """
 
-    def look_outside(self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str]) -> Found:
+    def find_active_waiting(
+        self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str]
+    ) -> Found:
         """Wait, up to a limit, for uncommitted enqueues, then `find_active`. On a connection of Rowlock's own."""
         return self.find_active(conn, jobs, keys)
 
-    def look_once(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
+    def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
         """Return `find_active` without waiting, or None if an enqueue of one of the keys isn't committed yet."""
         return self.find_active(conn, jobs, keys)
 
@@ -68,13 +70,13 @@ class EnqueueHooks(ABC):
         return self.find_active(conn, jobs, keys)
 
     @contextmanager
-    def keys_in_turn(self, conn: Connection, db: DbLike, job: str, keys: Sequence[str]) -> Generator[None]:
+    def needs_key_lock(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
         """Let only one caller at a time look for one of these keys and insert it.
 
         A connection of Rowlock's own holds the lock. Raises `EnqueueBusy`.
         """
         yield
 
-    def place(self, conn: Connection, db: DbLike) -> object:
+    def place(self, conn: Connection, db: DialectContext) -> object:
         """Return a value that changes if a caller's session leads to other tables than before. One cheap read."""
         return None

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class ErrorsHooks(ABC):
@@ -22,14 +22,14 @@ class ErrorsHooks(ABC):
     @abstractmethod
     def is_missing_table(self, error: BaseException) -> bool: ...
 
-    def refusal(self, db: DbLike, error: BaseException) -> str | None:
+    def refusal(self, db: DialectContext, error: BaseException) -> str | None:
         """Return what the user has to change, if the database would refuse every further try, too.
 
         For errors that look like an outage to the driver.
         """
         return None
 
-    def remedy(self, db: DbLike) -> str:
+    def remedy(self, db: DialectContext) -> str:
         """Return what to do about a database that can't be reached."""
         return "look whether it runs, and at its URL, user and password"
 

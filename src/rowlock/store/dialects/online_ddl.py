@@ -15,7 +15,7 @@ from sqlalchemy import Connection, text
 from rowlock.errors import DatabaseUnavailable, NotMigrated
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 MAX_WAIT_S = 60
 """How long a migration tries to get one lock."""
@@ -28,14 +28,14 @@ class OnlineDdl:
     """The end of an ALTER TABLE that makes it fail if it would lock the table while it works."""
 
     @contextmanager
-    def session(self, conn: Connection, db: DbLike) -> Generator[None]:
+    def session(self, conn: Connection, db: DialectContext) -> Generator[None]:
         """Set the connection up for migrations, and keep other processes from running any."""
         yield
 
     def back_off(self, conn: Connection) -> None:
         """Wait before the next try for a lock."""
 
-    def yield_to_writers(self, conn: Connection, db: DbLike) -> None:
+    def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
         """Let those write that have waited for the last step."""
         if not db.in_transaction(conn):
             time.sleep(0.11)  # SQLite's busy handler polls up to 100 ms apart
@@ -56,7 +56,7 @@ class _ServerOnlineDdl(OnlineDdl):
     """The server sleeps, so that a coroutine's event loop doesn't."""
 
     @contextmanager
-    def session(self, conn: Connection, db: DbLike) -> Generator[None]:
+    def session(self, conn: Connection, db: DialectContext) -> Generator[None]:
         if db.in_transaction(conn):
             raise NotMigrated(
                 "Rowlock's tables need an upgrade, which can't run through a pooler or inside a transaction; run "
@@ -79,7 +79,7 @@ class _ServerOnlineDdl(OnlineDdl):
     def back_off(self, conn: Connection) -> None:
         conn.exec_driver_sql(self.sleep)
 
-    def yield_to_writers(self, conn: Connection, db: DbLike) -> None:
+    def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
         """Do nothing: they write beside the migration."""
 
 

@@ -15,11 +15,11 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import LOST, keep
+from rowlock.store.failed_attempts import LOST, save
 from rowlock.store.types import Rescued
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 PAGE = 200
 
@@ -37,19 +37,19 @@ class Carried(NamedTuple):
     next: int | None
 
 
-def cancel_requested(conn: Connection, db: Db, ids: Collection[int]) -> set[int]:
+def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
     """Return those of the records that somebody asked to cancel. Reads without a lock."""
     statement = text(f"SELECT id FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}")
     return {row.id for row in fetch(conn, statement)}
 
 
-def forget(conn: Connection, db: Db, ids: Collection[int]) -> None:
+def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Delete cancel requests, since these records are about to run anew with the same ids."""
     if ids:
         conn.execute(text(f"DELETE FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
 
 
-def apply_cancels(conn: Connection, db: Db, after: int = 0) -> Carried:
+def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Carried:
     """Cancel the records that somebody asked to cancel and that nobody holds any more. Delete the requests.
 
     A record whose work completed stays as it is: succeeded, or dead by its handler's own word. A record that
@@ -73,7 +73,7 @@ def apply_cancels(conn: Connection, db: Db, after: int = 0) -> Carried:
     return Carried(moved, following)
 
 
-def _carry_out(conn: Connection, db: Db, loose: Sequence[int], there: set[int]) -> list[Rescued]:
+def _carry_out(conn: Connection, db: SqlContext, loose: Sequence[int], there: set[int]) -> list[Rescued]:
     # A cancel that is just being asked for once more is locked too, and would be waited for when it is dropped. The
     # record's own lock keeps it in the life that the cancel was meant for.
     skip, in_ids = db.dialect.skip_locked(), db.dialect.in_ids
@@ -81,7 +81,7 @@ def _carry_out(conn: Connection, db: Db, loose: Sequence[int], there: set[int]) 
     if not ids:
         return []
     statement = (
-        f"SELECT id, job, queue, attempt, state, error_category FROM rowlock_job {db.dialect.looking.by_id}"
+        f"SELECT id, job, queue, attempt, state, error_category FROM rowlock_job {db.dialect.index_hints.by_id}"
         f" WHERE id {in_ids(ids)} AND NOT {_held(db)} {skip}"
     )
     rows = fetch(conn, text(statement), db.now_params())
@@ -90,19 +90,19 @@ def _carry_out(conn: Connection, db: Db, loose: Sequence[int], there: set[int]) 
         # The token tells a worker that its settlement was written, if it missed the answer. So an ended record keeps
         # its token. A running one loses it, because its worker hasn't settled it (L1).
         change = (
-            f"UPDATE rowlock_job {db.dialect.looking.by_id}"
+            f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
             " SET token = CASE WHEN state = 'running' THEN NULL ELSE token END,"
             f" {AS_CANCELLED.format(now=db.dialect.now(db))} WHERE id {in_ids([row.id for row in ending])}"
         )
         conn.execute(text(change), db.now_params())
-        keep(conn, db, [row.id for row in ending if row.state == State.RUNNING], LOST)
+        save(conn, db, [row.id for row in ending if row.state == State.RUNNING], LOST)
     forget(conn, db, {row.id for row in rows} | (set(ids) - there))
     return [
         Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.CANCELLED) for row in ending
     ]
 
 
-def _held(db: Db) -> str:
+def _held(db: SqlContext) -> str:
     return f"({db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.scan_now(db)})"
 
 

@@ -20,7 +20,7 @@ from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 NO_LIMIT = 1 << 30
 NEVER = datetime(9999, 12, 31, tzinfo=UTC)
@@ -36,9 +36,9 @@ class InWork(NamedTuple):
     limit: str | None
 
 
-def in_work(conn: Connection, db: Db) -> list[InWork]:
+def in_work(conn: Connection, db: SqlContext) -> list[InWork]:
     """Return the records in work that have a lock or a limit."""
-    hint = db.dialect.looking.by_state.get("running", "")
+    hint = db.dialect.index_hints.by_state.get("running", "")
     rows = fetch(conn, text(
         f"SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint} WHERE state = 'running'"
         " AND (lock_name IS NOT NULL OR limit_name IS NOT NULL)"
@@ -74,7 +74,7 @@ def read_numbers(conn: Connection) -> dict[str, LimitValues]:
 class Capacity:
     """How many records can still start, by their lock and limit."""
 
-    def __init__(self, conn: Connection, db: Db) -> None:
+    def __init__(self, conn: Connection, db: SqlContext) -> None:
         self._conn, self._db = conn, db
         self._in_work: Counter[tuple[str, str | None]] = Counter()
         self._queues: defaultdict[tuple[str, str | None], set[str]] = defaultdict(set)

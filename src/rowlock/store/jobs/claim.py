@@ -16,10 +16,10 @@ from rowlock.store.jobs.version_sets import ensure_stored
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Exchange, Peek, Source, at_most, claim_order
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
-def peek(conn: Connection, db: Db, source: Source) -> Peek:
+def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
     """Return whether there is something for this source to claim. Takes no lock."""
     if not source.versions:
         return Peek(due=False, wait=None)
@@ -30,7 +30,7 @@ def peek(conn: Connection, db: Db, source: Source) -> Peek:
     return Peek(due=bool(due), wait=wait, limited=LIMITED in due)
 
 
-def claim(conn: Connection, db: Db, source: Source, limit: int, suspects: int | None = None) -> list[Claimed]:
+def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None = None) -> list[Claimed]:
     """Take ownership of at most `limit` due jobs, in claim order: priority, run_at, id.
 
     The attempt is counted in the same step. Rows that others have locked are skipped. `suspects` is how many of the
@@ -42,7 +42,7 @@ def claim(conn: Connection, db: Db, source: Source, limit: int, suspects: int | 
 
 
 def settle_and_claim(
-    conn: Connection, db: Db, source: Source, limit: int, suspects: int | None, successes: Sequence[Settlement]
+    conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None, successes: Sequence[Settlement]
 ) -> Exchange:
     """`claim`, and settle `successes` with the same commit. They must have no result to keep.
 
@@ -60,7 +60,7 @@ def settle_and_claim(
 
 
 def _claim_candidates(
-    conn: Connection, db: Db, source: Source, candidates: list[Candidate], limit: int, suspects: int | None
+    conn: Connection, db: SqlContext, source: Source, candidates: list[Candidate], limit: int, suspects: int | None
 ) -> list[Claimed]:
     """Claim the candidates. Read further if others have taken or locked some, so that those hide nothing."""
     claimed, tried, window = list[Claimed](), set[int](), limit
@@ -80,7 +80,7 @@ def _claim_candidates(
 
 
 def read_front(
-    conn: Connection, db: Db, source: Source, limits: Mapping[str, int], *, skip_suspects: bool
+    conn: Connection, db: SqlContext, source: Source, limits: Mapping[str, int], *, skip_suspects: bool
 ) -> list[Candidate]:
     """Return the first due jobs of each wait key in `limits`, merged in claim order. Takes no lock."""
     statement = sql.candidates(len(limits), db.dialect.due_hint, db.dialect.scan_now(db), skip_suspects=skip_suspects)
@@ -98,7 +98,7 @@ def read_front(
 
 
 def _read_by_priority(
-    conn: Connection, db: Db, source: Source, wait_key: str, limit: int, *, skip_suspects: bool
+    conn: Connection, db: SqlContext, source: Source, wait_key: str, limit: int, *, skip_suspects: bool
 ) -> list[Candidate]:
     dialect, due = db.dialect, list[Candidate]()
     statement = sql.candidates(

@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection
 from rowlock.store.dialects.base import fetch
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 _FREED = "rowlock_freed"
 
@@ -26,7 +26,7 @@ class _Freed(NamedTuple):
     ids: set[int]
 
 
-def remember(conn: Connection, db: Db, ids: Collection[int]) -> None:
+def remember(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Remember that these records were ended on this connection."""
     transaction = conn.get_transaction()
     if not db.dialect.enqueue.checks_keys_on_own_connection or transaction is None or db.in_transaction(conn):
@@ -37,7 +37,7 @@ def remember(conn: Connection, db: Db, ids: Collection[int]) -> None:
     seen.ids.update(ids)
 
 
-def freed(conn: Connection, db: Db, ids: Collection[int]) -> set[int]:
+def freed(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
     """Return those of these records that the connection's open transaction has ended, and not taken back since."""
     seen: _Freed | None = conn.info.get(_FREED)
     if seen is None or seen.transaction() is not conn.get_transaction():

@@ -21,7 +21,7 @@ from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.types import Row
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 CHUNK = 1_000
 """The most rows in one INSERT."""
@@ -53,7 +53,9 @@ class Insertion:
     Every job is written here, also those that features enqueue. With `exact`, a `run_at` in the past is kept.
     """
 
-    def __init__(self, db: Db, job: JobPolicy, requests: Sequence[EnqueueRequest], *, exact: bool = False) -> None:
+    def __init__(
+        self, db: SqlContext, job: JobPolicy, requests: Sequence[EnqueueRequest], *, exact: bool = False
+    ) -> None:
         self._db = db
         self._job = job
         self._deadline = time.monotonic() + db.wait_ms / 1000
@@ -108,23 +110,23 @@ class Insertion:
             return
         self._begin()
         if self.windowed:  # a duplicate is found without a transaction
-            self._look(conn)
+            self._find_duplicates(conn)
             if not self._keyed and not self._plain:
                 return
         with self._db.transaction(conn):
             self._write(conn, looked=self.windowed)
 
     def join(self, conn: Connection) -> bool:
-        """Write in a caller's transaction. Returns whether `judge_beside` must follow."""
+        """Write in a caller's transaction. Returns whether `remove_duplicates` must follow."""
         blind = self.windowed and self._db.dialect.enqueue.is_blind(conn)
         if self._keyed:
-            self._look(conn)
+            self._find_duplicates(conn)
             if self._keyed:
                 self._db.dialect.enqueue.reserve_keys(conn, self._db, self._job.name, sorted(self._keyed))
         self._write(conn)
         return blind
 
-    def join_in_turn(self, own: Connection, conn: Connection) -> DBAPIError | None:
+    def insert_under_key_lock(self, own: Connection, conn: Connection) -> DBAPIError | None:
         """Find or insert the records with keys, if the caller's transaction may not see what others have committed.
 
         `own` is a connection of Rowlock's, which sees it. It also holds a lock on these keys from the look to the
@@ -134,8 +136,8 @@ class Insertion:
         dialect, names = self._db.dialect, self._job.names
         while self._keyed:
             missing = sorted(self._keyed)
-            with dialect.enqueue.keys_in_turn(own, self._db, names[0], missing):
-                active = dialect.enqueue.look_once(own, names, missing)
+            with dialect.enqueue.needs_key_lock(own, self._db, names[0], missing):
+                active = dialect.enqueue.find_active_nowait(own, names, missing)
                 try:
                     if active is None:  # an enqueue of one of them is not committed: it may be the caller's own
                         self._learn(dialect.enqueue.find_own(conn, names, missing))
@@ -146,14 +148,14 @@ class Insertion:
                 except DBAPIError as error:
                     return error
             if active is None and len(self._keyed) == len(missing):
-                self._learn_outside(conn, dialect.enqueue.look_outside(own, self._db, names, missing))
+                self._learn_outside(conn, dialect.enqueue.find_active_waiting(own, self._db, names, missing))
             self._refuse_late()
         return None
 
-    def judge_beside(self, own: Connection, conn: Connection) -> DBAPIError | None:
+    def remove_duplicates(self, own: Connection, conn: Connection) -> DBAPIError | None:
         """Delete a caller's new records whose key has a succeeded record that the caller's transaction can't see.
 
-        Returns an error of the caller's connection, as `join_in_turn` does.
+        Returns an error of the caller's connection, as `insert_under_key_lock` does.
         """
         recent = self._recent(own, sorted(row.key for row in self._rows if row.key and row.nonce in self._ids))
         try:
@@ -164,7 +166,7 @@ class Insertion:
 
     # --- looking ------------------------------------------------------------------------------------------
 
-    def _look(self, conn: Connection) -> None:
+    def _find_duplicates(self, conn: Connection) -> None:
         """Look for records that count as duplicates, without a lock."""
         self._learn(self._db.dialect.enqueue.find_active(conn, self._job.names, sorted(self._keyed)))
         self._learn(self._recent(conn, sorted(self._keyed)))
@@ -191,7 +193,7 @@ class Insertion:
         """Find or make the records with keys, then insert those without."""
         while self._keyed:
             if not looked:
-                self._look(conn)
+                self._find_duplicates(conn)
             looked = False
             self._insert_keyed(conn, conn)
             self._refuse_late()

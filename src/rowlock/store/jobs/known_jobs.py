@@ -24,12 +24,12 @@ from rowlock.store.types import JobVersion, Rescued
 from rowlock.store.workers import LIVELY
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
-MOST_COUNTED = 1_000
+MAX_COUNTED = 1_000
 
 
-def announce(conn: Connection, db: Db, pairs: Collection[JobVersion]) -> None:
+def announce(conn: Connection, db: SqlContext, pairs: Collection[JobVersion]) -> None:
     """Announce that this process knows these pairs. Call it at the start and each minute."""
     if not pairs:
         return
@@ -39,7 +39,7 @@ def announce(conn: Connection, db: Db, pairs: Collection[JobVersion]) -> None:
 
 
 def block_unknown(
-    conn: Connection, db: Db, known: Collection[JobVersion], unknown_ms: int, limit: int = 200
+    conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int, limit: int = 200
 ) -> list[Rescued]:
     """Block due records with a pair that nobody has announced for `unknown_ms`. They are kept whole.
 
@@ -60,7 +60,7 @@ def block_unknown(
     return blocked
 
 
-def strangers(conn: Connection, db: Db, known: Collection[JobVersion], unknown_ms: int) -> set[JobVersion]:
+def strangers(conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int) -> set[JobVersion]:
     """Return the pairs of pending records, due or not, that are not `known` and that nobody has announced of late."""
     found = set(_not_known(conn, db, known))
     if not found:
@@ -70,7 +70,7 @@ def strangers(conn: Connection, db: Db, known: Collection[JobVersion], unknown_m
 
 
 def may_wait_for_ever(
-    conn: Connection, db: Db, unknown: Collection[JobVersion], own: Collection[str]
+    conn: Connection, db: SqlContext, unknown: Collection[JobVersion], own: Collection[str]
 ) -> set[JobVersion]:
     """Return those of the `unknown` pairs that perhaps no running worker knows.
 
@@ -81,7 +81,9 @@ def may_wait_for_ever(
     return {pair for pair in unknown if pair.job in own or pair not in running}
 
 
-def left_behind(conn: Connection, db: Db, known: Collection[JobVersion], own: Collection[str]) -> dict[str, str]:
+def left_behind(
+    conn: Connection, db: SqlContext, known: Collection[JobVersion], own: Collection[str]
+) -> dict[str, str]:
     """Return a sentence for each job with pending records that may wait for ever: how many there are, and what to do.
 
     `own` are the names of the jobs that this program runs.
@@ -94,14 +96,14 @@ def left_behind(conn: Connection, db: Db, known: Collection[JobVersion], own: Co
     for version, sample_id in found.items():
         if version in waiting:
             jobs, values = db.dialect.jobs_of_version(version, sample_id)
-            some = f"SELECT 1 {jobs} ORDER BY run_at LIMIT {MOST_COUNTED}"
+            some = f"SELECT 1 {jobs} ORDER BY run_at LIMIT {MAX_COUNTED}"
             counts[version.job] += fetch(conn, text(f"SELECT count(*) FROM ({some}) AS counted"), values)[0][0]
     return {job: _sentence(job, count, own=job in own) for job, count in counts.items()}
 
 
 def _sentence(job: str, count: int, *, own: bool) -> str:
     records = counted(count, "pending job")
-    if count >= MOST_COUNTED:
+    if count >= MAX_COUNTED:
         records = f"at least {records}"
     if own:
         return (
@@ -114,13 +116,13 @@ def _sentence(job: str, count: int, *, own: bool) -> str:
     )
 
 
-def last_announced(conn: Connection, db: Db, pair: JobVersion) -> datetime | None:
+def last_announced(conn: Connection, db: SqlContext, pair: JobVersion) -> datetime | None:
     """When a serving process last said that it knows this pair; None if none has in the last 30 days."""
     row = conn.execute(select(schema.known_job.c.announced_at).where(schema.known_job.c.pair == _key(pair))).first()
     return None if row is None else row.announced_at
 
 
-def runnable_blocked(conn: Connection, db: Db, jobs: Collection[str]) -> list[tuple[JobVersion, int]]:
+def runnable_blocked(conn: Connection, db: SqlContext, jobs: Collection[str]) -> list[tuple[JobVersion, int]]:
     """Return how many records of these jobs were blocked as unknown or mismatched, for each pair."""
     c = schema.job.c
     categories = (ErrorCategory.UNKNOWN_JOB.value, ErrorCategory.SCHEMA_MISMATCH.value)
@@ -140,7 +142,13 @@ def _announced(conn: Connection, since: datetime, *, inclusive: bool) -> set[Job
 
 
 def _block(
-    conn: Connection, db: Db, version: JobVersion, sample_id: int, due: datetime, category: ErrorCategory, limit: int
+    conn: Connection,
+    db: SqlContext,
+    version: JobVersion,
+    sample_id: int,
+    due: datetime,
+    category: ErrorCategory,
+    limit: int,
 ) -> list[Rescued]:
     jobs, values = db.dialect.jobs_of_version(version, sample_id)
     oldest = f"SELECT id, queue, attempt {jobs} AND run_at <= :due ORDER BY run_at LIMIT {limit}"
@@ -150,7 +158,7 @@ def _block(
             return []
         conn.execute(
             text(
-                f"UPDATE rowlock_job {db.dialect.looking.by_id}"
+                f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
                 f" SET state = 'blocked', error_category = '{category}',"
                 f" error_class = NULL, error_summary = NULL, finished_at = {db.dialect.now(db)}"
                 f" WHERE id {db.dialect.in_ids([row.id for row in rows])} AND {db.dialect.is_still('pending')}"
@@ -160,7 +168,7 @@ def _block(
     return [Rescued(row.id, version.job, row.queue, row.attempt, State.BLOCKED, category) for row in rows]
 
 
-def _not_known(conn: Connection, db: Db, known: Collection[JobVersion]) -> dict[JobVersion, int]:
+def _not_known(conn: Connection, db: SqlContext, known: Collection[JobVersion]) -> dict[JobVersion, int]:
     return {version: id_ for version, id_ in db.dialect.pending_versions(conn).items() if version not in known}
 
 

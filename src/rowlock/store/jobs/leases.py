@@ -17,7 +17,7 @@ from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import Exchange, Peek, Source
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
     from rowlock.store.sessions.protocols import Skip
     from rowlock.store.types import Claimed
 
@@ -44,7 +44,7 @@ class JobLeases:
         """Claim from `source` from now on, because the worker has learned more job versions."""
         self.source = source
 
-    def peek(self, conn: Connection, db: Db) -> Peek:
+    def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether something is due."""
         seen = peek(conn, db, self.source)
         if seen.limited or monotonic() < db.skip_wait_lists_until.get(self.source.queue, 0.0):
@@ -56,12 +56,12 @@ class JobLeases:
         return Peek(seen.due or parked.due, min(waits, default=None), parked.due)
 
     def settle_and_claim(
-        self, conn: Connection, db: Db, limit: int, suspects: int | None, successes: Sequence[Settlement]
+        self, conn: Connection, db: SqlContext, limit: int, suspects: int | None, successes: Sequence[Settlement]
     ) -> Exchange:
         """Claim jobs without a lock or a limit, and settle `successes` with the same commit."""
         return settle_and_claim(conn, db, self.source, limit, suspects, successes)
 
-    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due records, and at most `skip.suspects` whose last attempt never ended."""
         if not skip.limited:
             return claim(conn, db, self.source, limit, skip.suspects)

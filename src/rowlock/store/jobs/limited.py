@@ -25,7 +25,7 @@ from rowlock.store.jobs.wait_lists import WaitLists, delete_if_empty
 from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Peek, Source, claim_order
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 SKIP_LOCK_S = 5.0
 """How long claims leave out limited jobs after a wait for the limit lock has timed out."""
@@ -39,7 +39,7 @@ MAX_CLAIM_S = 0.1
 """How long one claim goes on parking jobs."""
 
 
-def peek(conn: Connection, db: Db, source: Source) -> Peek:
+def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
     """Return whether a wait list needs a claim, and else when to check again. Takes no lock."""
     c = schema.wait_list.c
     first = select(c.opens_at).where(c.queue == source.queue).order_by(c.opens_at).limit(1)
@@ -55,7 +55,7 @@ def peek(conn: Connection, db: Db, source: Source) -> Peek:
     return Peek(due=False, wait=min(waits, default=None), limited=True)
 
 
-def claim(conn: Connection, db: Db, source: Source, limit: int, suspects: int | None) -> list[Claimed]:
+def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None) -> list[Claimed]:
     """Claim those of the first `limit` jobs that can start, as far as they have a lock or a limit."""
     if not source.versions or monotonic() < db.skip_limit_lock_until:
         return []
@@ -87,7 +87,7 @@ class _Choice(NamedTuple):
 class _Claim:
     """One claim under the limit lock."""
 
-    def __init__(self, conn: Connection, db: Db, source: Source, suspects: int | None) -> None:
+    def __init__(self, conn: Connection, db: SqlContext, source: Source, suspects: int | None) -> None:
         self._conn, self._db, self._source, self._suspects = conn, db, source, suspects
         self._capacity = Capacity(conn, db)
         self._lists = WaitLists(conn, db, source, self._capacity)

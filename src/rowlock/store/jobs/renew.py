@@ -11,10 +11,10 @@ from sqlalchemy.engine import Connection
 from rowlock.store.types import LeaseRef, Renewal
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
-def renew(conn: Connection, db: Db, holds: Sequence[LeaseRef]) -> Renewal:
+def renew(conn: Connection, db: SqlContext, holds: Sequence[LeaseRef]) -> Renewal:
     """Renew all leases that still stand. Waits for nobody's lock."""
     renewed: set[int] = set()
     for start in range(0, len(holds), db.dialect.max_batch):
@@ -27,17 +27,17 @@ def renew(conn: Connection, db: Db, holds: Sequence[LeaseRef]) -> Renewal:
     return Renewal(renewed, {hold.id for hold in rest} - busy, busy)
 
 
-def renew_one(conn: Connection, db: Db, hold: LeaseRef) -> bool:
+def renew_one(conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
     """Renew one lease, and wait for its row. The clock is read after the wait. Returns False if the lease is lost."""
     return bool(db.dialect.fenced_update(conn, db, _extend(db), [hold._asdict()], wait=True))
 
 
-def verify_holds(conn: Connection, db: Db, pairs: Sequence[tuple[int, str]]) -> set[int]:
+def verify_holds(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:
     """Return the ids of the (id, token) pairs that have lost their lease. One plain read for each batch."""
     return {id_ for id_, _ in pairs} - standing(conn, db, pairs)
 
 
-def standing(conn: Connection, db: Db, pairs: Sequence[tuple[int, str]]) -> set[int]:
+def standing(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:
     """Return the ids of the (id, token) pairs that are running, with this token and an unexpired lease."""
     tokens = dict(pairs)
     found: set[int] = set()
@@ -47,7 +47,7 @@ def standing(conn: Connection, db: Db, pairs: Sequence[tuple[int, str]]) -> set[
     return found
 
 
-def _running(conn: Connection, db: Db, ids: list[int]) -> list[Any]:
+def _running(conn: Connection, db: SqlContext, ids: list[int]) -> list[Any]:
     statement = text(
         f"SELECT id, token FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
         f" AND {db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.now(db)}"
@@ -55,5 +55,5 @@ def _running(conn: Connection, db: Db, ids: list[int]) -> list[Any]:
     return list(conn.execute(statement, db.now_params()).all())
 
 
-def _extend(db: Db) -> str:
+def _extend(db: SqlContext) -> str:
     return f"lease_expires_at = {db.dialect.plus_ms('{now}', '{lease_ms}')}"

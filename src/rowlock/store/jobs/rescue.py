@@ -13,17 +13,17 @@ from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
-from rowlock.store.failed_attempts import LOST, keep
+from rowlock.store.failed_attempts import LOST, save
 from rowlock.store.types import Rescued
 from rowlock.store.workers import write_end
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
-MOST_PAGES = 50
+MAX_PAGES = 50
 
 
-def rescue(conn: Connection, db: Db, limit: int = 200, *, crashed: bool = True) -> list[Rescued]:
+def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool = True) -> list[Rescued]:
     """Move on running records whose lease has ended: back to pending, or to dead with no attempt left.
 
     Whether this program knows their jobs doesn't matter: some worker can always move a record on. The token is cleared,
@@ -40,13 +40,13 @@ def rescue(conn: Connection, db: Db, limit: int = 200, *, crashed: bool = True) 
             dead = [row for row in rows if row.attempt >= row.max_attempts]
             _move(conn, db, back, State.PENDING, None, mark="NULL" if crashed else "''")
             _move(conn, db, dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
-            keep(conn, db, [row.id for row in rows], LOST)
+            save(conn, db, [row.id for row in rows], LOST)
         if rows:
             return _rescued(back, State.PENDING, None) + _rescued(dead, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
     return []
 
 
-def free(conn: Connection, db: Db, workers: Collection[str]) -> None:
+def free(conn: Connection, db: SqlContext, workers: Collection[str]) -> None:
     """End the leases of workers that are certainly dead, so that `rescue` finds their records at once."""
     write_end(conn, db, workers)
     c = schema.job.c
@@ -56,7 +56,7 @@ def free(conn: Connection, db: Db, workers: Collection[str]) -> None:
         conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
 
 
-def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
+def bury(conn: Connection, db: SqlContext, limit: int = 200) -> list[Rescued]:
     """Set aside pending records without attempts left: dead, or blocked if their limits make no sense."""
     for ids in _pages(conn, db, db.dialect.exhausted(), limit):
         with db.transaction(conn):
@@ -72,9 +72,9 @@ def bury(conn: Connection, db: Db, limit: int = 200) -> list[Rescued]:
     return []
 
 
-def _pages(conn: Connection, db: Db, condition: str, limit: int) -> Iterator[list[int]]:
+def _pages(conn: Connection, db: SqlContext, condition: str, limit: int) -> Iterator[list[int]]:
     """Return the ids that match, `limit` at a time. If others hold all of these, take the next page."""
-    for page in range(MOST_PAGES):
+    for page in range(MAX_PAGES):
         offset = f" OFFSET {page * limit}" if page else ""
         statement = text(f"SELECT id FROM rowlock_job WHERE {condition} LIMIT {limit}{offset}")
         ids = [row.id for row in conn.execute(statement, db.now_params())]
@@ -84,23 +84,29 @@ def _pages(conn: Connection, db: Db, condition: str, limit: int) -> Iterator[lis
             return
 
 
-def _lock(conn: Connection, db: Db, ids: list[int], condition: str) -> list[Any]:
+def _lock(conn: Connection, db: SqlContext, ids: list[int], condition: str) -> list[Any]:
     statement = text(
-        f"SELECT id, job, queue, attempt, max_attempts FROM rowlock_job {db.dialect.looking.by_id}"
+        f"SELECT id, job, queue, attempt, max_attempts FROM rowlock_job {db.dialect.index_hints.by_id}"
         f" WHERE id {db.dialect.in_ids(ids)} AND {condition} {db.dialect.skip_locked()}"
     )
     return list(conn.execute(statement, db.now_params()).all())
 
 
 def _move(
-    conn: Connection, db: Db, rows: list[Any], state: State, category: ErrorCategory | None, *, mark: str = "NULL"
+    conn: Connection,
+    db: SqlContext,
+    rows: list[Any],
+    state: State,
+    category: ErrorCategory | None,
+    *,
+    mark: str = "NULL",
 ) -> None:
     """Give rows another state. This transaction has them locked, so they are as they were read."""
     if not rows:
         return
     ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"
     statement = text(
-        f"UPDATE rowlock_job {db.dialect.looking.by_id}"
+        f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
         f" SET state = '{state}', lease_expires_at = NULL, token = {mark}{ended}"
         f" WHERE id {db.dialect.in_ids([row.id for row in rows])} AND {db.dialect.is_still('pending', 'running')}"
     )

@@ -18,18 +18,18 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store import attachments
 from rowlock.store.dialects.base import Dialect
-from rowlock.store.failed_attempts import HAND_BACKS_FREE, keep_settled
+from rowlock.store.failed_attempts import HAND_BACKS_FREE, save_settled
 from rowlock.store.feature import Attached
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.renew import standing
 from rowlock.store.types import FencedUpdate, SettleResult
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 def settle(
-    conn: Connection, db: Db, settlements: Sequence[Settlement], *, repeated: bool = False, wait: bool = False
+    conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False, wait: bool = False
 ) -> list[SettleResult]:
     """Write settlements, and return an answer for each, in their order. Don't wait for locked rows, unless `wait`.
 
@@ -47,18 +47,18 @@ def settle(
     return _explain(conn, db, settlements, done, cancelled, repeated=repeated)
 
 
-def settle_one(conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
+def settle_one(conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
     """Write one settlement, and wait for its row. The clock is read after the wait."""
     return settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
 
 
-def success_update(db: Db, successes: Sequence[Settlement]) -> FencedUpdate:
+def success_update(db: SqlContext, successes: Sequence[Settlement]) -> FencedUpdate:
     """Return the update that settles successes without an attachment, for a claim to send."""
     records = [{"id": each.id, "token": each.token} for each in successes]
     return FencedUpdate(_assignments(db.dialect, _SUCCEEDED), records)
 
 
-def _cancelled(conn: Connection, db: Db, ids: Sequence[int]) -> set[int]:
+def _cancelled(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]:
     """Return the records that somebody has asked to cancel."""
     found: set[int] = set()
     for start in range(0, len(ids), db.dialect.max_batch):
@@ -75,7 +75,7 @@ def _as_cancelled(s: Settlement) -> Settlement:
     return Settlement(s.id, s.token, State.CANCELLED, "cancelled", refund=s.refund, category=ErrorCategory.CANCELLED)
 
 
-def _write(conn: Connection, db: Db, settlements: Sequence[Settlement], *, wait: bool) -> set[int]:
+def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, wait: bool) -> set[int]:
     """Write with one statement for each kind of outcome. Return the ids of the records that were still held."""
     kinds: dict[_Kind, list[dict[str, Any]]] = {}
     for settlement in settlements:
@@ -99,15 +99,15 @@ def _write(conn: Connection, db: Db, settlements: Sequence[Settlement], *, wait:
     return done
 
 
-def _write_beside(conn: Connection, db: Db, kind: _Kind, settled: Sequence[Settlement]) -> None:
+def _write_beside(conn: Connection, db: SqlContext, kind: _Kind, settled: Sequence[Settlement]) -> None:
     """Write the attachments or the failed attempts, in the transaction that has settled their jobs."""
     if kind.has_attachment:
         attachments.save(conn, db, [Attached(s.id, s.token, s.attachment) for s in settled if s.attachment is not None])
     else:
-        keep_settled(conn, db, settled)
+        save_settled(conn, db, settled)
 
 
-def _values(db: Db, settlement: Settlement) -> dict[str, Any]:
+def _values(db: SqlContext, settlement: Settlement) -> dict[str, Any]:
     at: datetime | None = settlement.at
     return {
         "id": settlement.id,
@@ -188,7 +188,7 @@ def _refund(kind: _Kind) -> str:
 
 def _explain(
     conn: Connection,
-    db: Db,
+    db: SqlContext,
     settlements: Sequence[Settlement],
     done: set[int],
     cancelled: set[int],
@@ -209,7 +209,7 @@ def _explain(
     return verdicts
 
 
-def _own_effects(conn: Connection, db: Db, pairs: Sequence[tuple[int, str]]) -> dict[int, str]:
+def _own_effects(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, str]:
     """Return the records that an earlier try has settled, with their states: they still have this token."""
     if not pairs:
         return {}

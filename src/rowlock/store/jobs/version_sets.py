@@ -13,7 +13,7 @@ from rowlock.store.db import database_now
 from rowlock.store.types import VersionSet
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 CHECK_EVERY = timedelta(seconds=10)
 """A worker claims nothing without its rows, and a fail-over or a restore can lose them."""
@@ -21,7 +21,7 @@ REFRESH_AFTER = timedelta(days=1)
 """Retention deletes the sets that no worker refreshes."""
 
 
-def ensure_stored(conn: Connection, db: Db, versions: VersionSet) -> None:
+def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
     """Write the set if it is incomplete or old. Nearly all calls send no statement."""
     host_now, checked_at = db.clock.host_now(), db.version_sets.get(versions.id)
     if checked_at is not None and abs(host_now - checked_at) < CHECK_EVERY:
@@ -36,7 +36,7 @@ def ensure_stored(conn: Connection, db: Db, versions: VersionSet) -> None:
     db.version_sets[versions.id] = host_now
 
 
-def _store(conn: Connection, db: Db, versions: VersionSet) -> None:
+def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
     """Write without a transaction. All workers of a program write the same rows, and would wait for a frozen one."""
     stored_at = db.dialect.to_db(max(database_now(conn, db), db.clock.host_now()))
     insert = "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"

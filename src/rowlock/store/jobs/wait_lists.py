@@ -27,7 +27,7 @@ from rowlock.store.jobs.capacity import Capacity
 from rowlock.store.types import LIMITED, READY, Candidate, JobVersion, Source
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 MAX_LISTS = 64
 """The most wait lists that one claim takes jobs from."""
@@ -60,7 +60,7 @@ class WaitLists:
     The places that other queues have reserved are taken from `capacity`.
     """
 
-    def __init__(self, conn: Connection, db: Db, source: Source, capacity: Capacity) -> None:
+    def __init__(self, conn: Connection, db: SqlContext, source: Source, capacity: Capacity) -> None:
         self._conn, self._db, self._source, self._capacity = conn, db, source, capacity
         self.ready: list[WaitList] = []
         """Lists whose first job can start."""
@@ -154,7 +154,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         lists = {each.id: self._list_for(each) for each in blocked}
         skipped = set(lists)
         self._save(set(lists.values()))
-        ids, table = list(lists), f"rowlock_job {dialect.looking.by_id}"
+        ids, table = list(lists), f"rowlock_job {dialect.index_hints.by_id}"
         for start in range(0, len(ids), dialect.max_batch):
             part = dialect.in_ids(ids[start : start + dialect.max_batch])
             lock = f"SELECT id FROM {table} WHERE id {part} AND {dialect.is_still('pending')} {dialect.skip_locked()}"
@@ -191,14 +191,14 @@ VALUES (:wait_key, :queue, :job, :fingerprint, :lock_name, :limit_name, :opens_a
             self._conn.execute(schema.wait_list.update().where(named).values(values))
 
 
-def delete_if_empty(conn: Connection, db: Db, queue: str, wait_key: str) -> None:
+def delete_if_empty(conn: Connection, db: SqlContext, queue: str, wait_key: str) -> None:
     """Delete a list that has no pending job. Call this under the limit lock."""
     any_job = text(f"SELECT 1 FROM rowlock_job t {db.dialect.due_hint} WHERE {pending(':key')} LIMIT 1")
     if not fetch(conn, any_job, {"queue": queue, "key": wait_key}):
         conn.execute(schema.wait_list.delete().where(schema.wait_list.c.wait_key == wait_key))
 
 
-def delete_abandoned(conn: Connection, db: Db, known: Collection[JobVersion]) -> None:
+def delete_abandoned(conn: Connection, db: SqlContext, known: Collection[JobVersion]) -> None:
     """Delete some empty lists of versions that aren't `known`. Claims never delete those, but every poll reads them."""
     empty = text(f"SELECT w.wait_key, w.queue, w.job, w.fingerprint FROM rowlock_wait_list w WHERE NOT {_has_jobs(db)}")
     if abandoned := [row for row in fetch(conn, empty) if JobVersion(row.job, row.fingerprint) not in known]:
@@ -207,7 +207,7 @@ def delete_abandoned(conn: Connection, db: Db, known: Collection[JobVersion]) ->
                 delete_if_empty(conn, db, row.queue, row.wait_key)
 
 
-def _has_jobs(db: Db) -> str:
+def _has_jobs(db: SqlContext) -> str:
     """Return the condition that a job is parked on the wait list `w`."""
     return f"""((SELECT t.id FROM rowlock_job t {db.dialect.due_hint}
          WHERE t.state = 'pending' AND t.queue = w.queue AND t.wait_key = w.wait_key LIMIT 1) IS NOT NULL)"""

@@ -11,14 +11,14 @@ from rowlock.store import schema
 from rowlock.store.driver_errors import where
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 COMPATIBLE, BREAKING = "migration:", "breaking:"
 """The prefixes of migrations' rows. They tell a version that doesn't know a migration whether it can go on."""
 DONE = "done"
 
 
-def read(conn: Connection, db: Db) -> dict[str, str]:
+def read(conn: Connection, db: SqlContext) -> dict[str, str]:
     """Return the values by name, or nothing without the table. Raises `NotMigrated` for an earlier build's tables."""
     if not db.dialect.catalog.has_table(conn, db, "rowlock_meta"):
         return {}
@@ -32,7 +32,7 @@ def read(conn: Connection, db: Db) -> dict[str, str]:
     return found
 
 
-def write(conn: Connection, db: Db, name: str, value: str) -> None:
+def write(conn: Connection, db: SqlContext, name: str, value: str) -> None:
     """Insert or update a row."""
     statement = f"INSERT INTO rowlock_meta (name, value) VALUES (:name, :value) {db.dialect.or_update('name', 'value')}"
     conn.execute(text(statement), {"name": name, "value": value})

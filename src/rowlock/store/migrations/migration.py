@@ -21,7 +21,7 @@ from rowlock.store.dialects.online_ddl import MAX_WAIT_S
 from rowlock.store.migrations import meta
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 
 @dataclass
@@ -31,7 +31,7 @@ class Step(ABC):
     table: str
 
     @abstractmethod
-    def run(self, conn: Connection, db: Db, position: int, /) -> int | None:
+    def run(self, conn: Connection, db: SqlContext, position: int, /) -> int | None:
         """Do the work after `position`, 0 at first, or a part of it. Return the next position, or None at the end."""
 
 
@@ -51,7 +51,7 @@ class Migration:
         """The name of its row in `rowlock_meta`. The value is `DONE`, or the next step and the position in it."""
         return (meta.BREAKING if self.breaking else meta.COMPATIBLE) + self.name
 
-    def apply(self, conn: Connection, db: Db) -> bool:
+    def apply(self, conn: Connection, db: SqlContext) -> bool:
         """Run what is left, in an `online_ddl.session`. Return False if another process finished it."""
         online, deadline = db.dialect.catalog.online_ddl, time.monotonic() + MAX_WAIT_S
         while True:
@@ -73,7 +73,7 @@ class Migration:
             online.yield_to_writers(conn, db)
             deadline = time.monotonic() + MAX_WAIT_S
 
-    def _advance(self, conn: Connection, db: Db, progress: str) -> str:
+    def _advance(self, conn: Connection, db: SqlContext, progress: str) -> str:
         step, position = map(int, progress.split())
         if step == len(self.steps):
             return meta.DONE
@@ -90,7 +90,7 @@ class AddColumn(Step):
     column: Column[Any]
 
     @override
-    def run(self, conn: Connection, db: Db, _position: int) -> None:
+    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
         if not _has_column(conn, db, self.table, self.column.name):
             _alter(conn, db, self.table, f"ADD COLUMN {db.dialect.catalog.definitions.column(self.column)}")
 
@@ -102,7 +102,7 @@ class DropColumn(Step):
     name: str
 
     @override
-    def run(self, conn: Connection, db: Db, _position: int) -> None:
+    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
         if _has_column(conn, db, self.table, self.name):
             _alter(conn, db, self.table, f"DROP COLUMN {db.dialect.quoted(self.name)}")
 
@@ -112,7 +112,7 @@ class DropTable(Step):
     """Drops a table. New tables need no step: they are created from `schema.py`, after the migrations."""
 
     @override
-    def run(self, conn: Connection, db: Db, _position: int) -> None:
+    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
         conn.exec_driver_sql(f"DROP TABLE {db.dialect.in_schema(db, self.table)}")
 
 
@@ -125,7 +125,7 @@ class Backfill(Step):
     batch_size: int = 1_000
 
     @override
-    def run(self, conn: Connection, db: Db, position: int) -> int | None:
+    def run(self, conn: Connection, db: SqlContext, position: int) -> int | None:
         table = db.dialect.in_schema(db, self.table)
         page = f"SELECT id FROM {table} WHERE id > {position} ORDER BY id LIMIT {self.batch_size}"
         ids: Sequence[int] = conn.exec_driver_sql(page).scalars().all()
@@ -146,7 +146,7 @@ class CreateIndex(Step):
         self.table = self.index.table
 
     @override
-    def run(self, conn: Connection, db: Db, _position: int) -> None:
+    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
         # An interrupted build on PostgreSQL leaves an invalid index with this name.
         DropIndex(self.index.table, self.index.name).run(conn, db, 0)
         if db.dialect.catalog.definitions.shape(self.index)[0]:
@@ -160,16 +160,16 @@ class DropIndex(Step):
     name: str
 
     @override
-    def run(self, conn: Connection, db: Db, _position: int) -> None:
+    def run(self, conn: Connection, db: SqlContext, _position: int) -> None:
         if any(index["name"] == self.name for index in inspect(conn).get_indexes(self.table, db.schema)):
             db.dialect.catalog.online_ddl.drop_index(conn, db.dialect.in_schema(db, ""), self.table, self.name)
 
 
-def _has_column(conn: Connection, db: Db, table: str, name: str) -> bool:
+def _has_column(conn: Connection, db: SqlContext, table: str, name: str) -> bool:
     return any(column["name"] == name for column in inspect(conn).get_columns(table, db.schema))
 
 
-def _alter(conn: Connection, db: Db, table: str, change: str) -> None:
+def _alter(conn: Connection, db: SqlContext, table: str, change: str) -> None:
     conn.exec_driver_sql(
         f"ALTER TABLE {db.dialect.in_schema(db, table)} {change}{db.dialect.catalog.online_ddl.no_lock}"
     )

@@ -9,7 +9,7 @@ from sqlalchemy import Connection, func, select
 from rowlock.store import schema
 
 if TYPE_CHECKING:
-    from rowlock.store.db import Db
+    from rowlock.store.db import SqlContext
 
 _OUTLIVE_THEIR_JOB = [
     column for table in schema.metadata.tables.values() for column in table.c if column.info.get("outlives_job")
@@ -17,7 +17,7 @@ _OUTLIVE_THEIR_JOB = [
 """Columns that can hold the id of a deleted job. A new job with such an id would inherit the old job's rows."""
 
 
-def behind(conn: Connection, db: Db) -> dict[str, int]:
+def behind(conn: Connection, db: SqlContext) -> dict[str, int]:
     """Return the highest used id of each table whose sequence would hand out a used id."""
     found: dict[str, int] = {}
     for table in schema.metadata.tables.values():
@@ -32,7 +32,7 @@ def behind(conn: Connection, db: Db) -> dict[str, int]:
     return found
 
 
-def repair(conn: Connection, db: Db) -> list[str]:
+def repair(conn: Connection, db: SqlContext) -> list[str]:
     """Move the sequences that are behind past their rows. Return their names."""
     found = behind(conn, db)
     for table, highest in found.items():

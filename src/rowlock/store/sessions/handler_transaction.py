@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from rowlock.errors import TransactionMisuse
 from rowlock.model.settlement import Settlement
 from rowlock.store.connection_events import listen
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.session_state import SessionState
 from rowlock.store.driver_errors import broke_off
 from rowlock.store.qualify import set_verbatim
@@ -43,7 +43,7 @@ class HandlerTransaction:
     """
 
     def __init__(
-        self, db: Db, source: RecordSource, sync: Connection,
+        self, db: SqlContext, source: RecordSource, sync: Connection,
         aconnection: AsyncConnection | None = None,
     ) -> None:  # fmt: skip
         self._source = source

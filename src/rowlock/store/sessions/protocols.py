@@ -9,22 +9,22 @@ from typing import Any, Protocol
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import Settlement
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, SettleResult
 
 
 class RecordSource(Protocol):
     """A table that a worker claims records from, and settles them in."""
 
-    def peek(self, conn: Connection, db: Db) -> Peek:
+    def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether something is due, with one read and without a lock."""
         ...
 
-    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due records, and none of `skip`."""
         ...
 
-    def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:
+    def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write settlements, and return an answer for each."""
         ...
 
@@ -33,7 +33,7 @@ class PooledSource(RecordSource, Protocol):
     """Any connection can settle the records. A lease holds them, or on SQLite this process does."""
 
     def settle(
-        self, conn: Connection, db: Db, settlements: Sequence[Settlement], *, repeated: bool = False
+        self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False
     ) -> list[SettleResult]:
         """Write settlements, and return an answer for each. Don't wait for locked rows.
 
@@ -41,7 +41,9 @@ class PooledSource(RecordSource, Protocol):
         """
         ...
 
-    def settle_one(self, conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
+    def settle_one(
+        self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
+    ) -> SettleResult:
         """Write one settlement. If somebody has the row locked, wait for it."""
         ...
 
@@ -49,15 +51,15 @@ class PooledSource(RecordSource, Protocol):
 class LeaseSource(PooledSource, Protocol):
     """Leases hold the records."""
 
-    def renew(self, conn: Connection, db: Db, holds: Sequence[LeaseRef]) -> Renewal:
+    def renew(self, conn: Connection, db: SqlContext, holds: Sequence[LeaseRef]) -> Renewal:
         """Extend all leases that are still valid. Don't wait for locked rows."""
         ...
 
-    def renew_one(self, conn: Connection, db: Db, hold: LeaseRef) -> bool:
+    def renew_one(self, conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
         """Extend one lease, and wait for its row. Return False if the lease is lost."""
         ...
 
-    def verify_holds(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+    def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids, of pairs of id and token, whose lease is lost."""
         ...
 

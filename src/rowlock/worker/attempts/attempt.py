@@ -76,7 +76,7 @@ class Attempt:
 
     state = AttemptState.OPEN
 
-    plan: HandlerSpec
+    spec: HandlerSpec
     input: Any
     task: asyncio.Task[None] | None = None
     begun: float | None = None
@@ -140,24 +140,24 @@ class Attempt:
 
     # --- 1. start -------------------------------------------------------------------------------------------
 
-    def load(self, plan: HandlerSpec) -> None:
+    def load(self, spec: HandlerSpec) -> None:
         """Decode the record's input for this handler. Raises `Refused`."""
-        self.plan = plan
-        self.input = decode(plan, self.record.payload)
+        self.spec = spec
+        self.input = decode(spec, self.record.payload)
 
     def bind_arguments(self) -> None:
         """Create the arguments of a handler that runs in this process."""
-        self._arguments = (self.input, self.context() if self.plan.wants else None)
+        self._arguments = (self.input, self.context() if self.spec.wants else None)
 
     def start_task(self, run: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine that calls `arun`."""
         # Not by the loop's task factory, which is for tasks that handlers start.
-        self.task = asyncio.Task(run, loop=self.owner.resources.loop, name=self.plan.name)
+        self.task = asyncio.Task(run, loop=self.owner.resources.loop, name=self.spec.name)
 
     def start_thread(self, run: Work) -> None:
         """Submit work that calls `in_thread` to the thread pool."""
         self.check_at = monotonic() + self.record.timeout_ms / 1000  # the real deadline can only be later
-        self.owner.alarm.set(self.check_at)
+        self.owner.deadline_timer.set(self.check_at)
         if not self.owner.resources.threads.submit(run):
             self.postpone()
 
@@ -172,7 +172,7 @@ class Attempt:
         try:
             if self._begin():
                 self.check_at = self.deadline
-                self.owner.alarm.set(self.deadline)
+                self.owner.deadline_timer.set(self.deadline)
                 try:
                     current.set(self)
                     if remote is not None:  # the middleware runs in that process, too
@@ -210,7 +210,7 @@ class Attempt:
         error = None
 
     def _handle(self) -> Any:
-        return self.plan.handler(*self._arguments)
+        return self.spec.handler(*self._arguments)
 
     def _begin(self) -> bool:
         """Start the clock of the handler. Return False if the handler must not start any more."""
@@ -224,7 +224,7 @@ class Attempt:
             return False
         begun = monotonic()
         self.deadline = begun + self.record.timeout_ms / 1000
-        self.limit = self.deadline + self.plan.overrun_s
+        self.limit = self.deadline + self.spec.overrun_s
         self.begun = begun  # last: from then on the loop takes the deadline for the handler's own
         return True
 
@@ -317,7 +317,7 @@ class Attempt:
         elif self.stop is not StopReason.SHUTDOWN:
             self.transition(Trigger.TIME_OUT)
             self.ask_to_stop(StopReason.DEADLINE)
-            self._timer = self.owner.resources.loop.call_later(self.plan.overrun_s, self._on_overrun)
+            self._timer = self.owner.resources.loop.call_later(self.spec.overrun_s, self._on_overrun)
 
     def expire(self) -> None:
         """Move the deadline to now. From any thread."""
@@ -390,11 +390,11 @@ class Attempt:
 
         This checks the clock, because the process may have been suspended for longer than the lease.
         """
-        if self.plan.leased and monotonic() - self.renewed_at >= self.lease_s and not self.lost:
-            self.say_lost_early()
+        if self.spec.leased and monotonic() - self.renewed_at >= self.lease_s and not self.lost:
+            self.mark_lost()
         return self.state in HELD_STATES
 
-    def say_lost_early(self) -> None:
+    def mark_lost(self) -> None:
         """Mark the record as lost, from any thread. A sync handler sees it in its context at once."""
         self.transition(Trigger.LOSE)
         self.show_stop(StopReason.LOST)
@@ -475,9 +475,9 @@ class Attempt:
                 run_at = db.dialect.from_db(run_at)
             left_s = record.timeout_ms / 1000 if self.begun is None or db.clock.bound else self.deadline - monotonic()
             # The test kit runs process jobs on threads, and they must miss `ctx.state` there, too.
-            self._context = (ProcessContext if self.plan.in_process else Context)(
+            self._context = (ProcessContext if self.spec.in_process else Context)(
                 id=record.id,
-                job=self.plan.name,
+                job=self.spec.name,
                 key=record.key,
                 attempt=record.attempt,
                 max_attempts=record.max_attempts,
@@ -540,7 +540,7 @@ class Attempt:
             try:
                 hook(error, self.context())
             except BaseException as raised:  # noqa: BLE001 - the attempt has failed already
-                resources.events.complain(hook, raised, "on_failure hook")
+                resources.events.log_once(hook, raised, "on_failure hook")
 
     def _timeout_error(self, stopped: BaseException | None = None) -> TimeoutError:
         killed = "" if self._remote is None else ", so its process was killed"
@@ -576,7 +576,7 @@ class Owner(Protocol):
         ...
 
     @property
-    def alarm(self) -> DeadlineTimer:
+    def deadline_timer(self) -> DeadlineTimer:
         """The timer of all deadlines."""
         ...
 

@@ -55,14 +55,14 @@ class HandlerSpec:
     """Returns the input for a stored payload. Raises `CorruptPayload`, and whatever the user's code does."""
 
 
-def decode(plan: HandlerSpec, payload: bytes | str) -> Any:
+def decode(spec: HandlerSpec, payload: bytes | str) -> Any:
     """Return the input of one record. Raise `Refused`.
 
     If the codec can't read the payload, it is corrupt. If the user's code fails while the input is built, for example
     in a `__post_init__`, the attempt has failed.
     """
     try:
-        return plan.decode(payload)
+        return spec.decode(payload)
     except SchemaMismatch:
         raise Refused(Blocked(ErrorCategory.SCHEMA_MISMATCH)) from None
     except (CorruptPayload, RecursionError):
@@ -84,7 +84,7 @@ class HandlerRegistry(Protocol):
         """The most records of one call of the handler. None if it takes one."""
         ...
 
-    def plan_of(self, record: Claimed) -> HandlerSpec:
+    def spec_of(self, record: Claimed) -> HandlerSpec:
         """Return how to run the record. Raise `Refused`."""
         ...
 

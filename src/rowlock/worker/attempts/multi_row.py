@@ -43,7 +43,7 @@ class MultiRowAttempt(Attempt):
     def __init__(self, members: Sequence[RowAttempt], claimed_at: float) -> None:
         first = members[0]
         super().__init__(first.owner, first.record._replace(token=f"{first.token} batch"), claimed_at)
-        self.plan = first.plan
+        self.spec = first.spec
         self.input = [member.input for member in members]
         self.members = members
         for member in members:

@@ -33,7 +33,7 @@ class Transactions(Protocol):
     """Where the handlers of one queue get their transactions from."""
 
     @property
-    def guard(self) -> ServiceHealth:
+    def health(self) -> ServiceHealth:
         """The state of the database, as these transactions find it."""
         ...
 
@@ -68,7 +68,7 @@ class TransactionalRun:
         attempt = self._attempt
         try:
             with self._transactions.open(attempt) as transaction:
-                self._transactions.guard.worked()
+                self._transactions.health.worked()
                 attempt.join(transaction)
                 attempt.in_thread()
                 if settlements := self._committed_with():
@@ -85,10 +85,10 @@ class TransactionalRun:
 
     async def arun(self) -> None:
         """Run an async handler, as its task."""
-        attempt, patience_s = self._attempt, self._transactions.guard.patience_s
+        attempt, patience_s = self._attempt, self._transactions.health.patience_s
         try:
             async with self._transactions.aopen(attempt, patience_s) as transaction:
-                self._transactions.guard.worked()
+                self._transactions.health.worked()
                 attempt.join(transaction)
                 try:
                     await attempt.arun()
@@ -165,11 +165,11 @@ class TransactionalRun:
             return 0.0
         if attempt.begun is None and not isinstance(error, MissingDriver):  # without a driver it would go back for ever
             attempt.abort_commit(GivenBack())
-            guard = self._transactions.guard
+            health = self._transactions.health
             if isinstance(error, DATABASE_FAILURES):
-                return guard.failed(error)
+                return health.failed(error)
             log_failure(error, "a handler's transaction could not begin; its job goes back")
-            guard.beat.failed(error)
+            health.beat.failed(error)
             return LATER_S
         self._fail(error)
         return 0.0

@@ -49,21 +49,21 @@ class Producer(Service):
     """
 
     def __init__(
-        self, slots: Slots, claimer: Claimer, guard: ServiceHealth, *, poll_s: float, excludes: bool = False
+        self, slots: Slots, claimer: Claimer, health: ServiceHealth, *, poll_s: float, excludes: bool = False
     ) -> None:
-        super().__init__(slots.db, guard)
+        super().__init__(slots.db, health)
         self.slots = slots
         self.claimer = claimer
         self._poll_s = poll_s
         self._excludes = excludes
-        self._most_unsettled = max(2 * slots.size, 1_000)
+        self._max_unsettled = max(2 * slots.size, 1_000)
         self._is_sure = True
         """Something may be due, so claim without looking first."""
         self._called = False
         """`call` came after the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
-        slots.on_free_slot(self.room)
+        slots.on_free_slot(self.on_capacity)
         if slots.writer is not None:
             slots.writer.on_free(self.call)
 
@@ -71,16 +71,16 @@ class Producer(Service):
         """Claim what is due. An idle round is one read."""
         slots, sure = self.slots, self._is_sure
         free = slots.size - len(slots.running)
-        self._is_full = free <= 0 or slots.settler.backlog >= self._most_unsettled
+        self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
         if self._is_full or slots.resources.draining:
             return REST_S
         fault_points.hit("claiming")
         self._is_sure = True  # if the database fails now, the next round claims at once
         if not sure:
-            looked = monotonic()
+            polled_at = monotonic()
             seen = await self.ask(self.claimer.peek())
             if not seen.due:
-                slots.found_nothing_due(looked)
+                slots.found_nothing_due(polled_at)
                 self._is_sure = False
                 pause_s = soon_after(self._worked_at, self._poll_s)
                 return pause_s if seen.wait is None else min(pause_s, max(seen.wait, 0.001))
@@ -109,7 +109,7 @@ class Producer(Service):
         self._worked_at = monotonic()
         self.call()
 
-    def room(self) -> None:
+    def on_capacity(self) -> None:
         """Go on, because a slot has become free, or settlements were written."""
         if self._excludes:
             self.call()
@@ -127,11 +127,11 @@ class LeaseClaimer:
     drained = False
 
     def __init__(
-        self, slots: Slots, guard: ServiceHealth, source: PooledSource, skip: Callable[[], Skip] = Skip
+        self, slots: Slots, health: ServiceHealth, source: PooledSource, skip: Callable[[], Skip] = Skip
     ) -> None:
         self._slots = slots
         self._db = slots.db
-        self._guard = guard
+        self._health = health
         self._source = source
         self._skip = skip
 
@@ -163,26 +163,26 @@ class LeaseClaimer:
     async def _start(self, source: PooledSource, limit: int, writer: WriterSlot | None = None) -> int:
         sent, skip = monotonic(), self._skip()
         records: list[Claimed] = []
-        isolation = self._slots.resources.apart
+        isolation = self._slots.resources.isolation
         skip.suspects = int(isolation.reserve())
         try:
             records = await self._send(source, limit, skip)
         finally:
             if skip.suspects:
-                isolation.keep(next((record.token for record in records if record.suspect), None), self._slots.held)
+                isolation.assign(next((record.token for record in records if record.suspect), None), self._slots.held)
             if writer is not None:
                 writer.hold(records[0].token if records else None)
         return self._slots.hand_over(records, sent) if records else 0
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
-        return await self._guard.ask(self._db.arun_if_due(source.claim, limit, skip))
+        return await self._health.ask(self._db.arun_if_due(source.claim, limit, skip))
 
 
 class JobClaimer(LeaseClaimer):
     """Claims from Rowlock's own table. Jobs can have locks and limits, and a claim can settle earlier jobs."""
 
-    def __init__(self, slots: Slots, guard: ServiceHealth, jobs: JobLeases, settler: Settler) -> None:
-        super().__init__(slots, guard, jobs)
+    def __init__(self, slots: Slots, health: ServiceHealth, jobs: JobLeases, settler: Settler) -> None:
+        super().__init__(slots, health, jobs)
         self._jobs = jobs
         self._settler = settler
         self.limited = True
@@ -203,7 +203,7 @@ class JobClaimer(LeaseClaimer):
     async def claim(self, limit: int) -> int:
         """Claim due jobs for at most `limit` slots."""
         if not self.limited and monotonic() >= self._peek_at:
-            await self._guard.ask(self.peek())
+            await self._health.ask(self.peek())
         self.met_limited, self.limited, self.drained = self.limited, False, False
         return await super().claim(limit)
 
@@ -222,7 +222,7 @@ class JobClaimer(LeaseClaimer):
         try:
             with self._settler.lend() as loan:
                 run = self._db.arun if loan.successes else self._db.arun_if_due
-                records, settled = await self._guard.ask(
+                records, settled = await self._health.ask(
                     run(self._jobs.settle_and_claim, limit, suspects, loan.successes)
                 )
                 loan.settled.update(settled)

@@ -83,7 +83,7 @@ class Slots:
     def __init__(
         self,
         resources: WorkerResources,
-        supply: HandlerRegistry,
+        registry: HandlerRegistry,
         held: dict[str, Attempt],
         settler: SettlementWriter,
         transactions: Transactions,
@@ -95,20 +95,20 @@ class Slots:
         processes: ProcessPool | None = None,
     ) -> None:
         self.resources = resources
-        self.supply = supply
-        self.db = supply.db
+        self.registry = registry
+        self.db = registry.db
         self.held = held
         self.settler = settler
         self.transactions = transactions
         self.queue = queue
         self.size = size
-        self.batch = supply.batch
+        self.batch = registry.batch
         """The most records of one call of the handler. None if it takes one."""
         self.running: dict[str, Attempt] = {}
         """The attempts whose handlers haven't ended, by token."""
         self.open = 0
         """How many records have no outcome yet."""
-        self.alarm = DeadlineTimer(resources.loop, self.running)
+        self.deadline_timer = DeadlineTimer(resources.loop, self.running)
         self.writer = writer
         """On SQLite, the turn of one transactional handler at a time."""
         self.hooks = hooks or JobHooks()
@@ -200,10 +200,10 @@ class Slots:
         waited = max(0.0, min(record.waited, unseen_s))
         series.claimed += 1
         series.latency.observe(waited)
-        if self.resources.tell_claimed:
-            self._tell("claimed", attempt, seconds=waited, state="running")
+        if self.resources.emits_claimed:
+            self._emit("claimed", attempt, seconds=waited, state="running")
         try:
-            attempt.load(self.supply.plan_of(record))
+            attempt.load(self.registry.spec_of(record))
         except Refused as refused:
             if isinstance(refused.end, Raised):
                 attempt.report_failure(refused.end.error)
@@ -214,13 +214,13 @@ class Slots:
 
     def _run(self, attempt: Attempt) -> None:
         """Start the handler: in another process, as a task, or on a thread."""
-        plan = attempt.plan
-        if plan.in_process and self._processes is not None:
+        spec = attempt.spec
+        if spec.in_process and self._processes is not None:
             attempt.start_task(self._processes.run(attempt))
         else:
             attempt.bind_arguments()
-            run = TransactionalRun(attempt, self.transactions) if plan.transactional else attempt
-            if plan.is_async:
+            run = TransactionalRun(attempt, self.transactions) if spec.transactional else attempt
+            if spec.is_async:
                 attempt.start_task(run.arun())
             else:
                 attempt.start_thread(run)
@@ -243,11 +243,11 @@ class Slots:
 
     def settlement(self, attempt: Attempt, end: End) -> Settlement:
         """Return what the attempt's end means for its record."""
-        return self.supply.decide(end, attempt.record, self.resources.jitter())
+        return self.registry.decide(end, attempt.record, self.resources.jitter())
 
     def is_final(self, attempt: Attempt, end: End) -> bool:
         """Return whether the record would be dead after this end."""
-        return self.supply.decide(end, attempt.record, 0.0).state is State.DEAD
+        return self.registry.decide(end, attempt.record, 0.0).state is State.DEAD
 
     def end(self, attempt: Attempt, end: End) -> None:
         """Pass the outcome on to be written. It is fixed now."""
@@ -257,7 +257,7 @@ class Slots:
         else:
             self.settler.add(attempt, self.settlement(attempt, end))
         if self._changed is not None:
-            self._tell_change()
+            self._notify_change()
 
     def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
         """Count the settlement, and tell listeners. The database has answered."""
@@ -265,7 +265,7 @@ class Slots:
             self.settler.drop(attempt)
             attempt.transition(Trigger.CLOSE)
             self.open -= 1
-            self._tell_change()
+            self._notify_change()
         self.held.pop(settlement.token, None)
         cause = attempt.pop_cause()
         if attempt.record.limited:
@@ -282,8 +282,8 @@ class Slots:
         attempt.series.settled[outcome] += 1
         for hook in self.hooks.after_settlement:
             hook(attempt.record)
-        if self.resources.tell_settled:
-            self._tell("settled", attempt, outcome, state=state)
+        if self.resources.emits_settled:
+            self._emit("settled", attempt, outcome, state=state)
         if state is State.BLOCKED:
             attempt.series.blocked[str(settlement.category)] += 1
         if state is State.DEAD or state is State.BLOCKED:
@@ -299,7 +299,7 @@ class Slots:
             self.held.pop(attempt.token, None)
             self.open -= 1
             self._say_lost(attempt)
-            self._tell_change()
+            self._notify_change()
 
     def overran(self, attempt: Attempt) -> None:
         """Count a handler that keeps its slot beyond its overrun. If all slots are like that, the worker is stuck."""
@@ -325,12 +325,12 @@ class Slots:
                 self.writer.leave(self.resources.loop)
         self._on_free_slot()
         if self._changed is not None:
-            self._tell_change()
+            self._notify_change()
 
     def _say_lost(self, attempt: Attempt) -> None:
         record = attempt.record
         why = "somebody else has changed the job"
-        if attempt.begun is not None and attempt.plan.leased and monotonic() - attempt.renewed_at >= attempt.lease_s:
+        if attempt.begun is not None and attempt.spec.leased and monotonic() - attempt.renewed_at >= attempt.lease_s:
             why = f"this process stood still, or couldn't renew the lease, for the lease's {attempt.lease_s:g} s"
         log.warning(
             "job %s (%r): attempt %d lost its hold, since %s; another worker can have the job, and what this "
@@ -339,9 +339,9 @@ class Slots:
         )  # fmt: skip
         attempt.series.lost += 1
         if self.resources.events.wanted("lost"):
-            self._tell("lost", attempt)
+            self._emit("lost", attempt)
 
-    def _tell(
+    def _emit(
         self, name: str, attempt: Attempt, outcome: str | None = None, *, seconds: float | None = None,
         state: str | None = None,
     ) -> None:  # fmt: skip
@@ -349,7 +349,7 @@ class Slots:
         if seconds is None and attempt.begun is not None:
             seconds = (attempt.ended or monotonic()) - attempt.begun
         about = (record.id, record.job, record.queue, record.attempt)
-        self.resources.events.tell(Event(name, *about, outcome, seconds, state, self.db.name))
+        self.resources.events.emit(Event(name, *about, outcome, seconds, state, self.db.name))
 
     # --- shutting down ------------------------------------------------------------------------------------------
 
@@ -375,6 +375,6 @@ class Slots:
                 if self._changed is changed:  # else the shutdown has begun to wait meanwhile
                     self._changed = None
 
-    def _tell_change(self) -> None:
+    def _notify_change(self) -> None:
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)

@@ -30,9 +30,9 @@ MAX_SKIP_S = 0.25
 class TransactionSlots:
     """The connections of all transactional handlers of one database."""
 
-    def __init__(self, db: Database, guard: ServiceHealth, handlers: Handlers) -> None:
-        self.guard = guard
-        guard.rests()
+    def __init__(self, db: Database, health: ServiceHealth, handlers: Handlers) -> None:
+        self.health = health
+        health.rests()
         self.handlers = handlers
         path = db.dialect.connector.place_of_handlers(db)
         self._place = None if path is None else FileLock(path)
@@ -56,7 +56,7 @@ class PooledTransactions:
     """Transactions for records that are held by leases: on any connection of the handlers' pool."""
 
     def __init__(self, handling: TransactionSlots, source: PooledSource) -> None:
-        self.guard = handling.guard
+        self.health = handling.health
         self._handlers = handling.handlers
         self._source = source
 

@@ -31,7 +31,7 @@ from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
 from rowlock.worker import process_name
 from rowlock.worker.app_reference import AppReference
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.attempts import log_fields, middleware
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.forks import exit_if_forked, forbid, ignore_signal
@@ -164,7 +164,7 @@ def _event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def _middleware_of(app: Program, in_worker: list[str]) -> list[Middleware]:
+def _middleware_of(app: AppView, in_worker: list[str]) -> list[Middleware]:
     """Return the middleware. Raise if it isn't the worker's: a job must not run without its tenant, for example."""
     here = [middleware.name_of(each) for each in app._hooks.middleware]
     if here != in_worker:
@@ -175,12 +175,12 @@ def _middleware_of(app: Program, in_worker: list[str]) -> list[Middleware]:
     return app._hooks.middleware
 
 
-def _job(name: str) -> tuple[Job[Any, Any], Program]:
+def _job(name: str) -> tuple[Job[Any, Any], AppView]:
     """Return the job and its application."""
     for group in registered_groups():
         for job in group.jobs:
             if job.name == name and job.has_handler and group.app is not None:
-                return job, cast("Program", group.app)
+                return job, cast("AppView", group.app)
     raise LookupError(
         f"job {name!r} isn't there when its module is imported; make the App at the top of a module, or start "
         f"the worker with its factory: rowlock run 'shop:create_app()'"

@@ -82,7 +82,7 @@ class HandlerProcess:
         names = [name_of(each) for each in attempt.owner.resources.middleware]
         schema = attempt.owner.db.payload_schemas.get(record.fingerprint)
         schemas = {} if schema is None else {record.fingerprint: schema}
-        with attempt.forwarding_stop(self._tell_stop):
+        with attempt.forwarding_stop(self._send_stop):
             await self._ask(
                 Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields, names), attempt
             )
@@ -139,7 +139,7 @@ class HandlerProcess:
             with self._sending:
                 self._socket.sendall(pickle.dumps(message))
             if attempt is not None and (context := attempt.context()).stopping:
-                self._tell_stop(context.stop_reason)
+                self._send_stop(context.stop_reason)
             while True:
                 match pickle.load(self._from_process):  # noqa: S301 - the process has this program's rights
                     case Ended() as ended:
@@ -156,7 +156,7 @@ class HandlerProcess:
             how = f"it was ended by {signal.Signals(-code).name}" if code < 0 else f"it ended with exit code {code}"
             raise HandlerKilled(f"the handler's process is gone: {self._why or how}") from None
 
-    def _tell_stop(self, reason: StopReason | None) -> None:
+    def _send_stop(self, reason: StopReason | None) -> None:
         """Tell the handler, from any thread. If a call is being sent at this moment, its thread does so afterwards."""
         if self._sending.acquire(blocking=False):
             try:

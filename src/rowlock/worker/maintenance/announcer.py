@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from rowlock.worker.resources import WorkerResources
 
 ANNOUNCE_S = 60.0
-LOOK_S = 5.0
+POLL_S = 5.0
 DEPLOY_S = 600.0
 """How long after its start the announcer looks every 5 s, since processes of the earlier version may still enqueue."""
-MOST_WARNED = 1_000
+MAX_WARNED = 1_000
 """The worker warns once about each unknown job, and of at most this many."""
 
 
@@ -40,10 +40,10 @@ class Announcer(Service):
     """
 
     def __init__(
-        self, registry: JobRegistry, guard: ServiceHealth, resources: WorkerResources, *, unknown_ms: int,
+        self, registry: JobRegistry, health: ServiceHealth, resources: WorkerResources, *, unknown_ms: int,
         poll_s: float, on_learned: Callable[[], None] = lambda: None,
     ) -> None:  # fmt: skip
-        super().__init__(registry.db, guard)
+        super().__init__(registry.db, health)
         self._registry = registry
         self._on_learned = on_learned
         self._resources = resources
@@ -88,8 +88,8 @@ class Announcer(Service):
                     "deploy a program that does, then run `rowlock jobs release`",
                     db.name, counted(len(blocked), "job"), self._unknown_ms / 1000,
                 )  # fmt: skip
-                self._resources.events.tell_moved(blocked, db.name, self._resources.tally)
-        return min(self._pause_s, LOOK_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
+                self._resources.events.emit_moved(blocked, db.name, self._resources.tally)
+        return min(self._pause_s, POLL_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
 
     async def _first_round(self) -> None:
         db, registry = self.db, self._registry
@@ -134,6 +134,6 @@ class Announcer(Service):
             )  # fmt: skip
 
     def _warn(self, left: Mapping[str, str]) -> None:
-        for job in sorted(left.keys() - self._warned, key=repr)[: MOST_WARNED - len(self._warned)]:
+        for job in sorted(left.keys() - self._warned, key=repr)[: MAX_WARNED - len(self._warned)]:
             self._warned.add(job)
             log.warning("database %r: %s", self.db.name, left[job])

@@ -20,8 +20,8 @@ class Canceller(Service):
     It goes on during a shutdown, because the last attempts can still be cancelled then.
     """
 
-    def __init__(self, db: Database, guard: ServiceHealth, held: dict[str, Attempt], *, poll_s: float) -> None:
-        super().__init__(db, guard)
+    def __init__(self, db: Database, health: ServiceHealth, held: dict[str, Attempt], *, poll_s: float) -> None:
+        super().__init__(db, health)
         self._held = held
         self._poll_s = poll_s
 
@@ -34,8 +34,8 @@ class Canceller(Service):
             for attempt in snapshot(self._held)
             if not (attempt.cancelled or attempt.closed) and attempt.ended is None
         }
-        ids, most = list(attempts), self.db.dialect.max_batch
-        for start in range(0, len(ids), most):
-            for id_ in await self.ask(self.db.aread(cancel_requested, ids[start : start + most])):
+        ids, max_batch = list(attempts), self.db.dialect.max_batch
+        for start in range(0, len(ids), max_batch):
+            for id_ in await self.ask(self.db.aread(cancel_requested, ids[start : start + max_batch])):
                 attempts[id_].cancel()
         return self._poll_s

@@ -22,8 +22,8 @@ FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
 class Historian(Service):
     """One for each database of a worker. It writes once a minute, and nothing if no attempt has ended."""
 
-    def __init__(self, db: Database, guard: ServiceHealth, tally: Tally, jobs: Container[str]) -> None:
-        super().__init__(db, guard)
+    def __init__(self, db: Database, health: ServiceHealth, tally: Tally, jobs: Container[str]) -> None:
+        super().__init__(db, health)
         self._tally = tally
         self._jobs = jobs
         self._written = (0, 0)

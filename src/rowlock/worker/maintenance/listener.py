@@ -35,10 +35,10 @@ class Listener(Service):
     """
 
     def __init__(
-        self, db: Database, guard: ServiceHealth, resources: WorkerResources,
+        self, db: Database, health: ServiceHealth, resources: WorkerResources,
         wake: Callable[[Collection[str] | None], object],
     ) -> None:  # fmt: skip
-        super().__init__(db, guard)
+        super().__init__(db, health)
         self._resources = resources
         self._wake = wake
         self._thread = Threads(resources.loop, 1)
@@ -77,7 +77,7 @@ class Listener(Service):
                 return REST_S
         except Exception as error:  # noqa: BLE001 - a driver's own, too; whatever it is, a new connection may work
             self._close()
-            self.guard.beat.failed(error)
+            self.health.beat.failed(error)
             return REST_S if signals is None else AGAIN_S
         if heard is None or heard:
             self._heard_at = monotonic()

@@ -32,8 +32,8 @@ VERSION = _version()
 class Presence(Service):
     """One for each database of a worker. `queues` has the slots of each queue and subscription."""
 
-    def __init__(self, db: Database, guard: ServiceHealth, queues: Mapping[str, int]) -> None:
-        super().__init__(db, guard)
+    def __init__(self, db: Database, health: ServiceHealth, queues: Mapping[str, int]) -> None:
+        super().__init__(db, health)
         self._queues = queues
 
     async def work(self) -> float:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.resources import WorkerResources
 
-MOST = 200
+MAX_BATCH = 200
 """Records of one step."""
 LONGEST_PAUSE_S = 5.0
 
@@ -31,10 +31,10 @@ class Rescuer(Service):
     """
 
     def __init__(
-        self, db: Database, guard: ServiceHealth, resources: WorkerResources, *, shortest_lease_s: float,
+        self, db: Database, health: ServiceHealth, resources: WorkerResources, *, shortest_lease_s: float,
         on_found: Callable[[Collection[str]], None],
     ) -> None:  # fmt: skip
-        super().__init__(db, guard)
+        super().__init__(db, health)
         self._resources = resources
         self._pause_s = min(LONGEST_PAUSE_S, shortest_lease_s / 4)
         self._on_found = on_found
@@ -45,20 +45,20 @@ class Rescuer(Service):
         fault_points.hit("rescuer")
         # First, because the next steps would requeue cancelled records, or report them as dead.
         more = await self._cancel()
-        crashed = not self.guard.outage.is_recent
-        rescued = await self.ask(self.db.arun_if_due(partial(rescue, crashed=crashed), MOST))
+        crashed = not self.health.outage.is_recent
+        rescued = await self.ask(self.db.arun_if_due(partial(rescue, crashed=crashed), MAX_BATCH))
         if rescued:
             log.warning("database %r: %s of workers that are gone can run again",
                         self.db.name, counted(len(rescued), "job"))  # fmt: skip
-            self._tell(rescued, rescued=True)
+            self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
         # Only now: if this step fails, the jobs that the rescue found dead must have been reported.
-        buried = await self.ask(self.db.arun_if_due(bury, MOST))
+        buried = await self.ask(self.db.arun_if_due(bury, MAX_BATCH))
         if buried:
             log.warning("database %r: gave up %s with no attempts left or with invalid limits",
                         self.db.name, counted(len(buried), "job"))  # fmt: skip
-            self._tell(buried)
-        return 0.0 if more or MOST in (len(rescued), len(buried)) else self._pause_s
+            self._emit(buried)
+        return 0.0 if more or MAX_BATCH in (len(rescued), len(buried)) else self._pause_s
 
     async def _cancel(self) -> bool:
         """Settle a page of records that somebody cancelled and no worker holds. Return whether there are more."""
@@ -66,8 +66,8 @@ class Rescuer(Service):
         self._cancelled_up_to = page.next or 0
         if page.records:
             log.info("database %r: cancelled %s that no worker held", self.db.name, counted(len(page.records), "job"))
-            self._tell(page.records)
+            self._emit(page.records)
         return page.next is not None
 
-    def _tell(self, records: list[Rescued], *, rescued: bool = False) -> None:
-        self._resources.events.tell_moved(records, self.db.name, self._resources.tally, rescued=rescued)
+    def _emit(self, records: list[Rescued], *, rescued: bool = False) -> None:
+        self._resources.events.emit_moved(records, self.db.name, self._resources.tally, rescued=rescued)

@@ -76,21 +76,21 @@ class Events:
 
     def __init__(self, hooks: Hooks) -> None:
         self.hooks = hooks
-        self._complained: set[int] = set()
+        self._logged: set[int] = set()
 
     def wanted(self, name: str) -> bool:
         """Return whether anybody listens. Ask this before you make an event, because events have a price."""
         return bool(self.hooks.events.get(name))
 
-    def tell(self, event: Event) -> None:
+    def emit(self, event: Event) -> None:
         """Call each listener of the event, in the order in which they were declared."""
         for listener in tuple(self.hooks.events.get(event.name, ())):
             try:
                 listener(event)
             except BaseException as error:  # noqa: BLE001 - a failing listener never fails the record
-                self.complain(listener, error, f"listener of {event.name!r}")
+                self.log_once(listener, error, f"listener of {event.name!r}")
 
-    def tell_moved(self, records: Sequence[Rescued], database: str, tally: Tally, *, rescued: bool = False) -> None:
+    def emit_moved(self, records: Sequence[Rescued], database: str, tally: Tally, *, rescued: bool = False) -> None:
         """Count jobs that were requeued or ended without a handler, and call the listeners.
 
         For a job that has ended, the event is `settled`, as if a handler had ended it. Its outcome is `exhausted` if
@@ -99,20 +99,20 @@ class Events:
         for record in records:
             series = tally.series(record.queue, record.job)
 
-            def tell(name: str, outcome: str | None, record: Rescued = record) -> None:
+            def emit(name: str, outcome: str | None, record: Rescued = record) -> None:
                 if self.wanted(name):
                     about = (record.id, record.job, record.queue, record.attempt)
-                    self.tell(Event(name, *about, outcome, state=record.state, database=database))
+                    self.emit(Event(name, *about, outcome, state=record.state, database=database))
 
             if rescued:
                 series.rescued += 1
-                tell("rescued", None)
+                emit("rescued", None)
             if record.state is State.BLOCKED:
                 series.blocked[str(record.category)] += 1
             elif record.state is not State.PENDING:
                 outcome = "exhausted" if record.state is State.DEAD else str(record.state)
                 series.settled[outcome] += 1
-                tell("settled", outcome)
+                emit("settled", outcome)
             if record.state in (State.DEAD, State.BLOCKED):
                 about = (record.id, record.job, record.queue, record.attempt, record.category)
                 self.gave_up(Event(record.state.value, *about, state=record.state, database=database))
@@ -125,7 +125,7 @@ class Events:
                 _REASONS.get(event.outcome, "it can't run"), f": {detail}" if detail else "",
                 extra={"rowlock_job": event.job, "rowlock_job_id": event.id, "rowlock_state": event.name},
             )  # fmt: skip
-        self.tell(event)
+        self.emit(event)
 
     def enqueuing(self, call: Call) -> EnqueueRequest:
         """Return the request of a call with the headers that hooks add. The call itself stays as it is."""
@@ -136,7 +136,7 @@ class Events:
                 hook(call.job.name, headers)
                 request = with_headers(request, headers)
             except Exception as error:  # noqa: BLE001 - a failing hook never fails the record
-                self.complain(hook, error, "before_enqueue hook")
+                self.log_once(hook, error, "before_enqueue hook")
         return request
 
     def enqueued(
@@ -151,14 +151,14 @@ class Events:
         if self.wanted("enqueued"):
             for request, each in zip(requests, answers, strict=True):
                 if each.created:
-                    self.tell(Event("enqueued", each.id, job, request.queue, state=each.state, database=database))
+                    self.emit(Event("enqueued", each.id, job, request.queue, state=each.state, database=database))
         return answers
 
-    def complain(self, hook: Callable[..., object], error: BaseException, what: str) -> None:
+    def log_once(self, hook: Callable[..., object], error: BaseException, what: str) -> None:
         """Log that a hook failed, but only the first time, so that it can't write a line for each job."""
-        if id(hook) in self._complained:
+        if id(hook) in self._logged:
             return
-        self._complained.add(id(hook))
+        self._logged.add(id(hook))
         name = getattr(hook, "__qualname__", type(hook).__name__)
         log_failure(
             error, "the %s %s failed; this doesn't affect the job, and further failures aren't logged", what, name

@@ -43,10 +43,10 @@ class LoopMonitor:
     async def run(self) -> None:
         """Look twice a second until cancelled."""
         while True:
-            self.look()
+            self.poll()
             await asyncio.sleep(PAUSE_S)
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Ask the loop to answer, or check how long its answer is overdue."""
         now = monotonic()
         if self._asked is None:

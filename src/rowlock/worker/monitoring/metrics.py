@@ -16,7 +16,7 @@ from rowlock.store.process_lock import ProcessLock
 
 BOUNDS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 """The upper bounds of the histograms' buckets, in seconds."""
-MOST_SERIES = 1_000
+MAX_SERIES = 1_000
 """The most pairs of queue and job that are counted separately. Further ones are counted together as `OTHERS`."""
 OTHERS = ("(other)", "(other)")
 
@@ -121,7 +121,7 @@ class Tally:
         """Return the counts of a job in a queue."""
         found = self._series.get((queue, job))
         if found is None:
-            pair = (queue, job) if len(self._series) < MOST_SERIES else OTHERS
+            pair = (queue, job) if len(self._series) < MAX_SERIES else OTHERS
             found = self._series.setdefault(pair, Series(*pair))
         return found
 

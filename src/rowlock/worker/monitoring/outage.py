@@ -103,7 +103,7 @@ class Outage:
             )
             if self._meter is not None:
                 self._meter.outage(self.db.name)
-            self._tell("begun")
+            self._emit("begun")
 
     def worked(self, loop: str) -> None:
         """Report that this loop works again. The outage is over when no loop fails any more."""
@@ -117,7 +117,7 @@ class Outage:
                 self.db.trusted_from = self.over_since = monotonic()
         if over:
             log.warning("database %r works again", self.db.name)
-            self._tell("over")
+            self._emit("over")
         elif failed:
             self.on_sign()
 
@@ -126,9 +126,9 @@ class Outage:
         with self._lock:
             self._failing.discard(loop)
 
-    def _tell(self, outcome: str) -> None:
+    def _emit(self, outcome: str) -> None:
         if self._events.wanted("outage"):
-            self._events.tell(Event("outage", outcome=outcome, database=self.db.name))
+            self._events.emit(Event("outage", outcome=outcome, database=self.db.name))
 
 
 class ServiceHealth:

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TypeVar
 
 from rowlock.worker import process_name
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.event_loop import new_event_loop
 from rowlock.worker.monitoring.health import HealthReport, LoopReport, Status
 from rowlock.worker.monitoring.metrics import Metric
@@ -30,11 +30,11 @@ T = TypeVar("T")
 
 CLOSE_S = 5.0
 
-_live: weakref.WeakKeyDictionary[Program, list[_Live]] = weakref.WeakKeyDictionary()
+_live: weakref.WeakKeyDictionary[AppView, list[_Live]] = weakref.WeakKeyDictionary()
 
 
 def main(
-    app: Program, *, mode: str | None = None, queues: Collection[str] | None = None, wait: bool = True,
+    app: AppView, *, mode: str | None = None, queues: Collection[str] | None = None, wait: bool = True,
     uvloop: bool = False,
 ) -> int:  # fmt: skip
     """Call `run` in a new event loop, and return the exit code. `uvloop` uses that library if it is installed.
@@ -53,7 +53,7 @@ def main(
 
 
 async def run(
-    app: Program, *, mode: str | None = None, queues: Collection[str] | None = None, wait: bool = True
+    app: AppView, *, mode: str | None = None, queues: Collection[str] | None = None, wait: bool = True
 ) -> int:
     """Serve until a signal or `app.stop()`. Return the exit code: 0 if everything had ended, else 1.
 
@@ -89,7 +89,7 @@ async def run(
     return 0 if drained else 1
 
 
-async def _serve(app: Program, live: _Live, worker: Worker | None) -> bool:
+async def _serve(app: AppView, live: _Live, worker: Worker | None) -> bool:
     """Listen and claim until told to stop. Return whether everything came to its end."""
     ready: list[str] = []
     if worker is not None:
@@ -104,7 +104,7 @@ async def _serve(app: Program, live: _Live, worker: Worker | None) -> bool:
         if not live.stopped.is_set():
             if live.endpoint is not None:
                 ready.append(f"health={live.endpoint.address}")
-            live.tell_ready(" ".join(ready))
+            live.report_ready(" ".join(ready))
         await live.unless_stopped(live.retired.wait())
         if worker is not None and not live.stopped.is_set():
             await live.unless_stopped(worker.finish())
@@ -118,7 +118,7 @@ async def _serve(app: Program, live: _Live, worker: Worker | None) -> bool:
 
 @asynccontextmanager
 async def embedded(
-    app: Program, *, queues: Collection[str] | None = None, owns_loop: bool = False
+    app: AppView, *, queues: Collection[str] | None = None, owns_loop: bool = False
 ) -> AsyncGenerator[Worker]:
     """Run a worker on the running event loop while the block lasts. It handles no signals.
 
@@ -147,7 +147,7 @@ async def embedded(
 
 
 @contextmanager
-def in_thread(app: Program, *, queues: Collection[str] | None = None) -> Generator[None]:
+def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generator[None]:
     """Run a worker on a thread with its own event loop while the block lasts. It handles no signals.
 
     The block begins when the worker may claim, and ends like that of `embedded`.
@@ -188,7 +188,7 @@ def in_thread(app: Program, *, queues: Collection[str] | None = None) -> Generat
         thread.join(_grace_s(app) + CUT_OFF_S + 3 * FLUSH_S + CLOSE_S)
 
 
-def stop(app: Program) -> None:
+def stop(app: AppView) -> None:
     """Ask all workers of the application in this process to shut down, without waiting. From any thread or handler."""
     for live in tuple(_live.get(app, ())):
         live.close_gate()
@@ -196,7 +196,7 @@ def stop(app: Program) -> None:
             live.loop.call_soon_threadsafe(live.stop)
 
 
-def health(app: Program) -> HealthReport:
+def health(app: AppView) -> HealthReport:
     """Return the worst status of the application's workers in this process, and all their loops. From any thread."""
     status: Status = "stopped"
     loops: dict[str, LoopReport] = {}
@@ -213,12 +213,12 @@ def health(app: Program) -> HealthReport:
     }
 
 
-def metrics(app: Program) -> dict[str, Metric]:
+def metrics(app: AppView) -> dict[str, Metric]:
     """Return the application's metrics in this process by name. From any thread."""
     return app._meter.read() | gauges(workers(app))
 
 
-def workers(app: Program) -> list[Worker]:
+def workers(app: AppView) -> list[Worker]:
     """Return the application's workers in this process."""
     return [live.worker for live in tuple(_live.get(app, ())) if live.worker is not None]
 
@@ -239,7 +239,7 @@ class _Live:
         self.stopping: asyncio.Future[object] | None = None
 
     @contextmanager
-    def known(self, app: Program) -> Generator[None]:
+    def known(self, app: AppView) -> Generator[None]:
         """Let `stop(app)` and `health(app)` find it inside the block."""
         _live.setdefault(app, []).append(self)
         try:
@@ -255,7 +255,7 @@ class _Live:
         await worker.start()
 
     @contextmanager
-    def health_served(self, app: Program) -> Generator[None]:
+    def health_served(self, app: AppView) -> Generator[None]:
         """Serve health and metrics, if the settings say where. Under a supervisor, that does it for all processes."""
         host, port = app.settings.health.host, app.settings.health.port
         if port is None:
@@ -276,11 +276,11 @@ class _Live:
             if self.supervisor is not None:
                 self.supervisor.say_report(last=True)
 
-    def tell_ready(self, what: str) -> None:
+    def report_ready(self, what: str) -> None:
         if self._reporter is not None:
             self._reporter.is_ready = True
         if self.supervisor is not None:
-            self.supervisor.tell_ready(what, is_alone=self.worker is not None and self.worker.is_exclusive)
+            self.supervisor.report_ready(what, is_alone=self.worker is not None and self.worker.is_exclusive)
             return
         sys.stderr.write(f"ready: {what}\n")
         sys.stderr.flush()
@@ -315,11 +315,11 @@ class _Live:
             await end_all([doing, stopping])
 
 
-def _grace_s(app: Program) -> float:
+def _grace_s(app: AppView) -> float:
     return app.settings.runtime.shutdown_ms / 1000
 
 
-async def _close(app: Program) -> None:
+async def _close(app: AppView) -> None:
     """Close all connections, without waiting long for a server that doesn't answer."""
     for db in app.databases.values():
         with suppress(Exception):

@@ -16,7 +16,7 @@ from rowlock.store.jobs.rescue import free
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
-from rowlock.worker.application import Program
+from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
@@ -30,12 +30,12 @@ from rowlock.worker.worker import Worker
 FAIL_FAST_S = 4.0  # a start without `wait` fails within 5 s, and needs a moment to get here
 TRY_S = 30.0
 """For a single try of a start that waits. Another process may be migrating the database meanwhile."""
-MOST_NAMED = 10
+MAX_NAMED = 10
 T = TypeVar("T")
 
 
 async def prepare(
-    app: Program, *, queues: Collection[str] | None = None, wait: bool = False, dead: Collection[str] = ()
+    app: AppView, *, queues: Collection[str] | None = None, wait: bool = False, dead: Collection[str] = ()
 ) -> Worker:
     """Validate, migrate and check everything. Return a worker that can be started.
 
@@ -59,12 +59,12 @@ async def prepare(
         installations[installation] = db.name
         db.installation = installation
     for db in databases:
-        queues = await _until_it_can(partial(_look_at, app, db, worker, dead), wait=wait)
+        queues = await _until_it_can(partial(_check_database, app, db, worker, dead), wait=wait)
         _warn(db, worker, sorted(queues))
     return worker
 
 
-async def _look_at(app: Program, db: Database, worker: Worker, dead: Collection[str] = ()) -> Collection[str]:
+async def _check_database(app: AppView, db: Database, worker: Worker, dead: Collection[str] = ()) -> Collection[str]:
     """Refuse what can't work with the tables of this database. Free records of `dead` workers. Return paused queues."""
     if refusals := await bounded(db, db.aread(start_refusals, app), TRY_S):
         raise StartRefused("\n".join(refusals))
@@ -100,11 +100,11 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
     if paused_queues:  # perhaps last month, and the worker would look broken
         log.warning(
             "database %r has %s (%s); no worker claims from there until `rowlock queues resume`",
-            db.name, counted(len(paused_queues), "paused queue"), ", ".join(map(repr, paused_queues[:MOST_NAMED])),
+            db.name, counted(len(paused_queues), "paused queue"), ", ".join(map(repr, paused_queues[:MAX_NAMED])),
         )  # fmt: skip
 
 
-def planned(app: Program, *, queues: Collection[str] | None = None) -> Worker:
+def planned(app: AppView, *, queues: Collection[str] | None = None) -> Worker:
     """Return the worker, after everything that can be checked without a database. Raises `StartRefused`."""
     if process_name.is_of_handler:
         raise StartRefused(
@@ -140,7 +140,7 @@ async def _refuse_two_places(db: Database, installation: str) -> None:
         )
 
 
-def mode_of(app: Program, mode: str | None) -> str:
+def mode_of(app: AppView, mode: str | None) -> str:
     """Return what runs: api, worker or all. Raises `StartRefused` for a mode that this program can't fulfil."""
     of_file, origin = app.settings.runtime.mode, app.settings.origin
     if mode is not None and of_file not in (None, "all", mode):
@@ -169,17 +169,17 @@ def mode_of(app: Program, mode: str | None) -> str:
     return asked
 
 
-def asgi_of(app: Program, mode: str) -> Any:
+def asgi_of(app: AppView, mode: str) -> Any:
     """Return the ASGI application that runs in this mode, or None. Raises `StartRefused` if it can't be imported."""
     return None if mode == "worker" else application(app.settings.http, app.settings.origin)
 
 
-def has_work(app: Program) -> bool:
+def has_work(app: AppView) -> bool:
     """Return whether a worker has anything to do: a job with a handler, or a subscription."""
     return any(job.has_handler for job in app.declared_jobs.values()) or bool(app.subscriptions)
 
 
-def _auto_migrate(app: Program, name: str) -> bool:
+def _auto_migrate(app: AppView, name: str) -> bool:
     configured = app.settings.database.get(name)
     return True if configured is None else configured.auto_migrate
 

@@ -46,13 +46,13 @@ class LockConnections:
         db: Database,
         resources: WorkerResources,
         handling: TransactionSlots,
-        guard: ServiceHealth,
+        health: ServiceHealth,
         form: LockSource,
         *,
         is_async: bool,
     ) -> None:
         self.db = db
-        self.guard = handling.guard
+        self.health = handling.health
         self.in_use: set[Session] = set()
         """The sessions that hold records. Another thread reads this, too."""
         self.on_outage: Callable[[Session], None] = lambda _: None
@@ -60,7 +60,7 @@ class LockConnections:
         self._on_written: Callable[[], None] = lambda: None
         self._resources = resources
         self._handlers = handling.handlers
-        self._claiming = guard
+        self._claiming = health
         self._form = form
         self._is_async = is_async
         self._by_token: dict[str, Session] = {}

@@ -36,8 +36,8 @@ class SessionMonitor(Service):
 
     pace_s = longest_backoff_s = PACE_S
 
-    def __init__(self, db: Database, guard: ServiceHealth, tables: Sequence[Monitored]) -> None:
-        super().__init__(db.twin(), guard)
+    def __init__(self, db: Database, health: ServiceHealth, tables: Sequence[Monitored]) -> None:
+        super().__init__(db.twin(), health)
         self._tables = tables
 
     @property
@@ -76,5 +76,5 @@ def _mark_lost(table: Monitored, session: Session) -> None:
     for record in session.records:
         attempt = table.held.get(record.token)
         if attempt is not None and not attempt.closed and not attempt.lost:
-            attempt.say_lost_early()
+            attempt.mark_lost()
             attempt.owner.resources.threads.call(attempt.lose)

@@ -80,7 +80,7 @@ class LockClaimer:
             raise
         finally:
             if session.apart:
-                self._slots.resources.apart.keep(records[0].token if records else None, self._slots.held)
+                self._slots.resources.isolation.assign(records[0].token if records else None, self._slots.held)
         if not records:
             connections.give_back(session)
             return 0

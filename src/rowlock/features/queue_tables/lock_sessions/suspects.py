@@ -31,7 +31,7 @@ class Suspects:
         slots: Slots,
         connections: LockConnections,
         source: LockSource,
-        guard: ServiceHealth,
+        health: ServiceHealth,
         skip: Callable[[], Skip],
         *,
         noted: bool,
@@ -39,7 +39,7 @@ class Suspects:
         self._slots = slots
         self._connections = connections
         self._source = source
-        self._guard = guard
+        self._health = health
         self._skip = skip
         self._noted = noted
         self._owed: set[Any] = set()
@@ -62,7 +62,7 @@ class Suspects:
             if used_up and not unrest_s:
                 await self._give_up(session, records)
                 continue
-            if not singly and not used_up and self._slots.resources.apart.reserve():
+            if not singly and not used_up and self._slots.resources.isolation.reserve():
                 session.apart = True
                 return records
             await connections.run(session, held.undo)
@@ -80,7 +80,7 @@ class Suspects:
                 return {}
             return await self._connections.run(session, held.crashes)
         held.source, held.before = source, dict.fromkeys(ids, 0)
-        before = await self._guard.ask(db.arun(start_log.record_starts, source, ids))
+        before = await self._health.ask(db.arun(start_log.record_starts, source, ids))
         # This process lives. So what it had until now was lost in another way.
         here = self._slots.here
         held.before = {id_: max(0, n - (id_ in here or id_ in self._owed)) for id_, n in before.items()}
@@ -106,7 +106,7 @@ class Suspects:
             for each in records
         ]
         resources = self._slots.resources
-        resources.events.tell_moved(buried, self._slots.db.name, resources.tally)
+        resources.events.emit_moved(buried, self._slots.db.name, resources.tally)
 
     # --- starts that were no crashes ------------------------------------------------------------------------------
 
@@ -128,7 +128,9 @@ class Suspects:
             ids = list(self._owed)
             self._owed.clear()
             try:
-                await self._guard.ask(self._slots.db.arun(_note_no_crash, self._slots.queue, ids, self._source.counted))
+                await self._health.ask(
+                    self._slots.db.arun(_note_no_crash, self._slots.queue, ids, self._source.counted)
+                )
             except BaseException:
                 self._owed.update(ids)
                 raise

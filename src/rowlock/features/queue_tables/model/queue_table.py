@@ -67,7 +67,7 @@ class QueueTable:
         self.site: Site = site_of(caller())
         """Where it is declared."""
         self.table: Table[Any] = table_of(
-            table, what=f"QueueTable ({self.site})", apart=", and tell the rows apart by the role group"
+            table, what=f"QueueTable ({self.site})", shared_table_hint=", and tell the rows apart by the role group"
         )
         self.model: type | None = table if isinstance(table, type) else None
         """The mapped class, if one was given."""

@@ -7,10 +7,10 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 
 
-def try_key(conn: Connection, db: Db, key: str) -> bool:
+def try_key(conn: Connection, db: SqlContext, key: str) -> bool:
     """Lock a key for the session. Return False if anybody has it, or the session itself."""
     name = table_dialect(db).key_name(conn, key)
     names: list[Any] = conn.info.setdefault(KEYS, [])
@@ -21,14 +21,14 @@ def try_key(conn: Connection, db: Db, key: str) -> bool:
     return True
 
 
-def free_last(conn: Connection, db: Db, count: int = 1) -> None:
+def free_last(conn: Connection, db: SqlContext, count: int = 1) -> None:
     """Release the keys that were taken last."""
     for _ in range(count):
         if not table_dialect(db).free_key(conn, conn.info[KEYS].pop()):
             conn.info[UNSURE] = True
 
 
-def let_go(conn: Connection, db: Db) -> bool:
+def let_go(conn: Connection, db: SqlContext) -> bool:
     """Release all keys of the session. Return False if the server doesn't confirm one."""
     names: list[Any] = conn.info.pop(KEYS, [])
     sure = UNSURE not in conn.info

@@ -23,7 +23,7 @@ from rowlock.features.queue_tables.sql.row_lock import LockedTable
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import REFUSED_MS, Settlement
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed, Rescued, SettleResult
 
@@ -33,7 +33,7 @@ class AdvisoryLockedRows(LockedTable):
 
     counted = 1
 
-    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Lock at most `limit` due rows by their keys. Leave no transaction open."""
         claimed: list[Claimed] = []
         for candidate in candidates.candidates(conn, db, self.queue, self.queue.without_refused(skip), more=limit):
@@ -45,7 +45,7 @@ class AdvisoryLockedRows(LockedTable):
         conn.commit()
         return claimed
 
-    def _take(self, conn: Connection, db: Db, candidate: Candidate) -> Claimed | None:
+    def _take(self, conn: Connection, db: SqlContext, candidate: Candidate) -> Claimed | None:
         queue = self.queue
         keys = keys_of(queue, candidate)
         if not self._try_all(conn, db, keys):
@@ -67,7 +67,7 @@ class AdvisoryLockedRows(LockedTable):
         conn.commit()
         return claimed_of(conn, queue, rows[0], secrets.token_hex(16), now, keys[0])
 
-    def _count(self, conn: Connection, db: Db, id_: Any) -> bool:
+    def _count(self, conn: Connection, db: SqlContext, id_: Any) -> bool:
         """Count the attempt. If the row can't be written to, skip it for a while and return False."""
         changes = settle.claim_changes(self.queue)
         try:
@@ -82,14 +82,14 @@ class AdvisoryLockedRows(LockedTable):
             return False
         return True
 
-    def _try_all(self, conn: Connection, db: Db, keys: Sequence[str]) -> bool:
+    def _try_all(self, conn: Connection, db: SqlContext, keys: Sequence[str]) -> bool:
         for n, key in enumerate(keys):
             if not try_key(conn, db, key):
                 free_last(conn, db, n)
                 return False
         return True
 
-    def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:
+    def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write how attempts ended. This connection holds the keys, but rows may be gone or locked by others."""
         queue = self.queue
         ids = [settlement.id for settlement in settlements]
@@ -105,11 +105,11 @@ class AdvisoryLockedRows(LockedTable):
             for each in settlements
         ]
 
-    def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> dict[Any, int]:
+    def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> dict[Any, int]:
         """Return how many earlier attempts of each record never ended."""
         return start_log.crashes(conn, self.queue.name, {record.id: record.attempt for record in records})
 
-    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, one by one.
 
         Each needs its key first, because a row in its last attempt looks exhausted, too.

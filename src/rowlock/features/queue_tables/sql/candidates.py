@@ -19,7 +19,7 @@ from rowlock.features.queue_tables.sql.due_index import Span
 from rowlock.features.queue_tables.sql.fifo import first_of_group
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware
-from rowlock.store.db import Db, database_now
+from rowlock.store.db import SqlContext, database_now
 from rowlock.store.sessions.protocols import NO_CAP, Skip, Values
 from rowlock.store.types import Claimed, Peek
 
@@ -48,7 +48,7 @@ class Unreadable(NamedTuple):
     rl_now: Any = None
 
 
-def peek(conn: Connection, db: Db, queue: TableQueue, skip: Skip | None = None) -> Peek:
+def peek(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip | None = None) -> Peek:
     """Return whether something is due that isn't in `skip`, with one read and without a lock."""
     others = [] if skip is None else list(_not_skipped(db, queue, skip))
     spans = queue.walk.due(conn, db, [*due(db, queue), *others])
@@ -60,7 +60,7 @@ def peek(conn: Connection, db: Db, queue: TableQueue, skip: Skip | None = None) 
 
 def lock_due(
     conn: Connection,
-    db: Db,
+    db: SqlContext,
     queue: TableQueue,
     limit: int,
     skip: Skip,
@@ -88,7 +88,7 @@ def _is_in_key_order(queue: TableQueue) -> bool:
     return queue.id.primary_key and all(queue.column(role) is None for role in others)
 
 
-def _first(conn: Connection, db: Db, queue: TableQueue, limit: int, skip: Skip) -> list[Any] | None:
+def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip: Skip) -> list[Any] | None:
     """Lock the first due rows with a statement that was compiled before. Return None if that isn't possible."""
     if not queue.walk.is_plain or not queue.is_timeless(db) or len(skip.ids) > MAX_SKIPPED:
         return None
@@ -114,12 +114,12 @@ def _first(conn: Connection, db: Db, queue: TableQueue, limit: int, skip: Skip) 
     return rows
 
 
-def lock(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> list[Any]:
+def lock(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> list[Any]:
     """Lock those of these rows that are still due and that nobody has locked. Return them in any order."""
     return _lock(conn, db, queue, ids, due(db, queue))
 
 
-def lock_used_up(conn: Connection, db: Db, queue: TableQueue, limit: int, *, only: Any = None) -> list[Any]:
+def lock_used_up(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, *, only: Any = None) -> list[Any]:
     """Lock rows that have no attempts left and that nobody holds. `only` limits this to one row."""
     conditions = queue.used_up(db)
     if conditions is None:
@@ -133,13 +133,13 @@ def lock_used_up(conn: Connection, db: Db, queue: TableQueue, limit: int, *, onl
 
 
 def _lock(
-    conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]
+    conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]
 ) -> list[Any]:
     statement = sa.select(*queue.columns).where(still(db, queue, ids, conditions)).with_for_update(skip_locked=True)
     return read(conn, queue, statement)
 
 
-def candidates(conn: Connection, db: Db, queue: TableQueue, skip: Skip, *, more: int) -> Iterator[Candidate]:
+def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, *, more: int) -> Iterator[Candidate]:
     """Yield due rows in claim order without locking them. Of rows that exclude each other, yield the first.
 
     Values of a lane that were seen are left out of the next read, so a thousand rows of one held key hide no others.
@@ -149,7 +149,9 @@ def candidates(conn: Connection, db: Db, queue: TableQueue, skip: Skip, *, more:
         yield from _of_span(conn, db, queue, seen, span, more=more)
 
 
-def _of_span(conn: Connection, db: Db, queue: TableQueue, seen: Skip, span: Span, *, more: int) -> Iterator[Candidate]:
+def _of_span(
+    conn: Connection, db: SqlContext, queue: TableQueue, seen: Skip, span: Span, *, more: int
+) -> Iterator[Candidate]:
     size = more + min(more, 32)
     lanes = [column for lane in queue.lanes for column in lane]
     while size <= MAX_CANDIDATES:
@@ -176,12 +178,12 @@ def _of_span(conn: Connection, db: Db, queue: TableQueue, seen: Skip, span: Span
         size *= 2
 
 
-def due(db: Db, queue: TableQueue) -> list[ColumnElement[bool]]:
+def due(db: SqlContext, queue: TableQueue) -> list[ColumnElement[bool]]:
     """Return the conditions for rows that can be claimed."""
     return [*queue.due(db), *(first_of_group(db, queue) if queue.fifo else ())]
 
 
-def _not_skipped(db: Db, queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
+def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
     yield from _skip_suspects(queue, skip)
     exactly = table_dialect(db).exactly  # "a" in work must not hide "A" (C6)
     if skip.ids:
@@ -211,13 +213,13 @@ def is_suspect(row: Any) -> bool:
     return bool(getattr(row, "rl_suspect", False))
 
 
-def still(db: Db, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]) -> Any:
+def still(db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]) -> Any:
     """Return the condition "one of these rows, and `conditions` hold", written so that the key's index is used."""
     others = db.dialect.aging.beside((queue.id,), conditions) if conditions else ()
     return sa.and_(by_ids(db, queue, ids), *others)
 
 
-def by_ids(db: Db, queue: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
+def by_ids(db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
     """Return the condition "one of these rows", written so that the key's index is used for any number of ids.
 
     The last id is repeated until there are 1, 2, 4, 8… of them. So there are few different statements to prepare.
@@ -286,7 +288,7 @@ def attempt_of(queue: TableQueue, row: Any) -> int:
     return max(1, value - queue.description.attempt_from + 1)
 
 
-def now_of(conn: Connection, db: Db, rows: Sequence[Any]) -> datetime:
+def now_of(conn: Connection, db: SqlContext, rows: Sequence[Any]) -> datetime:
     """Return the time at which these rows were locked. It was read with them, as the statement waited for nobody."""
     read = (getattr(row, "rl_now", None) for row in rows)
     found = db.dialect.from_db(next((value for value in read if value is not None), None))

@@ -15,7 +15,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.time_precision import now_for
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 
 MAX_LEVELS = 24
 """A table with more priorities is read in claim order."""
@@ -65,7 +65,7 @@ class DueIndex:
         """Until then, don't look for times in other forms: there are too many rows to read."""
         self._asked = 0
 
-    def due(self, conn: Connection, db: Db, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
+    def due(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
         """Return the spans that have due rows, best first, with one query. Return None if no index supports it."""
         priority, run_at = self._priority, self._run_at
         if run_at is None:
@@ -108,7 +108,7 @@ class DueIndex:
                 self._seen = monotonic(), found
                 return found
 
-    def _due_ranges(self, db: Db, run_at: Column[Any]) -> list[ColumnElement[bool]]:
+    def _due_ranges(self, db: SqlContext, run_at: Column[Any]) -> list[ColumnElement[bool]]:
         """Return the parts of the index that can have times in the past, NULL first."""
         parts: list[ColumnElement[bool]] = [run_at.is_(None)] if run_at.nullable else []
         parts.append(run_at <= now_for(db, run_at))
@@ -116,7 +116,7 @@ class DueIndex:
             parts += db.dialect.aging.elsewhere(run_at, db.clock.host_now())
         return parts
 
-    def for_claim(self, conn: Connection, db: Db, conditions: Sequence[ColumnElement[bool]]) -> list[Span]:
+    def for_claim(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span]:
         """Return the spans to claim from: the whole order, unless that is slow or `due` has just found better ones."""
         (at, found), self._seen = self._seen, (float("-inf"), [])
         if found and monotonic() - at < FRESH_S:
@@ -140,13 +140,13 @@ class DueIndex:
             self._walks_until = monotonic() + FOR_S
 
     def _first(
-        self, db: Db, what: ColumnElement[Any], *where: ColumnElement[bool], order: Sequence[Any]
+        self, db: SqlContext, what: ColumnElement[Any], *where: ColumnElement[bool], order: Sequence[Any]
     ) -> ColumnElement[Any]:
         statement = sa.select(what).select_from(self._table).where(*where).order_by(*order)
         one = statement.limit(sa.literal_column("1", sa.Integer()))
         return table_dialect(db).by_index(one, self._table, self._index).scalar_subquery()
 
-    def _found(self, conn: Connection, db: Db) -> tuple[tuple[ColumnElement[Any], ...], str | None]:
+    def _found(self, conn: Connection, db: SqlContext) -> tuple[tuple[ColumnElement[Any], ...], str | None]:
         """Return the columns and the name of an index in claim order, or no columns if there is none."""
         table = self._table
         order = [column.name for column in (self._priority, self._run_at) if column is not None]

@@ -9,10 +9,10 @@ from sqlalchemy import ColumnElement
 
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import passed
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 
 
-def first_of_group(db: Db, queue: TableQueue) -> Iterator[ColumnElement[bool]]:
+def first_of_group(db: SqlContext, queue: TableQueue) -> Iterator[ColumnElement[bool]]:
     """Yield the conditions for the first open row of each group, if no other row of its group is in work."""
     group, priority = queue.column("group"), queue.column("priority")
     assert group is not None

@@ -15,11 +15,13 @@ from sqlalchemy.engine import Connection
 from rowlock.features.queue_tables.sql import candidates
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import Skip
 
 
-def lock_rows(conn: Connection, db: Db, queue: TableQueue, limit: int, skip: Skip, guards: list[Any]) -> list[Any]:
+def lock_rows(
+    conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip: Skip, guards: list[Any]
+) -> list[Any]:
     """Lock at most `limit` due rows, and of a FIFO's group only the first. Add the guards taken to `guards`."""
     if not queue.fifo or db.dialect.one_writer:
         return candidates.lock_due(conn, db, queue, limit, skip)
@@ -44,7 +46,7 @@ def group_key(queue: TableQueue, group: tuple[Any, ...]) -> str:
 
 
 @contextmanager
-def guarded(conn: Connection, db: Db) -> Generator[list[Any]]:
+def guarded(conn: Connection, db: SqlContext) -> Generator[list[Any]]:
     """Yield a list for the guards of a claim, and release them after its transaction has ended."""
     guards: list[Any] = []
     try:

@@ -20,7 +20,7 @@ from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import aware, rounded_up
 from rowlock.model.settlement import Settlement
-from rowlock.store.db import Db, database_now
+from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
 from rowlock.store.sessions.handler_transaction import JOINED, WHOLE
 from rowlock.store.sessions.protocols import Skip
@@ -47,18 +47,18 @@ class LeasedRows:
         self._deadlines: dict[str, _Own] = {}
         """Only without a token column: the values by which each lease is recognised, by its token here."""
 
-    def peek(self, conn: Connection, db: Db) -> Peek:
+    def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether there is something to claim, with one read."""
         return candidates.peek(conn, db, self.queue)
 
-    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due rows and count their attempts, in one transaction."""
         # Look first, so that an idle poll doesn't need SQLite's write lock (C7).
         if db.dialect.one_writer and not db.in_transaction(conn) and not self.peek(conn, db).due:
             return []
         return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
 
-    def _claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         with guarded(conn, db) as guards, unit(conn, db):
             rows = at_most(skip.suspects, lock_rows(conn, db, self.queue, limit, skip, guards), candidates.is_suspect)
             if skip.suspects and self.queue.subscription.batch_size:  # a row that may crash the process runs alone
@@ -85,7 +85,7 @@ class LeasedRows:
     def settle(
         self,
         conn: Connection,
-        db: Db,
+        db: SqlContext,
         settlements: Sequence[Settlement],
         *,
         repeated: bool = False,
@@ -108,7 +108,9 @@ class LeasedRows:
             )
         return verdicts
 
-    def settle_one(self, conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
+    def settle_one(
+        self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
+    ) -> SettleResult:
         """Write one settlement, and wait for its row. The clock is read after the wait."""
         return self.settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
 
@@ -117,7 +119,7 @@ class LeasedRows:
         for token in tokens:
             self._deadlines.pop(token, None)
 
-    def renew(self, conn: Connection, db: Db, holds: Sequence[LeaseRef], *, wait: bool = False) -> Renewal:
+    def renew(self, conn: Connection, db: SqlContext, holds: Sequence[LeaseRef], *, wait: bool = False) -> Renewal:
         """Extend all leases that are still valid."""
         with db.transaction(conn):
             renewed = self._held(conn, db, [(hold.id, hold.token) for hold in holds], wait=wait)
@@ -134,22 +136,22 @@ class LeasedRows:
         busy = self._standing(conn, db, rest) if rest else set[Any]()
         return Renewal(renewed, {id_ for id_, _ in rest} - busy, busy)
 
-    def renew_one(self, conn: Connection, db: Db, hold: LeaseRef) -> bool:
+    def renew_one(self, conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
         """Extend one lease, and wait for its row. Return False if the lease is lost."""
         return hold.id in self.renew(conn, db, [hold], wait=True).renewed
 
-    def verify_holds(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+    def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids, of pairs of id and token, whose lease is lost."""
         return {id_ for id_, _ in pairs} - self._standing(conn, db, pairs)
 
-    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter."""
         with db.transaction(conn):
             return moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))
 
     # --- ownership ------------------------------------------------------------------------------------------
 
-    def _deadline(self, conn: Connection, db: Db, now: datetime, lease_ms: int) -> datetime:
+    def _deadline(self, conn: Connection, db: SqlContext, now: datetime, lease_ms: int) -> datetime:
         """Return the end of a lease, rounded up to what the column can store, so that no lease is too short."""
         return rounded_up(now + timedelta(milliseconds=lease_ms), self.queue.unit(conn, db, self._lease))
 
@@ -160,7 +162,7 @@ class LeasedRows:
                 if (own := self._deadlines.get(hold.token)) is not None:
                     self._deadlines[hold.token] = own._replace(deadlines=(*own.deadlines[-1:], deadline))
 
-    def _held(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]], *, wait: bool) -> set[Any]:
+    def _held(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]], *, wait: bool) -> set[Any]:
         """Lock the rows whose lease is still valid, and return their ids. The clock is read after the locks."""
         statement = self._owners(db, [id_ for id_, _ in pairs]).with_for_update(skip_locked=not wait)
         rows = conn.execute(statement).all()
@@ -169,11 +171,11 @@ class LeasedRows:
         now = database_now(conn, db) if wait else candidates.now_of(conn, db, rows)
         return self._among(rows, dict(pairs), now)
 
-    def _standing(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+    def _standing(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         rows = conn.execute(self._owners(db, [id_ for id_, _ in pairs])).all()
         return self._among(rows, dict(pairs), candidates.now_of(conn, db, rows)) if rows else set()
 
-    def _owners(self, db: Db, ids: Sequence[Any]) -> Any:
+    def _owners(self, db: SqlContext, ids: Sequence[Any]) -> Any:
         token = sa.null() if self._token is None else self._token
         attempt = sa.null() if self._attempt is None else self._attempt
         columns = (
@@ -210,7 +212,7 @@ class LeasedRows:
     def _verdicts(
         self,
         conn: Connection,
-        db: Db,
+        db: SqlContext,
         settlements: Sequence[Settlement],
         held: set[Any],
         refused: set[Any],
@@ -228,7 +230,7 @@ class LeasedRows:
         results |= dict.fromkeys(held | done, SettleResult.SETTLED)
         return [results.get(settlement.id, SettleResult.LOST) for settlement in settlements]
 
-    def _own_effects(self, conn: Connection, db: Db, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+    def _own_effects(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids that an earlier try has settled.
 
         Their rows are gone or done, or they wait with this token still in them.

@@ -21,7 +21,7 @@ from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
 from rowlock.store import engines
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sessions.handler_transaction import JOINED, HandlerTransaction
@@ -39,7 +39,9 @@ log = logging.getLogger("rowlock")
 class LockSession(HandlerTransaction):
     """A database session that holds records by its locks. One thread or task uses it at a time."""
 
-    def __init__(self, db: Db, form: LockSource, sync: Connection, aconnection: AsyncConnection | None = None) -> None:
+    def __init__(
+        self, db: SqlContext, form: LockSource, sync: Connection, aconnection: AsyncConnection | None = None
+    ) -> None:
         super().__init__(db, form, sync, aconnection)
         self.form = form
         self.number: Any = None

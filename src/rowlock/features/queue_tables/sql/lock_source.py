@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import RecordSource
 from rowlock.store.types import Claimed, Rescued
 
@@ -20,11 +20,11 @@ class LockSource(RecordSource, Protocol):
         """By how much a claim raises the row's attempt. It is 0 with row locks, because there the settlement counts."""
         ...
 
-    def regain(self, conn: Connection, db: Db, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
+    def regain(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
         """Lock records again that this worker let go. Return the ids of those that nobody has had since."""
         ...
 
-    def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> Mapping[Any, int]:
+    def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> Mapping[Any, int]:
         """Return how many earlier attempts of each had no end, if claims count them."""
         ...
 
@@ -32,6 +32,6 @@ class LockSource(RecordSource, Protocol):
         """Skip a row for a while, because its table refuses to have it changed."""
         ...
 
-    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move records without attempts left to the dead letter."""
         ...

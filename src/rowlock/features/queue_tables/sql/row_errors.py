@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import REFUSED_MS, Settlement, retry_later
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage
 from rowlock.store.sessions.handler_transaction import JOINED, WHOLE
 from rowlock.store.sessions.protocols import Skip
@@ -27,14 +27,14 @@ LONG_S = 3_600.0
 log = logging.getLogger("rowlock")
 
 
-def is_refusal(db: Db, error: DBAPIError) -> bool:
+def is_refusal(db: SqlContext, error: DBAPIError) -> bool:
     """Return whether the table refused a change though the database works, so that trying again won't help."""
     dialect = db.dialect
     return not (is_outage(db, error) or dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error))
 
 
 @contextmanager
-def unit(conn: Connection, db: Db) -> Generator[None]:
+def unit(conn: Connection, db: SqlContext) -> Generator[None]:
     """Run a transaction, or a savepoint if a transaction is open."""
     if not db.in_transaction(conn):
         with db.transaction(conn):
@@ -52,7 +52,7 @@ def unit(conn: Connection, db: Db) -> Generator[None]:
 
 def ended(
     conn: Connection,
-    db: Db,
+    db: SqlContext,
     queue: TableQueue,
     settlements: Sequence[Settlement],
     write: Callable[[Sequence[Settlement]], set[Any]],
@@ -86,7 +86,7 @@ def ended(
 
 
 def claimed(
-    db: Db, queue: TableQueue, limit: int, skip: Skip, take: Callable[[int, Skip], list[Claimed]]
+    db: SqlContext, queue: TableQueue, limit: int, skip: Skip, take: Callable[[int, Skip], list[Claimed]]
 ) -> list[Claimed]:
     """Return what `take` claims. From then on, skip a row that can't be written to."""
     while True:
@@ -102,7 +102,7 @@ def claimed(
 
 
 def one_by_one(
-    conn: Connection, db: Db, queue: TableQueue, rows: Sequence[T], do: Callable[[Sequence[T]], object]
+    conn: Connection, db: SqlContext, queue: TableQueue, rows: Sequence[T], do: Callable[[Sequence[T]], object]
 ) -> list[T]:
     """Apply `do` to rows, and return those that the table accepted.
 

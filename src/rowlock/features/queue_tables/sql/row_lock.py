@@ -17,7 +17,7 @@ from rowlock.features.queue_tables.sql.group_guards import group_key
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import Settlement
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed, Peek, Rescued, SettleResult
 
@@ -28,14 +28,14 @@ class LockedTable:
     def __init__(self, queue: TableQueue) -> None:
         self.queue = queue
 
-    def peek(self, conn: Connection, db: Db) -> Peek:
+    def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether there is something to claim, with one read on any connection."""
         return candidates.peek(conn, db, self.queue)
 
     counted = 0
     """By how much a claim raises a row's attempt."""
 
-    def regain(self, conn: Connection, db: Db, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
+    def regain(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
         """Lock rows again that Rowlock released, to write how they ended. Return the ids that nobody has had since.
 
         The attempt tells. If the table doesn't count attempts, all rows count that exist and are free.
@@ -56,7 +56,7 @@ class LockedTable:
         """Skip a row for a while, because its table refuses to have it changed."""
         self.queue.delays.add(id_, seconds)
 
-    def crashes(self, conn: Connection, db: Db, records: Sequence[Claimed]) -> dict[Any, int]:
+    def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> dict[Any, int]:
         """Return nothing, because a claim by row lock writes nothing. `start_log` counts starts instead."""
         return {}
 
@@ -64,7 +64,7 @@ class LockedTable:
 class RowLockedRows(LockedTable):
     """Row locks of the claim's open transaction. Nothing is written before the settlement."""
 
-    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Lock at most `limit` due rows. If there are any, leave the transaction open."""
         queue = self.queue
         rows = self._heads(conn, db, limit, skip) if queue.fifo else candidates.lock_due(conn, db, queue, limit, skip)
@@ -75,7 +75,7 @@ class RowLockedRows(LockedTable):
         now = candidates.now_of(conn, db, rows) if queue.column("run_at") is not None else None
         return [claimed_of(conn, queue, row, secrets.token_hex(16), now) for row in rows]
 
-    def _heads(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Any]:
+    def _heads(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Any]:
         """Lock the first row of each group, and keep the group's guard for as long as the row."""
         taken: list[Any] = []
         for candidate in candidates.candidates(conn, db, self.queue, skip, more=limit):
@@ -91,17 +91,17 @@ class RowLockedRows(LockedTable):
         return taken
 
     @staticmethod
-    def _guard(conn: Connection, db: Db, key: str) -> bool:
+    def _guard(conn: Connection, db: SqlContext, key: str) -> bool:
         if db.pooler:  # the next transaction is in another session, which couldn't release it
             return table_dialect(db).try_guard(conn, table_dialect(db).key_name(conn, key))
         return try_key(conn, db, key)
 
-    def settle(self, conn: Connection, db: Db, settlements: Sequence[Settlement]) -> list[SettleResult]:
+    def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write how attempts ended. This transaction has the rows locked, so nobody has changed them."""
         settle.write(conn, db, self.queue, settlements, counted=False)
         return [SettleResult.SETTLED] * len(settlements)
 
-    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, and commit."""
         found = moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))
         conn.commit()

@@ -16,7 +16,7 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.sql.time_precision import MICROSECOND, rounded_up
 from rowlock.model.durations import MILLISECOND
 from rowlock.model.settlement import ErrorCategory, Settlement, State
-from rowlock.store.db import Db, database_now
+from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
 from rowlock.store.types import Rescued
 
@@ -30,7 +30,9 @@ class _Kind(NamedTuple):
     at: datetime | None
 
 
-def write(conn: Connection, db: Db, queue: TableQueue, settlements: Sequence[Settlement], *, counted: bool) -> None:
+def write(
+    conn: Connection, db: SqlContext, queue: TableQueue, settlements: Sequence[Settlement], *, counted: bool
+) -> None:
     """Write how these attempts ended.
 
     `counted` says that the claim has counted the attempt already. If it wasn't used, it is given back.
@@ -45,7 +47,9 @@ def write(conn: Connection, db: Db, queue: TableQueue, settlements: Sequence[Set
         _write(conn, db, queue, kind, ids, counted=counted)
 
 
-def _write(conn: Connection, db: Db, queue: TableQueue, kind: _Kind, ids: Sequence[Any], *, counted: bool) -> None:
+def _write(
+    conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind, ids: Sequence[Any], *, counted: bool
+) -> None:
     if kind.state in {State.DEAD, State.BLOCKED}:
         bury(conn, db, queue, ids)
         return
@@ -65,7 +69,7 @@ def _write(conn: Connection, db: Db, queue: TableQueue, kind: _Kind, ids: Sequen
         conn.execute(sa.update(queue.table).where(by_ids(db, queue, ids)).values(changes))
 
 
-def _delete(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> None:
+def _delete(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> None:
     def make() -> Any:
         return sa.delete(queue.table).where(queue.id.in_(places(named or ())))
 
@@ -76,7 +80,7 @@ def _delete(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> 
         conn.execute(sa.delete(queue.table).where(by_ids(db, queue, ids)))
 
 
-def _later(conn: Connection, db: Db, queue: TableQueue, kind: _Kind) -> dict[Column[Any], Any]:
+def _later(conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind) -> dict[Column[Any], Any]:
     run_at = queue.column("run_at")
     if run_at is None or (kind.at is None and kind.delay_ms is None):
         return {}
@@ -110,7 +114,7 @@ def claim_changes(queue: TableQueue) -> dict[Column[Any], Any]:
     return attempt_change(queue, 1) | status_change(queue, "running")
 
 
-def bury(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> None:
+def bury(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> None:
     """Move rows to the dead letter, payload and all. They wait there as new rows. Without one, mark them as dead."""
     dead = queue.subscription.dead_letter
     # The row has no holder, and its attempts begin again: for the consumer of the dead letters, or if somebody changes
@@ -130,7 +134,12 @@ def bury(conn: Connection, db: Db, queue: TableQueue, ids: Sequence[Any]) -> Non
 
 
 def _copy(
-    conn: Connection, db: Db, queue: TableQueue, target: Table, ids: Sequence[Any], fresh: dict[Column[Any], Any]
+    conn: Connection,
+    db: SqlContext,
+    queue: TableQueue,
+    target: Table,
+    ids: Sequence[Any],
+    fresh: dict[Column[Any], Any],
 ) -> None:
     # Stored values are copied as they are. One that its type can't read must not keep the row here.
     names = stored_columns(conn, queue.table)
@@ -147,7 +156,7 @@ def stored_columns(conn: Connection, table: Table) -> list[str]:
     return [column["name"] for column in live if not column.get("computed")]
 
 
-def moved(conn: Connection, db: Db, queue: TableQueue, rows: Sequence[Any]) -> list[Rescued]:
+def moved(conn: Connection, db: SqlContext, queue: TableQueue, rows: Sequence[Any]) -> list[Rescued]:
     """Move locked rows to the dead letter, and return those that moved."""
     if rows:
         rows = one_by_one(conn, db, queue, rows, lambda some: bury(conn, db, queue, [row.rl_id for row in some]))

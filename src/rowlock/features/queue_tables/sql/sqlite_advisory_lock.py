@@ -17,7 +17,7 @@ from rowlock.features.queue_tables.sql.row_errors import claimed, ended, unit
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import Settlement
-from rowlock.store.db import Db, database_now
+from rowlock.store.db import SqlContext, database_now
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed, Peek, Rescued, SettleResult, at_most
 
@@ -32,18 +32,18 @@ class ProcessLockedRows:
         self.queue = queue
         self._keys = keys
 
-    def peek(self, conn: Connection, db: Db) -> Peek:
+    def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether there is something to claim, with one read."""
         return candidates.peek(conn, db, self.queue)
 
-    def claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due rows, and none of `skip`, which has all that this process has in work."""
         self._keys.forget_ended()
         if not db.in_transaction(conn) and not candidates.peek(conn, db, self.queue, skip).due:
             return []
         return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
 
-    def _claim(self, conn: Connection, db: Db, limit: int, skip: Skip) -> list[Claimed]:
+    def _claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         with unit(conn, db):
             rows = candidates.lock_due(conn, db, self.queue, limit, skip, admits=self._admits)
             rows, suspects = self._limit_suspects(conn, rows, skip)
@@ -82,7 +82,7 @@ class ProcessLockedRows:
         return self._keys.is_free(claim.render(candidate.lanes[0]))
 
     def settle(
-        self, conn: Connection, db: Db, settlements: Sequence[Settlement], *, repeated: bool = False
+        self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False
     ) -> list[SettleResult]:
         """Write settlements. A row that is gone or done counts as lost, unless an earlier try may have settled it."""
         queue = self.queue
@@ -102,11 +102,13 @@ class ProcessLockedRows:
         results = dict.fromkeys(refused, SettleResult.REFUSED) | dict.fromkeys(there, SettleResult.SETTLED)
         return [results.get(each.id, SettleResult.SETTLED if repeated else SettleResult.LOST) for each in settlements]
 
-    def settle_one(self, conn: Connection, db: Db, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
+    def settle_one(
+        self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
+    ) -> SettleResult:
         """Write one settlement. There is nobody to wait for."""
         return self.settle(conn, db, [settlement], repeated=repeated)[0]
 
-    def bury_exhausted(self, conn: Connection, db: Db, limit: int) -> list[Rescued]:
+    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, but none that is in work at its last attempt."""
         in_work = self.queue.ids_in_work()
         with db.transaction(conn):

@@ -14,13 +14,13 @@ from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.model.settlement import Settlement, State
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import digest
 
 SHOWN = 255
 
 
-def record_starts(conn: Connection, db: Db, source: str, ids: Sequence[Any]) -> dict[Any, int]:
+def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[Any]) -> dict[Any, int]:
     """Write that these records start now. Return how often each was started before without an end."""
     places = {id_: _place(source, id_) for id_ in ids}
     rows = [
@@ -57,7 +57,7 @@ def crashes(conn: Connection, source: str, attempts: Mapping[Any, int]) -> dict[
     return {id_: tried - ended.get(id_, 0) for id_, tried in before.items() if tried > ended.get(id_, 0)}
 
 
-def note_ends(conn: Connection, db: Db, source: str, settlements: Sequence[Settlement]) -> None:
+def note_ends(conn: Connection, db: SqlContext, source: str, settlements: Sequence[Settlement]) -> None:
     """Write that these attempts have ended, and delete the notes of records that are done."""
     clear_starts(conn, source, [each.id for each in settlements if each.state is not State.PENDING])
     if ended := [each.id for each in settlements if each.state is State.PENDING and not each.refund]:

@@ -15,11 +15,11 @@ from rowlock.errors import DatabaseUnavailable, StartRefused
 from rowlock.features.queue_tables.sql import candidates, settle
 from rowlock.features.queue_tables.sql.row_errors import is_refusal, unit
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, unavailable
 
 
-def prepare(conn: Connection, db: Db, queue: TableQueue) -> None:
+def prepare(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
     """Check that the table has what the subscription needs, and that this program may use it.
 
     Raises `StartRefused` with the table and the statement if not, and `DatabaseUnavailable` if somebody has the table
@@ -38,7 +38,7 @@ def prepare(conn: Connection, db: Db, queue: TableQueue) -> None:
         ) from error
 
 
-def _hold_against(conn: Connection, db: Db, queue: TableQueue) -> None:
+def _hold_against(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
     dead = queue.subscription.dead_letter
     tables = [queue.table] if dead is None or dead.table is None else [queue.table, dead.table]
     for table in tables:
@@ -59,7 +59,7 @@ def _hold_against(conn: Connection, db: Db, queue: TableQueue) -> None:
             ) from error
 
 
-def refuse_missing(conn: Connection, db: Db, queue: TableQueue, table: Table) -> None:
+def refuse_missing(conn: Connection, db: SqlContext, queue: TableQueue, table: Table) -> None:
     """Raise `StartRefused` if the table or one of its columns doesn't exist.
 
     Names are compared, because SQLite takes a misspelt column in quotes for a text.
@@ -88,7 +88,7 @@ def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
         )
 
 
-def _acts(conn: Connection, db: Db, queue: TableQueue) -> Iterator[tuple[str, Callable[[], object]]]:
+def _acts(conn: Connection, db: SqlContext, queue: TableQueue) -> Iterator[tuple[str, Callable[[], object]]]:
     """Yield the statements that claim and settle, each for no row."""
     nobody = sa.false()
     read = sa.select(*queue.columns).where(*candidates.due(db, queue), nobody).order_by(*queue.order)
@@ -106,7 +106,7 @@ class _Tried(Exception):  # noqa: N818 - it ends a transaction that mustn't leav
     pass
 
 
-def _try(conn: Connection, db: Db, act: Callable[[], object]) -> None:
+def _try(conn: Connection, db: SqlContext, act: Callable[[], object]) -> None:
     with suppress(_Tried), unit(conn, db):
         act()
         raise _Tried

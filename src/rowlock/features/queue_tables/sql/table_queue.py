@@ -26,7 +26,7 @@ from rowlock.features.queue_tables.sql.due_index import DueIndex
 from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
 from rowlock.model.columns import beneath
 from rowlock.store import schema
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
 from rowlock.store.sessions.protocols import Skip, Values
 
@@ -42,7 +42,7 @@ class Timing(NamedTuple):
 class TableQueue:
     """The rows that a subscription takes from its table in one database."""
 
-    def __init__(self, db: Db, subscription: Subscription[Any], timing: Timing) -> None:
+    def __init__(self, db: SqlContext, subscription: Subscription[Any], timing: Timing) -> None:
         self.subscription = subscription
         self.name = subscription.name
         self.description = subscription.table
@@ -76,19 +76,19 @@ class TableQueue:
 
     # --- time ---------------------------------------------------------------------------------------------
 
-    def in_ms(self, db: Db, column: Column[Any], milliseconds: int) -> Any:
+    def in_ms(self, db: SqlContext, column: Column[Any], milliseconds: int) -> Any:
         """Return the time `milliseconds` from now, as a value for `column`. The clock is read with the row locked."""
         if db.clock.bound is None and not db.dialect.one_writer and is_native(column):
             return sa.text(db.dialect.plus_ms(db.dialect.now(db), str(int(milliseconds))))
         return accepted(column, db.clock.host_now() + timedelta(milliseconds=milliseconds))
 
-    def unit(self, conn: Connection, db: Db, column: Column[Any]) -> timedelta:
+    def unit(self, conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
         """Return the smallest step that the live column can store. It is read once."""
         if column.name not in self._units:
             self._units[column.name] = unit_of(conn, db, column)
         return self._units[column.name]
 
-    def is_timeless(self, db: Db) -> bool:
+    def is_timeless(self, db: SqlContext) -> bool:
         """Return whether statements use the database's clock, so that their text is always the same."""
         columns = (self.column(role) for role in ("run_at", "lease"))
         own = db.clock.bound is None and not db.dialect.one_writer
@@ -114,7 +114,7 @@ class TableQueue:
         """The conditions for this subscription's rows that are neither done nor dead."""
         return (*self.mine, *self.description.unfinished(self.table))
 
-    def _has_passed(self, db: Db, role: str) -> list[ColumnElement[bool]]:
+    def _has_passed(self, db: SqlContext, role: str) -> list[ColumnElement[bool]]:
         """Return the condition that the time in this role's column has passed, if there is such a column."""
         column = self.column(role)
         return [] if column is None else [_none_or(column, passed(db, column))]
@@ -132,16 +132,16 @@ class TableQueue:
         queue = schema.pause.c.queue
         return ~sa.exists(sa.select(queue).where(queue == self._db.dialect.as_text(self.name)))
 
-    def due(self, db: Db) -> list[ColumnElement[bool]]:
+    def due(self, db: SqlContext) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that can be claimed."""
         return [*self.ready(db), *self._has_passed(db, "lease")]
 
-    def ready(self, db: Db) -> list[ColumnElement[bool]]:
+    def ready(self, db: SqlContext) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that can be claimed, or are in work."""
         left = () if self._left is None else (self._left,)
         return [*self.open, *left, *self._has_passed(db, "run_at"), self._not_paused]
 
-    def used_up(self, db: Db) -> list[ColumnElement[bool]] | None:
+    def used_up(self, db: SqlContext) -> list[ColumnElement[bool]] | None:
         """Return the conditions for free rows without attempts left, or None if attempts aren't limited."""
         return None if self._left is None else [*self.open, sa.not_(self._left), *self._has_passed(db, "lease")]
 

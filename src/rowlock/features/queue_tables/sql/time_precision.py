@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
 
 MICROSECOND = timedelta(microseconds=1)
@@ -21,19 +21,19 @@ _SAMPLES = {
 }
 
 
-def now_for(db: Db, column: Column[Any]) -> ColumnElement[Any]:
+def now_for(db: SqlContext, column: Column[Any]) -> ColumnElement[Any]:
     """Return the current time in a form that the column's index can be compared with."""
     if db.clock.bound is None and not db.dialect.one_writer and is_native(column):
         return sa.literal_column(db.dialect.scan_now(db))
     return db.dialect.aging.moment(column, db.clock.host_now())
 
 
-def passed(db: Db, column: Column[Any]) -> ColumnElement[bool]:
+def passed(db: SqlContext, column: Column[Any]) -> ColumnElement[bool]:
     """Return the condition that the column's time has passed."""
     return db.dialect.aging.passed(column, now_for(db, column))
 
 
-def unit_of(conn: Connection, db: Db, column: Column[Any]) -> timedelta:
+def unit_of(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
     """Return the smallest step that both the live column and its type can keep."""
     by_type = _by_type(conn, column)
     return by_type if db.dialect.one_writer else max(by_type, _by_server(conn, column))

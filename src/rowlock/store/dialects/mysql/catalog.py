@@ -14,7 +14,7 @@ from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.online_ddl import MySQLOnlineDdl, OnlineDdl
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class MySQLCatalog(CatalogHooks):
@@ -28,27 +28,27 @@ class MySQLCatalog(CatalogHooks):
         # The configured schema is outside the test database, and may have real jobs.
         return None if schema is None else url.database
 
-    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+    def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
         # MySQL caches information_schema's value for a day.
         found = re.search(r" AUTO_INCREMENT=(\d+)", conn.exec_driver_sql(f"SHOW CREATE TABLE {table}").one()[1])
         return int(found[1]) if found else 1
 
-    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+    def skip_ids(self, conn: Connection, db: DialectContext, table: str, highest: int) -> None:
         conn.exec_driver_sql(f"ALTER TABLE {table} AUTO_INCREMENT = {highest + 1}")
 
-    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
+    def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
         row = conn.exec_driver_sql(
             "SELECT 1 FROM information_schema.tables WHERE table_schema = COALESCE(%s, DATABASE()) AND table_name = %s",
             (db.schema, table),
         ).first()
         return row is not None
 
-    def lock_migration(self, conn: Connection, db: DbLike) -> None:
+    def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         got = conn.exec_driver_sql(f"SELECT GET_LOCK({server.database_lock(db.schema, 'migrate')}, 60)").scalar_one()
         if got != 1:
             raise DatabaseUnavailable(
                 "another process migrates this database and did not end within 60 s; look what it waits for"
             )
 
-    def unlock_migration(self, conn: Connection, db: DbLike) -> None:
+    def unlock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql(f"DO RELEASE_LOCK({server.database_lock(db.schema, 'migrate')})")

@@ -21,7 +21,7 @@ from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.types import Candidate, Claimed, Level, Source
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 MAX_PAGE = 256
 """The most jobs of one wait key that `levels` reads with one statement."""
@@ -31,7 +31,7 @@ class ClaimHooks(Dialect):
     """The hooks that `store/jobs/claim.py` calls."""
 
     def levels(
-        self, conn: Connection, db: DbLike, source: Source, wait_keys: Sequence[str], after: int
+        self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
         behind, page = dict.fromkeys(wait_keys, after), 1
         while behind:
@@ -48,7 +48,7 @@ class ClaimHooks(Dialect):
             page = min(4 * len({row.priority for row in rows}), MAX_PAGE)
 
     def take(
-        self, conn: Connection, db: DbLike, source: Source, candidates: Sequence[Candidate], limit: int
+        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         nonce, claimed = secrets.token_hex(12), list[Claimed]()
         ids = deque(each.id for each in candidates)
@@ -69,7 +69,7 @@ class ClaimHooks(Dialect):
             run(conn, sql.take(in_ids, self.now(db)), params | {"lease_ms": lease_ms})
         return claimed
 
-    def take_limit_lock(self, conn: Connection, db: DbLike) -> None:
+    def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:
         # A change, not only a lock: in a cluster, the commit fails if another server has let somebody in.
         conn.exec_driver_sql(
             "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
@@ -77,7 +77,7 @@ class ClaimHooks(Dialect):
         )
 
     @contextmanager
-    def limit_lock(self, conn: Connection, db: DbLike) -> Generator[None]:
+    def limit_lock(self, conn: Connection, db: DialectContext) -> Generator[None]:
         # If this process stands still or loses its network, the server ends the session. Others wait for it.
         conn.exec_driver_sql(f"SET @rowlock_wait = @@SESSION.wait_timeout, SESSION wait_timeout = {LIMIT_LOCK_IDLE_S}")
         try:

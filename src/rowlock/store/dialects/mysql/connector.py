@@ -13,7 +13,7 @@ from rowlock.store.dialects.mysql import connecting, server
 from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class MySQLConnector(DialectPart, ConnectorHooks):
@@ -22,7 +22,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
     driver_always_sends_rollback: ClassVar[bool] = True
     drivers: ClassVar[tuple[str, ...]] = ("pymysql", "mysqldb", "asyncmy")
 
-    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+    def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, self.dialect.name, is_async=is_async)
 
     def check_callers_driver(self, conn: Connection) -> None:
@@ -44,7 +44,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
             )
         return server.dialect_of(version)
 
-    def on_connect(self, connection: Any, db: DbLike) -> None:
+    def on_connect(self, connection: Any, db: DialectContext) -> None:
         cursor = connection.cursor()
         cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         cursor.execute(
@@ -57,7 +57,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
 
     session_state: ClassVar[type[SessionState]] = MySQLSessionState
 
-    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+    def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         # While a handler works, its session looks idle to the server. So the limits for idle sessions are raised, or
         # they would release its record. MySQL skips what is in /*M! */.
         idle = ", ".join(f"idle_{kind}transaction_timeout = {LONGEST_HOLD_S}" for kind in ("", "readonly_", "write_"))

@@ -21,14 +21,14 @@ from rowlock.store.dialects.mysql.claim import run
 from rowlock.store.types import Found, Inserted, Row
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
-MOST_VALUES = 500
+MAX_VALUES = 500
 """The most values in one IN list. MariaDB joins with a longer list, and may then read and lock the whole table."""
 BY_KEY = "FORCE INDEX (rowlock_job_active_key)"
 """Without it, the server scans a small table, and a locking read meets uncommitted rows of other keys."""
-MOST_PROBES = 50
+MAX_PROBES = 50
 """The most keys whose last record one statement looks for."""
 
 
@@ -42,7 +42,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     for_share: ClassVar[str] = "FOR SHARE NOWAIT"
     """How this server asks for a shared lock that it can have at once."""
 
-    def insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
         statement, params = self._insert(conn, db, rows)
         count = len(rows)
         if sql.may_be_long(params, count) and sql.size_of(statement, params, count) > server.longest_statement(conn):
@@ -68,7 +68,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         )
         return [Inserted(nonce, id_) for nonce, id_ in made]
 
-    def _insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> tuple[str, dict[str, Any]]:
+    def _insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> tuple[str, dict[str, Any]]:
         statement, params = sql.insert(
             rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.dialect.to_db
         )
@@ -76,7 +76,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             return sql.as_bytes(statement, params)
         return statement, params
 
-    def _refuse_long(self, conn: Connection, db: DbLike, row: Row) -> None:
+    def _refuse_long(self, conn: Connection, db: DialectContext, row: Row) -> None:
         size, longest = sql.size_of(*self._insert(conn, db, [row]), 1), server.longest_statement(conn)
         if size > longest:
             raise EnqueueValueError(
@@ -103,7 +103,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     @staticmethod
     def _active(conn: Connection, jobs: Sequence[str], keys: Sequence[str], locking: str = "") -> Found:
         found: Found = []
-        at_once = max(1, MOST_VALUES // len(jobs))
+        at_once = max(1, MAX_VALUES // len(jobs))
         for start in range(0, len(keys), at_once):
             active = [server.active_key(job, key) for job in jobs for key in keys[start : start + at_once]]
             marks = ",".join(["%s"] * len(active))
@@ -116,21 +116,23 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         return found
 
     def find_recent(
-        self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str], window_ms: int
+        self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
         wanted = [server.active_key(job, key) for job in jobs for key in keys]
         found: Found = []
-        for start in range(0, len(wanted), MOST_PROBES):
-            part = wanted[start : start + MOST_PROBES]
+        for start in range(0, len(wanted), MAX_PROBES):
+            part = wanted[start : start + MAX_PROBES]
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}
             rows = run(conn, sql.find_recent(len(part), self.dialect.now(db)), params | db.now_params())
             found += [(server.key_of(key), id_, state) for key, id_, state in rows]
         return found
 
-    def look_outside(self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str]) -> Found:
+    def find_active_waiting(
+        self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str]
+    ) -> Found:
         deadline = time.monotonic() + db.wait_ms / 1000
         while True:
-            found = self.look_once(conn, jobs, keys)
+            found = self.find_active_nowait(conn, jobs, keys)
             if found is not None:
                 return found
             if time.monotonic() >= deadline:
@@ -142,12 +144,12 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             # On the server, so that a coroutine's loop is not blocked.
             conn.exec_driver_sql(f"DO SLEEP({0.01 + random.random() * 0.03:.3f})")  # noqa: S311 - a pause
 
-    def look_once(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
+    def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
         found = self.find_active(conn, jobs, keys)
         missing = sorted(set(keys) - {key for key, _, _ in found})
         active = [server.active_key(jobs[0], key) for key in missing]
-        for start in range(0, len(active), MOST_VALUES):
-            if self._enqueued_elsewhere(conn, active[start : start + MOST_VALUES]):
+        for start in range(0, len(active), MAX_VALUES):
+            if self._enqueued_elsewhere(conn, active[start : start + MAX_VALUES]):
                 return None
         return found
 
@@ -165,7 +167,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         return False
 
     @contextmanager
-    def keys_in_turn(self, conn: Connection, db: DbLike, job: str, keys: Sequence[str]) -> Generator[None]:
+    def needs_key_lock(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
         # Without it, of two that find a key free the second one's INSERT waits in the caller's session, and with that
         # session's bound, for the first one's transaction.
         names = [server.database_lock(db.schema, f"key.{n}") for n in server.turns_of(job, keys)]
@@ -189,5 +191,5 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             raise
         conn.exec_driver_sql(release)
 
-    def place(self, conn: Connection, db: DbLike) -> object:
+    def place(self, conn: Connection, db: DialectContext) -> object:
         return db.schema or conn.exec_driver_sql("SELECT DATABASE()").scalar_one()

@@ -19,7 +19,7 @@ from rowlock.store.dialects.mysql.enqueue import MySQLEnqueue
 from rowlock.store.types import Records
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 AT_ONCE = "SET STATEMENT innodb_lock_wait_timeout = 0 FOR "
 
@@ -46,7 +46,7 @@ class MariaDB(MySQL):
         return f"ON DUPLICATE KEY UPDATE {', '.join(f'{column} = VALUES({column})' for column in columns)}"
 
     def fenced_update(
-        self, conn: Connection, db: DbLike, assignments: str, records: Records, *, wait: bool = False
+        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
     ) -> set[int]:
         if not wait and not db.in_transaction(conn):
             done = self._update_at_once(conn, db, assignments, records)
@@ -54,7 +54,7 @@ class MariaDB(MySQL):
                 return done
         return super().fenced_update(conn, db, assignments, records, wait=wait)
 
-    def _update_at_once(self, conn: Connection, db: DbLike, assignments: str, records: Records) -> set[int]:
+    def _update_at_once(self, conn: Connection, db: DialectContext, assignments: str, records: Records) -> set[int]:
         """Update all records, if each pair holds and nobody has one of their rows locked; else nothing.
 
         The clock may be read by the same statement, as it never waits for a lock.

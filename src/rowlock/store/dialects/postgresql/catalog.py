@@ -14,7 +14,7 @@ from rowlock.store.dialects.online_ddl import OnlineDdl, PostgreSQLOnlineDdl
 from rowlock.store.dialects.postgresql import queries as sql
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class PostgreSQLCatalog(DialectPart, CatalogHooks):
@@ -24,28 +24,28 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
     online_ddl: ClassVar[OnlineDdl] = PostgreSQLOnlineDdl()
     transactional_ddl: ClassVar[bool] = True
 
-    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+    def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
         readable = text("SELECT s FROM pg_get_serial_sequence(:name, 'id') s WHERE has_sequence_privilege(s, 'SELECT')")
         if (sequence := conn.execute(readable, {"name": self.dialect.in_schema(db, table)}).scalar()) is None:
             return None
         return conn.execute(text(f"SELECT last_value + CAST(is_called AS integer) FROM {sequence}")).scalar_one()
 
-    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+    def skip_ids(self, conn: Connection, db: DialectContext, table: str, highest: int) -> None:
         statement = f"SELECT setval(s, greatest({highest}, nextval(s))) FROM pg_get_serial_sequence(:name, 'id') s"
         conn.execute(text(statement), {"name": self.dialect.in_schema(db, table)})
 
-    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
+    def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
         # to_regclass answers NULL where a SELECT would fail, and with it the caller's transaction.
         return conn.execute(
             sql.cached_text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.dialect.in_schema(db, table)}
         ).scalar_one()
 
-    def lock_migration(self, conn: Connection, db: DbLike) -> None:
+    def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql("SET LOCAL lock_timeout = '60s'")
         key = "7822103461193 # hashtext(coalesce(CAST(:schema AS text), current_schema(), ''))"
         conn.execute(text(f"SELECT pg_advisory_xact_lock({key})"), {"schema": db.schema})
 
 
-def installation_id(dialect: Dialect, db: DbLike) -> str:
+def installation_id(dialect: Dialect, db: DialectContext) -> str:
     """Return SQL for a number that differs between the installations of one database, however they are found."""
     return f"CAST(CAST(to_regclass('{dialect.in_schema(db, 'rowlock_meta')}') AS oid) AS bigint)"

@@ -15,7 +15,7 @@ from rowlock.store.dialects.postgresql.session import greeting, set_in_session
 from rowlock.store.dialects.session_state import PostgreSQLSessionState, SessionState
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 def _own_settings(wait_ms: int, *, local: bool) -> str:
@@ -50,7 +50,7 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
 
     drivers: ClassVar[tuple[str, ...]] = ("psycopg", "psycopg2", "asyncpg")
 
-    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+    def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, is_async=is_async, pooler=db.pooler)
 
     def meet(self, connection: Any) -> str:
@@ -66,12 +66,12 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
             )
         return self.dialect.name
 
-    def on_connect(self, connection: Any, db: DbLike) -> None:
+    def on_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _own_settings(db.wait_ms, local=False))
 
     has_transaction_poolers: ClassVar[bool] = True
 
-    def detect_pooler(self, connection: Any, db: DbLike) -> None:
+    def detect_pooler(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, "SELECT 1")
 
     def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
@@ -83,7 +83,7 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
     session_state: ClassVar[type[SessionState]] = PostgreSQLSessionState
     handler_session: ClassVar[str | None] = _of_handlers(local=True)
 
-    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+    def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _of_handlers(local=False))
 
     def driver_autocommits(self, raw: Any) -> bool:

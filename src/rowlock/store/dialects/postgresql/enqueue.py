@@ -19,13 +19,13 @@ from rowlock.store.types import (
 )
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     """`dialect.enqueue` for PostgreSQL."""
 
-    def insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
         # One instant for all columns and rows, of this statement: not of a caller's transaction, which may be old.
         now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
         if len(rows) == 1:
@@ -54,7 +54,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         return [(key, id_, state) for key, id_, state in rows]
 
     def find_recent(
-        self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str], window_ms: int
+        self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
         params = {"jobs": list(jobs), "keys": list(keys), "window_ms": window_ms} | db.now_params()
         rows = fetch(conn, sql.cached_text(sql.find_recent(self.dialect.now(db))), params)
@@ -63,9 +63,9 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     def is_blind(self, conn: Connection) -> bool:
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
 
-    def reserve_keys(self, conn: Connection, db: DbLike, job: str, keys: Sequence[str]) -> None:
+    def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:
         if not db.in_transaction(conn):  # Rowlock's own: its waits end at a bound, and nothing of a caller's with them
             sql.reserve_keys(conn, job, keys, db.wait_ms, installation_id(self.dialect, db))
 
-    def place(self, conn: Connection, db: DbLike) -> object:
+    def place(self, conn: Connection, db: DialectContext) -> object:
         return conn.exec_driver_sql(f"SELECT {installation_id(self.dialect, db)}").scalar_one()

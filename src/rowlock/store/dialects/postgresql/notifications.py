@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from rowlock.store.dialects.base import digest
-from rowlock.store.types import DbLike
+from rowlock.store.types import DialectContext
 
 
 class LibpqNotifications:
@@ -75,6 +75,6 @@ def listen(connection: Any, channel: str) -> LibpqNotifications | AsyncpgNotific
     return (AsyncpgNotifications if is_asyncpg else LibpqNotifications)(connection, channel)
 
 
-def channel_of(db: DbLike) -> str:
+def channel_of(db: DialectContext) -> str:
     """Return the notification channel of the database's schema. A channel's name has at most 63 bytes."""
     return "rowlock" if db.schema is None or db.schema == "public" else f"rowlock_{digest(db.schema).hex()[:16]}"

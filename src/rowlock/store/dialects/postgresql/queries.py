@@ -21,7 +21,7 @@ from rowlock.store.dialects.claim_queries import LEASE_MS, NOT_PAUSED, pending, 
 from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, READY, UNPARK, Row, error_number
 
 _TYPES = {"instant": "timestamptz"}
-MOST_RESERVED = 1_000
+MAX_RESERVED = 1_000
 """More keys than this in one call of a caller's transaction are left to the unique index: each reserved key is a
 lock in the server's shared table, which has room for a few thousand."""
 OUT_OF_MEMORY = "53200"
@@ -257,7 +257,7 @@ def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int, 
     that failed are released with its savepoint, so two batches can't hold parts of each other. In autocommit
     mode the locks end with the statement that takes them, which still tells that somebody else has one.
     """
-    if len(keys) > MOST_RESERVED:
+    if len(keys) > MAX_RESERVED:
         return
     hashes = sorted(_hash(job, key) for key in keys)
     autocommit = bool(getattr(conn.connection.dbapi_connection, "autocommit", False))

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class Greeting(NamedTuple):
@@ -28,7 +28,7 @@ def greeting(connection: Any) -> Greeting:
     return Greeting(raw.info.backend_pid, said("server_version"), bool(said("crdb_version")))
 
 
-def set_in_session(connection: Any, db: DbLike, settings: str) -> None:
+def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
     """Run a SELECT that changes settings, unless a pooler gives the session to others as well. Then set `db.pooler`.
 
     The same statement finds out and makes the change, so a pooler's session is never changed.

@@ -10,7 +10,7 @@ from rowlock.store.dialects.catalog import CatalogHooks
 from rowlock.store.dialects.ddl import Ddl, SQLiteDdl
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class SQLiteCatalog(CatalogHooks):
@@ -20,17 +20,17 @@ class SQLiteCatalog(CatalogHooks):
     transactional_ddl: ClassVar[bool] = True
     has_schemas: ClassVar[bool] = False
 
-    def next_id(self, conn: Connection, db: DbLike, table: str) -> int | None:
+    def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
         used = f"SELECT max(id) AS id FROM {table} UNION ALL SELECT seq FROM sqlite_sequence WHERE name = ?"
         return conn.exec_driver_sql(f"SELECT coalesce(max(id), 0) + 1 FROM ({used})", (table,)).scalar_one()
 
-    def skip_ids(self, conn: Connection, db: DbLike, table: str, highest: int) -> None:
+    def skip_ids(self, conn: Connection, db: DialectContext, table: str, highest: int) -> None:
         conn.exec_driver_sql("DELETE FROM sqlite_sequence WHERE name = ?", (table,))
         conn.exec_driver_sql("INSERT INTO sqlite_sequence (name, seq) VALUES (?, ?)", (table, highest))
 
-    def has_table(self, conn: Connection, db: DbLike, table: str) -> bool:
+    def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
         row = conn.exec_driver_sql("SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = ?", (table,)).first()
         return row is not None
 
-    def lock_migration(self, conn: Connection, db: DbLike) -> None:
+    def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         """Do nothing: BEGIN IMMEDIATE has locked the file."""

@@ -17,7 +17,7 @@ from rowlock.store.dialects.sqlite import invalid_text as texts
 from rowlock.store.dialects.sqlite import queries as sql
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class SQLiteConnector(DialectPart, ConnectorHooks):
@@ -25,7 +25,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
 
     drivers: ClassVar[tuple[str, ...]] = ("pysqlite", "aiosqlite")
 
-    def recipe(self, db: DbLike, *, is_async: bool) -> EngineRecipe | None:
+    def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         if not file.path_of(db.url):
             raise UnsupportedDatabase(
                 "an in-memory SQLite database lives in one connection and dies with it; Rowlock needs a file: "
@@ -47,7 +47,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
             )
         return self.dialect.name
 
-    def on_connect(self, connection: Any, db: DbLike) -> None:
+    def on_connect(self, connection: Any, db: DialectContext) -> None:
         with closing(connection.cursor()) as cursor:  # an open cursor would keep the file open after an error
             cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
             if cursor.execute("PRAGMA page_count").fetchone()[0] == 0:
@@ -65,7 +65,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
             cursor.connection.text_factory = texts.shown
             self.add_functions(cursor)
 
-    def on_handler_connect(self, connection: Any, db: DbLike) -> None:
+    def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         # Handlers read the user's tables, so texts come as they always do.
         cursor = connection.cursor()
         cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
@@ -73,7 +73,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         cursor.execute("PRAGMA synchronous = FULL")
         cursor.close()
 
-    def place_of_handlers(self, db: DbLike) -> Path | None:
+    def place_of_handlers(self, db: DialectContext) -> Path | None:
         return Path(f"{os.path.realpath(str(db.url.database))}-rowlock-place")
 
     def add_functions(self, cursor: Any) -> None:

@@ -24,7 +24,7 @@ from rowlock.store.types import (
     PARAMETERS,
     Candidate,
     Claimed,
-    Looking,
+    IndexHints,
     Records,
     Signals,
     Source,
@@ -32,7 +32,7 @@ from rowlock.store.types import (
 from rowlock.store.utc_datetime import from_text, to_text
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class SQLite(Dialect):
@@ -44,7 +44,7 @@ class SQLite(Dialect):
     one_writer: ClassVar[bool] = True
     begin: ClassVar[str] = "BEGIN IMMEDIATE"
     aging: ClassVar[TimeColumns] = SQLiteAging()
-    looking: ClassVar[Looking] = Looking(by_id="NOT INDEXED", repeats=True)
+    index_hints: ClassVar[IndexHints] = IndexHints(by_id="NOT INDEXED", repeats=True)
     row_locks: ClassVar[bool] = False
 
     def __init__(self) -> None:
@@ -57,15 +57,15 @@ class SQLite(Dialect):
 
     has_signals: ClassVar[bool] = True
 
-    def signals(self, connection: Any, db: DbLike) -> Signals:
+    def signals(self, connection: Any, db: DialectContext) -> Signals:
         return DataVersion(connection)
 
     # --- time ---------------------------------------------------------------------------------------------
 
-    def now(self, db: DbLike) -> str:
+    def now(self, db: DialectContext) -> str:
         return ":rl_now"
 
-    def scan_now(self, db: DbLike) -> str:
+    def scan_now(self, db: DialectContext) -> str:
         return ":rl_now"
 
     def plus_ms(self, instant: str, milliseconds: str) -> str:
@@ -80,7 +80,7 @@ class SQLite(Dialect):
     # --- records ------------------------------------------------------------------------------------------
 
     def take(
-        self, conn: Connection, db: DbLike, source: Source, candidates: Sequence[Candidate], limit: int
+        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
     ) -> list[Claimed]:
         params = parameters(db, source) | {"nonce": secrets.token_hex(12), "claimed_by": source.claimed_by}
         now, suspects = from_text(params["rl_now"]), {each.id for each in candidates if each.suspect}
@@ -93,11 +93,11 @@ class SQLite(Dialect):
                 claimed.append(claimed_from(row, source, token=row.token, waited=waited, suspect=row.id in suspects))
         return claimed
 
-    def limit_lock(self, conn: Connection, db: DbLike) -> AbstractContextManager[None]:
+    def limit_lock(self, conn: Connection, db: DialectContext) -> AbstractContextManager[None]:
         return db.transaction(conn)
 
     def fenced_update(
-        self, conn: Connection, db: DbLike, assignments: str, records: Records, *, wait: bool = False
+        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
     ) -> set[int]:
         with db.transaction(conn):
             now = db.now_params()["rl_now"]

@@ -18,7 +18,7 @@ from rowlock.store.types import (
 from rowlock.store.utc_datetime import to_text
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 def _due(row: Row, now: datetime, now_text: str) -> str:
@@ -30,7 +30,7 @@ def _due(row: Row, now: datetime, now_text: str) -> str:
 class SQLiteEnqueue(EnqueueHooks):
     """`dialect.enqueue` for SQLite."""
 
-    def insert(self, conn: Connection, db: DbLike, rows: Sequence[Row]) -> list[Inserted]:
+    def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
         now = db.clock.host_now()
         at = to_text(now)
         limited = any(row.is_limited for row in rows)
@@ -81,7 +81,7 @@ class SQLiteEnqueue(EnqueueHooks):
         return found
 
     def find_recent(
-        self, conn: Connection, db: DbLike, jobs: Sequence[str], keys: Sequence[str], window_ms: int
+        self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
         after = to_text(db.clock.host_now() - timedelta(milliseconds=window_ms))
         found: Found = []

@@ -11,7 +11,7 @@ from rowlock.store.types import (
 )
 
 if TYPE_CHECKING:
-    from rowlock.store.types import DbLike
+    from rowlock.store.types import DialectContext
 
 
 class SQLiteErrors(ErrorsHooks):
@@ -26,12 +26,12 @@ class SQLiteErrors(ErrorsHooks):
     def is_missing_table(self, error: BaseException) -> bool:
         return "no such table: rowlock_" in str(driver_error(error))
 
-    def refusal(self, db: DbLike, error: BaseException) -> str | None:
+    def refusal(self, db: DialectContext, error: BaseException) -> str | None:
         name = self.code(error)
         known = name.startswith(("SQLITE_CANTOPEN", "SQLITE_READONLY", "SQLITE_NOTADB"))
         return file.unusable(db.url, name) if known else None
 
-    def remedy(self, db: DbLike) -> str:
+    def remedy(self, db: DialectContext) -> str:
         return file.not_there(db.url)
 
     def is_statement_fault(self, error: BaseException) -> bool:

@@ -17,7 +17,7 @@ from rowlock.worker.monitoring.metrics import Metric, Sample
 from rowlock.worker.registry import queues_of
 
 if TYPE_CHECKING:
-    from rowlock.worker.application import Program
+    from rowlock.worker.application import AppView
 
 FRESH_S = 15.0
 """How long a count is good for."""
@@ -32,7 +32,7 @@ KINDS: tuple[str, ...] = ("due", "later", "running", "dead", "blocked")
 class Backlog:
     """The records of each queue. A thread counts them at most every 15 s, and only if somebody asks."""
 
-    def __init__(self, app: Program) -> None:
+    def __init__(self, app: AppView) -> None:
         self._app = app
         self._lock = threading.Lock()
         self._counting: threading.Thread | None = None

@@ -12,7 +12,7 @@ from rowlock.worker.process.endpoint.exposition import families
 from rowlock.worker.process.endpoint.report import HUNG, Report
 
 if TYPE_CHECKING:
-    from rowlock.worker.application import Program
+    from rowlock.worker.application import AppView
     from rowlock.worker.monitoring.health import HealthReport
     from rowlock.worker.monitoring.metrics import Metric
 
@@ -24,7 +24,7 @@ class Reporter:
     """`health` and `metrics` are those of the application."""
 
     def __init__(
-        self, app: Program, health: Callable[[], HealthReport], metrics: Callable[[], Mapping[str, Metric]]
+        self, app: AppView, health: Callable[[], HealthReport], metrics: Callable[[], Mapping[str, Metric]]
     ) -> None:
         self.is_ready = False
         """Whether the start is over."""

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("rowlock")
 
 VARIABLE = "ROWLOCK_SUPERVISED"
-LOOK_S = 1.0
+POLL_S = 1.0
 REPORT_S = 5.0
 ORPHAN_S = 30.0
 """How long after `shutdown_ms` a process without its supervisor exits, even if its event loop is blocked."""
@@ -78,7 +78,7 @@ class Supervised:
         self._say(IMPORTED)
         threading.Thread(target=self._watch, name="rowlock-supervised", daemon=True).start()
 
-    def tell_ready(self, what: str, *, is_alone: bool) -> None:
+    def report_ready(self, what: str, *, is_alone: bool) -> None:
         """Say that this process may claim from now on, and whether no other one can while it runs."""
         if self.max_memory_mb is not None and (used := memory_mb()) >= self.max_memory_mb:
             self._started_too_large = True
@@ -125,7 +125,7 @@ class Supervised:
 
     def _is_supervised(self) -> bool:
         """Wait a moment for a command, and return whether the supervisor is still there."""
-        if not select([self._socket], [], [], LOOK_S)[0]:
+        if not select([self._socket], [], [], POLL_S)[0]:
             return True
         try:
             command = self._socket.recv(1)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from time import monotonic
 
-LOOK_S = 0.5
+POLL_S = 0.5
 NOT_SOURCE = frozenset({"__pycache__", "node_modules", "site-packages"})
 
 
@@ -19,12 +19,12 @@ class SourceChanges:
         self._seen = set(self._files())
         self._next_at = 0.0
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Return whether a file has changed, appeared or gone since the last call. It looks twice a second."""
         if monotonic() < self._next_at:
             return False
         before, self._seen = self._seen, set(self._files())
-        self._next_at = monotonic() + LOOK_S
+        self._next_at = monotonic() + POLL_S
         return self._seen != before
 
     def _files(self) -> Iterator[tuple[str, int]]:

@@ -47,7 +47,7 @@ log = logging.getLogger("rowlock")
 TICK_S = 0.1
 HEALTHY_S = 10.0
 """A process that has worked for this long is replaced at once. If it ended sooner, something is wrong, and it waits."""
-MOST_DEAD = 100
+MAX_DEAD = 100
 """The most names to remember of processes that are gone, while none becomes ready."""
 FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
@@ -207,7 +207,7 @@ class Supervisor:
                 if (code := process.ended()) is not None:
                     self._forget(process)
                     self._on_end(process, code)
-            if self._changes is not None and self._changes.look():
+            if self._changes is not None and self._changes.poll():
                 log.info("the source has changed, and the program starts again")
                 self._pause_s = self._next_at = 0.0
                 self._end_all()
@@ -353,7 +353,7 @@ class Supervisor:
     def _on_end(self, process: Process, code: int) -> None:
         if code or not process.is_leaving:
             process.kill()  # or its subprocesses would run beside the retries of its jobs
-        self._dead = [*self._dead, process.name][-MOST_DEAD:]
+        self._dead = [*self._dead, process.name][-MAX_DEAD:]
         if process.reads_backlog and (heir := next((each for each in self._processes if each.is_ready), None)):
             heir.let_read_backlog()
         if self._stopping is not None:

@@ -6,7 +6,7 @@ from rowlock.features.queue_tables.sql.dialects.base import TableDialect
 from rowlock.features.queue_tables.sql.dialects.mysql import MySQLTables
 from rowlock.features.queue_tables.sql.dialects.postgresql import PostgreSQLTables
 from rowlock.features.queue_tables.sql.dialects.sqlite import SQLiteTables
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects import DIALECTS
 
 _BY_NAME: dict[str, TableDialect] = {
@@ -17,6 +17,6 @@ _BY_NAME: dict[str, TableDialect] = {
 }
 
 
-def table_dialect(db: Db) -> TableDialect:
+def table_dialect(db: SqlContext) -> TableDialect:
     """Return the hooks for a database. Don't cache them: only the first connection tells MariaDB from MySQL."""
     return _BY_NAME[db.dialect.name]

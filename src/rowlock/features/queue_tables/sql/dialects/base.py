@@ -10,14 +10,14 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement, text
 from sqlalchemy.engine import Connection
 
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import AS_STORED
 
 
 class TableDialect:
     """How one kind of database reads a user's table, takes advisory locks and identifies sessions."""
 
-    def place_of_keys(self, db: Db) -> Path | None:
+    def place_of_keys(self, db: SqlContext) -> Path | None:
         """Return the file to lock for the process that keeps the locked keys, where no session can lock one."""
         return None
 
@@ -79,7 +79,7 @@ class TableDialect:
     def end_session(self, conn: Connection, id_: Any) -> None:
         """End a session that has lost its client. Its statement would keep its locks until it is done."""
 
-    def note_starts(self, conn: Connection, db: Db, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
+    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
         """Count a start for each row of `rowlock_row_start`, and return its earlier starts, by `place`."""
         values, params = starts_of(rows, db.dialect.now(db))
         statement = text(

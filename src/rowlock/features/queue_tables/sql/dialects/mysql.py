@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import OperationalError
 
 from rowlock.features.queue_tables.sql.dialects.base import STARTS, TableDialect, starts_of
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import Dialect, digest, fetch
 
 NAME_LENGTH = 64
@@ -75,7 +75,7 @@ class MySQLTables(TableDialect):
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
         return set(conn.exec_driver_sql(self._sessions()).scalars()) & set(ids)
 
-    def note_starts(self, conn: Connection, db: Db, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
+    def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
         values, params = starts_of(rows, db.dialect.now(db))
         again = f"ON DUPLICATE KEY UPDATE starts = starts + 1, started_at = {db.dialect.now(db)}"
         changed = conn.execute(text(f"{STARTS} VALUES {values} {again}"), params | db.now_params()).rowcount

@@ -10,13 +10,13 @@ import sqlalchemy as sa
 from sqlalchemy import Column, ColumnElement
 
 from rowlock.features.queue_tables.sql.dialects.base import TableDialect
-from rowlock.store.db import Db
+from rowlock.store.db import SqlContext
 
 
 class SQLiteTables(TableDialect):
     """The hooks for SQLite."""
 
-    def place_of_keys(self, db: Db) -> Path | None:
+    def place_of_keys(self, db: SqlContext) -> Path | None:
         return Path(f"{os.path.realpath(str(db.url.database))}-rowlock-keys")
 
     def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
