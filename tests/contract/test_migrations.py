@@ -27,6 +27,7 @@ from rowlock.store.migrations.migration import (
     DropTable,
     Migration,
 )
+from rowlock.worker.process import startup
 from support.cli import commands
 from support.databases import Database
 from support.forks import KILLED, die_after, ended, forked
@@ -201,6 +202,23 @@ async def test_an_earlier_build_is_refused_and_left_untouched(
     await app.aclose()
     assert sa.inspect(engine).get_table_names() == ["rowlock_meta"]
     assert len(run(engine, "SELECT * FROM rowlock_meta")) == 3
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="S1: on SQLite a start has no time limit")
+async def test_a_migration_may_outlast_the_time_limit_of_a_start(
+    app_factory: Callable[..., App], jobs: Any, ping: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: S1
+    def slowly(conn: sa.Connection, db: Store) -> list[str]:
+        sleep = "pg_sleep" if engine.name == "postgresql" else "SLEEP"
+        conn.exec_driver_sql(f"SELECT {sleep}({startup.FAIL_FAST_S})")
+        return migrations.migrate(conn, db)
+
+    monkeypatch.setattr(startup, "migrate", slowly)
+    app = app_factory(jobs, migrate=False)
+    async with app.worker():
+        assert ping.enqueue().created
+    await app.aclose()
 
 
 def test_the_printed_ddl_yields_a_working_database(

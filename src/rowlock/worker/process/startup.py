@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import DatabaseUnavailable, StartRefused
+from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
 from rowlock.model.validation import counted
 from rowlock.store import schedules
 from rowlock.store.admin.pause import paused
@@ -224,7 +224,18 @@ async def _until_it_can(step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
         await asyncio.sleep(pauses.next())
 
 
+async def _migrate(db: Database, seconds: float) -> list[str]:
+    """The database must answer within `seconds`. Creating or upgrading the tables may then take longer."""
+    try:
+        await bounded(db, db.aread(verify), seconds)
+    except NotMigrated:
+        pass
+    else:
+        return await bounded(db, db.arun(migrate), seconds)  # only repairs
+    return await db.arun(migrate)
+
+
 async def _installation(db: Database, seconds: float, *, automatic: bool) -> str:
-    if automatic and (made := await bounded(db, db.arun(migrate), seconds)):
+    if automatic and (made := await _migrate(db, seconds)):
         log.info("database %r: %s Rowlock's tables", db.name, "made" if "rowlock_job" in made else "upgraded")
     return await bounded(db, db.aread(verify), seconds)
