@@ -61,7 +61,7 @@ def test_a_settlement_whose_answer_is_lost_recognises_its_own_effect(
         assert not logged([worker], "WARNING", "lost its hold")
         worker.term()
         assert worker.wait() == 0
-    assert not complaints([worker])
+    assert not complaints([worker], dead=table.one("gives up").id)
 
 
 # contract: C4, L7, K2
@@ -83,7 +83,7 @@ def test_a_claim_whose_answer_is_lost_costs_an_attempt_and_no_record(
         worker = kit.start(url=proxy.url).ready()
         wait_until(kit.module.app.workers.list)  # the worker has said its name
         claimed_by = f"{socket.gethostname()}:{worker.pid}".encode()
-        proxy.after(claimed_by, then, commit=database.dialect == "mysql")  # elsewhere a claim is one statement
+        proxy.after(claimed_by, then, commit=database.dialect != "postgresql")  # there a claim is one statement
         work.enqueue_many([None] * 3)
         proxy.cut.wait()
         assert table.states() == {"running": 3}  # by a claim that nobody knows of

@@ -118,5 +118,6 @@ def complaints(workers: Iterable[Worker], *, dead: int | None = None) -> list[st
 
     `dead` is the id of a job whose death is expected.
     """
-    lines = [line for worker in workers for line in worker.stderr.splitlines()]
-    return [line for line in lines if not _EXPECTED.match(line) and not re.search(rf"job {dead} .* is dead \(", line)]
+    death = re.compile(rf"^.* job {dead} .* is dead \(.*\n(Traceback .*\n( .*\n)+.*\n)?", re.MULTILINE)
+    lines = [line for worker in workers for line in death.sub("", worker.stderr).splitlines()]
+    return [line for line in lines if not _EXPECTED.match(line)]
