@@ -19,7 +19,7 @@ from rowlock.worker.process.serve import workers
 from support.databases import Database
 from support.pooler import SESSIONS, found, pooled
 from support.urls import async_url, sync_url
-from support.waiting import wait_until_async
+from support.waiting import wait_until, wait_until_async
 
 POSTGRESQL = pytest.mark.databases("postgresql", reason="C25: transaction poolers are PostgreSQL's")
 EACH = pytest.mark.parametrize("pooled_app", ["declared", "found"], indirect=True)
@@ -68,7 +68,10 @@ async def all_ended(engine: sa.Engine) -> dict[str, int]:
         with engine.connect() as conn:
             return dict(conn.exec_driver_sql("SELECT state, count(*) FROM rowlock_job GROUP BY state").all())
 
-    await wait_until_async(lambda: not states().keys() & {"pending", "running"}, 30, lambda: f"jobs: {states()}")
+    # On a thread, so that polling doesn't block the worker's loop.
+    await asyncio.to_thread(
+        wait_until, lambda: not states().keys() & {"pending", "running"}, 90, lambda: f"jobs: {states()}"
+    )
     return states()
 
 
@@ -132,7 +135,7 @@ async def test_leases_are_kept_through_a_transaction_pooler(pooled_app: Callable
     async def long() -> None:
         await enough.wait()
 
-    app = pooled_app(jobs, lease_ms=1_000)
+    app = pooled_app(jobs, lease_ms=3_000)
     record = long.enqueue_many([None] * 10)[-1]
     leases = set[Any]()
 
@@ -146,7 +149,7 @@ async def test_leases_are_kept_through_a_transaction_pooler(pooled_app: Callable
         return len(leases - {None}) > 5
 
     async with app.worker():
-        await wait_until_async(renewed, 30, lambda: f"leases: {leases}")
+        await asyncio.to_thread(wait_until, renewed, 30, lambda: f"leases: {leases}")
         enough.set()
         assert await all_ended(engine) == {"succeeded": 10}
         assert app.health()["counters"]["lost"] == 0

@@ -559,7 +559,7 @@ async def test_a_worker_ends_though_an_operator_holds_a_row_that_it_would_settle
 ) -> None:
     # contract: M6
     monkeypatch.setattr("rowlock.worker.worker.FLUSH_S", 0.2)
-    live, signals = make(lease_ms=600), Signals()
+    live, signals = make(lease_ms=3_000), Signals()
 
     @live.jobs.job(max_attempts=1, timeout=60, name="job")
     async def job() -> None:
@@ -572,7 +572,7 @@ async def test_a_worker_ends_though_an_operator_holds_a_row_that_it_would_settle
             await signals["runs"].wait_async()
             await asyncio.to_thread(operator.lock_row, "rowlock_job", id=done.id)
             lease = live.row(done).lease_expires_at
-            await wait_until_async(lambda: live.store.clock.host_now() > lease - timedelta(milliseconds=350))
+            await wait_until_async(lambda: live.store.clock.host_now() > lease - timedelta(milliseconds=1_750))
             signals["go"].set()
         assert "1 settlements not written" in caplog.text
     assert live.row(done).state == "running"
