@@ -143,7 +143,7 @@ def _attempt_of(ctx: Context) -> tuple[object, ...]:
 def _measure(app: App, meter: metrics.Meter) -> None:
     sent = meter.create_counter("messaging.client.sent.messages", "{message}", "Jobs written")
     consumed = meter.create_counter("messaging.client.consumed.messages", "{message}", "Attempts that ended")
-    took = meter.create_histogram("messaging.process.duration", "s", "From a handler's start to its end")
+    took = meter.create_histogram("messaging.process.duration", "s", "Handler run time")
     waited = meter.create_histogram("rowlock.queue.latency", "s", "From due to started")
 
     def count(event: Event) -> None:

@@ -322,7 +322,7 @@ def test_run_waits_for_the_database_and_says_so_once(
     # field report C24: working less than 5 s after the database is there
     if database.dialect == "sqlite":
         worker = run(nowhere(database, folder), "news:app")
-        worker.wait_for("waiting until it can")
+        worker.wait_for("waiting until it is available")
         (folder / "missing").mkdir()
         begun = time.monotonic()
         worker.wait_for("ready: ")
@@ -330,20 +330,20 @@ def test_run_waits_for_the_database_and_says_so_once(
         with Proxy(make_url(database.url)) as proxy:
             proxy.mode("refuse")
             worker = run(str(proxy.url), "news:app")
-            worker.wait_for("waiting until it can")
+            worker.wait_for("waiting until it is available")
             proxy.mode("pass")
             begun = time.monotonic()
             worker.wait_for("ready: ")
             assert worker.end() == 0
     assert time.monotonic() - begun < 10  # the pause before the next try, and the start itself
-    assert worker.said.count("waiting until it can") == 1
+    assert worker.said.count("waiting until it is available") == 1
     assert "S3CR3T" not in worker.said
 
 
 def test_a_signal_ends_the_waiting(database: Database, folder: Path, run: Callable[..., Running]) -> None:
     # contract: M6
     worker = run(nowhere(database, folder), "news:app")
-    worker.wait_for("waiting until it can")
+    worker.wait_for("waiting until it is available")
     assert worker.end() == 0
 
 

@@ -294,7 +294,7 @@ async def test_no_connection_accepts_a_certificate_that_the_engine_refuses(diale
     # contract: C8
     server = secured(dialect)
     engine = engine_of(server.new_url(), driver, connect_args=tls_arguments(server, driver, server.wrong_ca))
-    await assert_refused(engine, "(?i)certificate.*look at its TLS options")
+    await assert_refused(engine, "(?i)certificate.*check its TLS options")
 
 
 @EACH_DRIVER
@@ -462,4 +462,4 @@ async def test_a_callers_aiomysql_that_cannot_send_bytes_is_refused_by_name(
 async def test_a_server_without_tls_is_used_only_if_the_url_allows_it(dialect: str) -> None:  # contract: C8
     url = plain(secured(dialect, tls=False).new_url())
     assert await encryption(url) == {False}
-    await assert_refused(f"{url}?sslmode=require", "look at its TLS options")
+    await assert_refused(f"{url}?sslmode=require", "check its TLS options")

@@ -105,7 +105,7 @@ async def test_no_database_failure_ends_a_loop(
         assert loops[name]["failures"] == 5
         assert ("TimeoutError" in (loops[name]["error"] or "")) is (error == "time-out")
         assert loops[name]["error_at"]
-    assert "ended by a defect" not in caplog.text
+    assert "failed unexpectedly" not in caplog.text
     assert "S3CR3T" not in f"{caplog.text} {loops}"
 
 
@@ -133,7 +133,7 @@ async def test_loops_that_end_by_a_defect_are_started_again_and_lose_nothing(
                 what=lambda: str(live.app.health()),
             )
             await wait_until_async(lambda: live.app.health()["status"] == "ok")
-    assert sum("ended by a defect" in record.getMessage() for record in caplog.records) == 4 * len(POINTS)
+    assert sum("failed unexpectedly" in record.getMessage() for record in caplog.records) == 4 * len(POINTS)
     assert {event.outcome for event in live.told("settled")} == {"succeeded"}
     assert "RuntimeError: S3CR3T" in caplog.text  # with its traceback
 

@@ -247,6 +247,6 @@ async def test_two_engines_that_lead_to_different_tables_are_refused(database: D
 def test_an_engine_of_one_connection_is_refused(database: Database, pool: Any) -> None:
     # contract: C8, E8: what one thread enqueues on a connection of all, another rolls back
     given = sa.create_engine(database.sync_url, poolclass=pool)
-    with pytest.raises(UnsupportedDatabase, match=rf"{pool.__name__}.*one connection for all"):
+    with pytest.raises(UnsupportedDatabase, match=rf"{pool.__name__}.*shares one connection"):
         assert App(given).databases
     given.dispose()

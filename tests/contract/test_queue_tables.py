@@ -332,7 +332,7 @@ async def test_a_start_waits_for_a_table_that_somebody_alters(
             with pytest.raises(DatabaseUnavailable, match=r"'mail' .* is kept locked by another session"):
                 await prepare(live.app)
             starting = asyncio.create_task(prepare(live.app, wait=True))
-            await wait_until_async(lambda: "waiting until it can" in caplog.text)
+            await wait_until_async(lambda: "waiting until it is available" in caplog.text)
             assert not starting.done()
         await starting
     finally:
@@ -355,7 +355,7 @@ async def test_a_start_whose_session_is_ended_begins_again(
     await prepare(live.app, wait=True)
     await live.app.aclose()
     assert not ends
-    assert "waiting until it can" in caplog.text
+    assert "waiting until it is available" in caplog.text
 
 
 async def test_a_row_whose_handler_is_cut_off_is_back_at_once(

@@ -40,7 +40,7 @@ async def test_each_driver_tells_it_from_an_outage(
     finally:
         await app.aclose()
     for refused in (sync, on_loop):
-        assert "look at" in str(refused.value)
+        assert "; check " in str(refused.value)
         assert "S3CR3T" not in str(refused.value)
 
 

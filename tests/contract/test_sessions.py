@@ -151,7 +151,7 @@ async def test_who_lost_its_session_is_told_and_its_result_refused(
         await nothing_held(database, work)
     assert told == ["lost"]
     assert work.end(one).state == "succeeded"
-    assert sum("lost its hold" in line for line in caplog.messages) == 1, caplog.messages
+    assert sum("lost its claim" in line for line in caplog.messages) == 1, caplog.messages
     assert not [line for line in caplog.messages if "died with them" in line or "could not" in line]
 
 
@@ -187,7 +187,7 @@ async def test_a_deadlock_at_each_statement_costs_no_record_and_no_second_run(
     assert len(failed) > 5
     assert runs == dict.fromkeys(ids, 1)
     assert {work.end(id_).state for id_ in ids} == {"succeeded"}
-    assert "ended by a defect" not in caplog.text
+    assert "failed unexpectedly" not in caplog.text
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 

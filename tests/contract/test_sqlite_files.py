@@ -69,7 +69,7 @@ def test_a_file_that_is_only_read_is_refused(dialect: str, tmp_path: Path) -> No
     made.migrate()
     made.close()
     for door in doors(f"sqlite:///file:{file}?mode=ro&uri=true")[1:2]:
-        with pytest.raises(LoginRefused, match=f"opens the file only to read it: {file}"):
+        with pytest.raises(LoginRefused, match=f"opens the file read-only: {file}"):
             door()
 
 
@@ -91,9 +91,9 @@ def test_what_is_not_there_is_said_by_name(dialect: str, tmp_path: Path) -> None
     # case: C96
     folder = tmp_path / "not" / "mounted"
     for url, says in [
-        (f"sqlite:///{folder}/jobs.db", f"its directory is not there: make, or mount, {folder}"),
-        (f"sqlite:///{tmp_path}", "its path is that of a directory"),
-        (f"sqlite:///file:{tmp_path}/no.db?mode=rw&uri=true", "its file is not there"),
+        (f"sqlite:///{folder}/jobs.db", f"its directory doesn't exist: create or mount {folder}"),
+        (f"sqlite:///{tmp_path}", "its path is a directory"),
+        (f"sqlite:///file:{tmp_path}/no.db?mode=rw&uri=true", "its file doesn't exist"),
     ]:
         for door in doors(url):
             with pytest.raises(DatabaseUnavailable, match=says):

@@ -115,7 +115,7 @@ async def test_a_deadlock_at_each_statement_under_load_costs_no_record_and_no_lo
     assert [name for name, statements in failed.items() if not statements] == (["renew"] if dialect == "sqlite" else [])
     assert runs == dict.fromkeys(made, 1)
     assert {row.attempt for row in first.rows()} == {1}
-    assert "ended by a defect" not in caplog.text
+    assert "failed unexpectedly" not in caplog.text
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 

@@ -127,7 +127,7 @@ def test_a_worker_that_stood_still_meanwhile_changes_nothing(kill_kit, engine: s
     ended = table.rows()
     kit.release("middle")
     stopped.resume()
-    wait_logged(stopped, "WARNING", "lost its hold")
+    wait_logged(stopped, "WARNING", "lost its claim")
     for worker in (stopped, other):
         worker.term()
     assert [worker.wait() for worker in (stopped, other)] == [0, 0]

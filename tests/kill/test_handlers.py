@@ -175,7 +175,7 @@ def test_a_loop_that_keeps_ending_by_a_defect_ends_the_process_with_1(
     kit.module.work.enqueue_many([None, None])
     table, worker = Table(engine), kit.start()
     assert worker.wait() == 1
-    assert len(logged([worker], "ERROR", "the loop 'announcer' ended by a defect")) == 5
+    assert len(logged([worker], "ERROR", "the loop 'announcer' failed unexpectedly")) == 5
     assert logged([worker], "ERROR", "the loop 'announcer' ended 5 times within a minute")
     assert sorted(row.state for row in table.rows()) == ["pending", "succeeded"]
     assert "RuntimeError: S3CR3T" in worker.stderr  # with its traceback

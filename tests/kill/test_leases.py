@@ -120,7 +120,7 @@ def test_a_call_that_keeps_the_interpreter_past_its_lease_is_refused_not_doubled
     kit.start()
     kit.wait_for("second")
     kit.wait_for("late")
-    wait_logged(worker, "WARNING", "attempt 1 lost its hold")
+    wait_logged(worker, "WARNING", "attempt 1 lost its claim")
     assert (table.one("work").state, table.one("work").attempt) == ("running", 2)
     kit.release("second")
     table.wait(lambda rows: rows[0].state == "succeeded", story=kit.story)

@@ -58,7 +58,7 @@ def test_a_settlement_whose_answer_is_lost_recognises_its_own_effect(
             "gives up": ("dead", 1, "rejected"),
         }
         assert len(kit.effects("start")) == len(kit.effects("settled")) == 3
-        assert not logged([worker], "WARNING", "lost its hold")
+        assert not logged([worker], "WARNING", "lost its claim")
         worker.term()
         assert worker.wait() == 0
     assert not complaints([worker], dead=table.one("gives up").id)

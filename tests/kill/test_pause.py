@@ -1,4 +1,4 @@
-"""Workers that stand still for longer than a lease, and go on: whoever lost its hold is told, and changes nothing."""
+"""Workers that stand still for longer than a lease, and go on: whoever lost its claim is told, and changes nothing."""
 
 from __future__ import annotations
 
@@ -80,8 +80,8 @@ def test_a_worker_that_stood_still_past_its_leases_changes_nothing(kill_kit, eng
     assert {one.job for one in told} == {"ends", "fails", "snoozes", "dies", "sync"}
     if dialect != "sqlite":  # there the timeout ended before the lease did, and may be what is seen first
         kit.wait_for("told: lost", 5)
-    wait_logged(stopped, "WARNING", "job 6 ('goes on'): attempt 1 lost its hold")
-    wait_logged(stopped, "WARNING", "job 7 ('asks'): attempt 1 lost its hold")
+    wait_logged(stopped, "WARNING", "job 6 ('goes on'): attempt 1 lost its claim")
+    wait_logged(stopped, "WARNING", "job 7 ('asks'): attempt 1 lost its claim")
     wait_logged(stopped, "WARNING", "its result is dropped")
     assert not kit.effects("effect")
     assert not logged([stopped], "ERROR"), "nothing failed here"

@@ -63,7 +63,7 @@ def recovers(kill_kit: Any, engine: sa.Engine, **choices: str) -> None:
     assert worker.wait() == 0
     assert [effect.attempt for effect in kit.effects("middle")] == [1, 1]
     assert "out of resources" in worker.stderr
-    assert "defect" not in worker.stderr
+    assert "failed unexpectedly" not in worker.stderr
 
 
 # contract: K2, H1

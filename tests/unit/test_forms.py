@@ -106,9 +106,9 @@ def test_a_template_is_literals_and_fields(template: str, names: Any, key: str) 
         ("{a!r}", "formats {a} or takes a part of it"),
         ("{a:x}", "formats {a} or takes a part of it"),
         ("{a:{b}}", "formats {a} or takes a part of it"),
-        ("{a", "brace without its other half"),
-        ("a}", "brace without its other half"),
-        ("{a{b}}", "brace without its other half"),
+        ("{a", "unmatched brace"),
+        ("a}", "unmatched brace"),
+        ("{a{b}}", "unmatched brace"),
     ],
 )
 def test_what_is_no_template_is_refused_with_its_remedy(template: str, words: str) -> None:

@@ -42,7 +42,7 @@ class Limits:
         self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Sync | None = None,
         **options: Unpack[ActionOptions],
     ) -> None:  # fmt: skip
-        """Change how many jobs of a limit can be in work at once, or start in its window. 0 lets none start.
+        """Change how many jobs of a limit can run at once, or start in its window. 0 lets none start.
 
         This counts for all workers from their next claim on, and outlives deploys, until `reset`.
 

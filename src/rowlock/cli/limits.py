@@ -15,7 +15,7 @@ from rowlock.cli.options import Application, By, DatabaseOption, Json
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The limit's name.", show_default=False)]
 Concurrency = Annotated[
-    int | None, typer.Option("--concurrency", min=0, help="How many jobs can be in work at once.", show_default=False)
+    int | None, typer.Option("--concurrency", min=0, help="How many jobs can run at once.", show_default=False)
 ]
 Rate = Annotated[
     int | None, typer.Option("--rate", min=0, help="How many can start in its window.", show_default=False)
@@ -30,7 +30,7 @@ def bare(context: typer.Context) -> None:
 
 @sentences
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Show each limit: how many jobs can be in work at once or start in a window, and how many are in work.
+    """Show each limit: how many jobs can run at once or start in a window, and how many are in work.
 
     \b
     Examples:

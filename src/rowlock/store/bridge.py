@@ -161,7 +161,7 @@ class _BufferedCursor(_Cursor):
 
 
 class BridgedConnection(_Proxy):
-    """A new DBAPI connection of `engine`, for a pool of the other kind."""
+    """A new DBAPI connection of `engine`: a sync one for an async pool, or an async one for a sync pool."""
 
     def __init__(self, engine: Engine) -> None:
         if engine.dialect.is_async and (library := patched_by()):  # greenlets can't each run an event loop

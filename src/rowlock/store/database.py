@@ -1,8 +1,7 @@
-"""One configured database: its engines, its clock, and how a function of the store is run on it.
+"""A configured database: its engines, its clock, and the methods that run store functions on it.
 
-Every connection that Rowlock opens is in autocommit mode. A function that needs several statements to
-be one takes `db.transaction(conn)`, which says BEGIN and COMMIT itself: most hot statements stand alone,
-and a transaction around one statement triples its price.
+Rowlock's own connections use autocommit, because most frequent operations are a single statement, and BEGIN and COMMIT
+would triple their round trips. Use `db.transaction(conn)` to make several statements atomic.
 """
 
 from __future__ import annotations
@@ -37,18 +36,18 @@ T = TypeVar("T")
 StoreFunction = Callable[Concatenate[Connection, "Database", P], T]
 Arguments = tuple[Any, ...]
 _INHERITED: list[object] = []
-"""Engines of a parent process. They are kept for ever. If they were garbage-collected, a driver could send a good-bye
-on a connection that the parent still uses."""
+"""Engines inherited through a fork.
+
+They are never garbage-collected, because the driver would then close connections that the parent still uses.
+"""
 
 
 class Database(SqlContext):
-    """A database by name. Makes its engines on first use: one sync, one async for each loop, and new ones after a fork.
+    """A named database. It creates engines lazily: one sync, one async per event loop, and new ones after a fork.
 
-    Arguments: `target` a URL as users write it, an `Engine`, an `AsyncEngine` or both; `pool` the most
-    connections of each engine (None: 5, and 10 more under load); `wait_ms` how long one of Rowlock's own
-    statements waits for a lock; `pooler` whether a transaction pooler stands in between, so that the next
-    transaction may be in another session; `notify` whether programs tell each other of new records. Raises
-    `UnsupportedDatabase`.
+    `target` is a URL, an `Engine`, an `AsyncEngine` or both engines. `pool` is the max connections per engine (None: 5,
+    plus 10 overflow). `wait_ms` is the lock timeout of Rowlock's own statements. `pooler` is True behind a transaction
+    pooler such as PgBouncer. `notify` enables wake-ups between processes. Raises `UnsupportedDatabase`.
     """
 
     wrong_database_advice = "pass a connection to that database"
@@ -62,7 +61,7 @@ class Database(SqlContext):
         self.features: Sequence[StoreFeature] = features
         self.pool = pool
         self.telemetry: Database | None = None
-        """The database with the telemetry, events and audit notes of this one, if it is another."""
+        """The separate database that stores this one's telemetry, events and audit log, if configured."""
         self.installation: str | None = None
         """The random id of this database's schema, once it was read."""
         self.for_handlers = 0
@@ -76,7 +75,7 @@ class Database(SqlContext):
 
     @property
     def holds_by_session(self) -> bool:
-        """Whether a session can hold single records here, by row locks or keys."""
+        """Whether a session can claim individual rows, with row locks or advisory locks."""
         return self.dialect.row_locks
 
     def per_process(self, create: Callable[[Database], T]) -> T:
@@ -96,11 +95,11 @@ class Database(SqlContext):
 
     @property
     def writes_alone(self) -> bool:
-        """Whether nobody writes beside a handler's transaction, so that no lease is renewed meanwhile."""
+        """Whether a handler's transaction blocks all other writers, including lease renewal (SQLite)."""
         return self.dialect.one_writer
 
     def undriven(self, *, is_async: bool = False) -> str | None:
-        """Say which driver is missing, or which option of the URL no driver takes. Return None if all is well."""
+        """Return an error message if a driver is missing or a URL option is unsupported, otherwise None."""
         needs_url = is_async if self.dialect.one_writer else not given_engines(self.target)
         try:
             if needs_url:
@@ -110,7 +109,7 @@ class Database(SqlContext):
         return None
 
     def twin(self) -> Database:
-        """Return the same database with a pool of its own, for a thread whose work must not wait for another's."""
+        """Return a copy with a separate connection pool, for a thread that must not wait for the shared pool."""
         twin = Database(
             self.name,
             self.target,
@@ -126,16 +125,16 @@ class Database(SqlContext):
     # --- running functions of the store -------------------------------------------------------------------
 
     def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `function(conn, db, …)` on a connection of Rowlock's own, in this thread."""
+        """Run `function(conn, db, …)` on Rowlock's own connection, in this thread."""
         with translated(self), self.engine().connect() as conn:
             return self._call(conn, function, args, kwargs)
 
     async def arun(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """`run` from a coroutine. Where one transaction writes at a time, functions that wait together share one."""
+        """Async version of `run`. On SQLite, queued calls are batched into one transaction."""
         return await self._arun(Kind.WRITE, function, args, kwargs)
 
     async def arun_if_due(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """`arun` for a function that looks first, and writes only if it finds something to do."""
+        """Like `arun`, for a function that polls first and writes only if it finds work."""
         return await self._arun(Kind.SEEK, function, args, kwargs)
 
     async def aread(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -149,13 +148,13 @@ class Database(SqlContext):
                     try:
                         return await self._writer_thread().submit(kind, function, args, kwargs)
                     except WriterStopped:
-                        continue  # closed in between by another part of this process: the next use opens it again
+                        continue  # closed concurrently; the retry starts a new writer thread
             while True:
                 engine = self.async_engine()
                 try:
                     return await self._on_connection(engine, function, args, kwargs)
                 except PoolerFound:
-                    await self._dispose(engine)  # the next engine has a driver that can work through it
+                    await self._dispose(engine)  # the next engine uses a driver that suits a pooler
 
     async def _on_connection(
         self, engine: AsyncEngine, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]
@@ -168,11 +167,11 @@ class Database(SqlContext):
                 raise
 
     def _call(self, conn: Connection, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
-        """Call a function of the store, and leave nothing open on the connection, whatever ends it."""
+        """Call a store function. Invalidate the connection after an outage or an interrupt."""
         try:
             if not self.pooler:
                 return function(conn, self, *args, **kwargs)
-            with self.transaction(conn):  # a session lasts as long as a transaction there, settings included
+            with self.transaction(conn):  # behind a pooler, settings last for only one transaction
                 return function(conn, self, *args, **kwargs)
         except asyncio.CancelledError:
             raise  # the caller closes the connection, without waiting for an answer
@@ -180,7 +179,7 @@ class Database(SqlContext):
             if is_outage(self, error):
                 conn.invalidate()
                 if self.dialect.errors.is_read_only(error):
-                    # Connections to a server that was demoted can stay read-only for ever (K2).
+                    # Connections to a server that was demoted can stay read-only forever (K2).
                     self.trusted_from = time.monotonic()
             raise
         except BaseException:
@@ -188,22 +187,21 @@ class Database(SqlContext):
             raise
 
     async def _drop(self, conn: AsyncConnection) -> None:
-        """Close the connection, since a reply may still be on its way.
+        """Close a connection whose query was cancelled, and mark all existing connections as stale.
 
-        If it fell silent, so did the others of its time, and they are not used again. To wait for each of them in turn
-        would take until long after the network is back.
+        If one connection hangs, the others probably do too. Timing out on each would delay recovery.
         """
         self.trusted_from = time.monotonic()
         await engines.drop(conn)
 
-    # --- a transaction as a user's program has it -----------------------------------------------------------
+    # --- transactions for application code ------------------------------------------------------------------
 
     @contextmanager
     def begin(self) -> Generator[Connection]:
         """Open a transaction. Commit it at the end of the block, or roll it back.
 
-        A block can last, and the pool of a worker has no connection to spare for that long. So blocks have a pool of
-        their own, which keeps one connection and opens more as needed.
+        These transactions can be long, and would starve the worker's pool. They use a separate pool, which keeps one
+        connection and opens more as needed.
         """
         with self._lock:
             self._after_fork()
@@ -239,7 +237,7 @@ class Database(SqlContext):
 
     @property
     def _pools_async_blocks(self) -> bool:
-        # SQLite has no login to save, and the thread of an open aiosqlite connection can keep the process from ending.
+        # Connecting to SQLite is cheap, and an open aiosqlite connection's thread can block process exit.
         return not self.dialect.one_writer
 
     # --- engines ------------------------------------------------------------------------------------------
@@ -291,7 +289,7 @@ class Database(SqlContext):
             await each.dispose()
 
     def _max_connections(self) -> int | None:
-        """Return the most connections of each engine, without those that handlers have for themselves."""
+        """Return the max connections per engine, excluding those reserved for handlers."""
         return None if self.pool is None else max(1, self.pool - self.for_handlers)
 
     def _writer_thread(self) -> WriterThread:

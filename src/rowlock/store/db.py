@@ -24,8 +24,8 @@ T = TypeVar("T")
 class SqlContext:
     """A database by name, without connections. `Database` adds those.
 
-    Arguments: `wait_ms` how long one of Rowlock's own statements waits for a lock; `pooler` whether a transaction
-    pooler stands in between, so that the next transaction may be in another session. Raises `UnsupportedDatabase`.
+    `wait_ms` is the lock timeout of Rowlock's own statements. `pooler` is True behind a transaction pooler such as
+    PgBouncer. Raises `UnsupportedDatabase`.
     """
 
     def __init__(
@@ -38,19 +38,19 @@ class SqlContext:
         self.schema: str | None = None
         """The schema of Rowlock's tables, set before the first connection. None: where the session finds them."""
         self.build_checked = False
-        """Whether a connection has shown that the tables aren't those of an earlier build."""
+        """Whether the tables were checked for the incompatible schema of a pre-release build."""
         self.clock = clock
         self.wait_ms = wait_ms
         self.pooler = pooler
-        """Whether the next transaction may be in another session. Without the setting, the first connection tells."""
+        """Whether connections go through a pooler: configured, or detected on the first connection."""
         self.pooler_declared = pooler
-        """Whether the settings name a transaction pooler. One that was only found may keep a client in its session."""
+        """Whether the settings declare a transaction pooler. An auto-detected pooler may be in session mode."""
         self.payload_schemas: dict[str, str] = {}
         """The schemas of payloads that are known to be committed, by fingerprint."""
         self.save_schemas_after = 0.0
         """Until then (monotonic), enqueues don't try to store a schema, because the last try failed."""
         self.dialect: Dialect = dialect_for(url)
-        """Chosen by the URL at first. From the first connection on, the server's own version text decides."""
+        """Chosen from the URL, then corrected from the server's version string on the first connection."""
         self.version_sets: dict[str, datetime] = {}
         """When each version set was last found in the database, by its id."""
         self.skip_wait_lists_until: dict[str, float] = {}
@@ -58,14 +58,14 @@ class SqlContext:
         self.skip_limit_lock_until = 0.0
         """Claims don't wait for the limit lock until then (monotonic), because the last wait timed out."""
         self.trusted_from = 0.0
-        """Connections that were made before this moment (monotonic) are closed, not used: one of their time failed."""
+        """The time (monotonic) of the last connection failure. Older connections are discarded at checkout."""
         self.notify = False
         """The setting `database.<name>.notify`."""
         self.notify_throttle = NotifyThrottle()
 
     @property
     def has_signals(self) -> bool:
-        """Whether processes tell each other of new jobs here. Through a transaction pooler, nobody could listen."""
+        """Whether wake-ups between processes are enabled. LISTEN doesn't work through a transaction pooler."""
         return self.notify and self.dialect.has_signals and not self.pooler
 
     @property
@@ -75,7 +75,7 @@ class SqlContext:
 
     @contextmanager
     def transaction(self, conn: Connection) -> Generator[None]:
-        """Run several statements as one, on a connection of Rowlock's own. Within another one it adds nothing."""
+        """Run the block in a transaction on Rowlock's own connection. A nested call joins the outer transaction."""
         if self.in_transaction(conn):
             yield
             return
@@ -88,7 +88,7 @@ class SqlContext:
             yield
             conn.exec_driver_sql("COMMIT")
         except asyncio.CancelledError:
-            raise  # the connection is closed; to roll back might wait for the answer that was not waited for
+            raise  # the caller closes the connection; ROLLBACK could hang behind the cancelled query
         except BaseException:
             if not conn.invalidated and not conn.closed:
                 rollback(conn)
@@ -99,7 +99,7 @@ class SqlContext:
 
     @contextmanager
     def snapshot(self, conn: Connection) -> Generator[None]:
-        """Let all reads of the block see the same moment. Within another transaction it adds nothing."""
+        """Run the block's reads in one snapshot. Inside an open transaction, this does nothing."""
         if self.in_transaction(conn):
             yield
             return
@@ -118,7 +118,7 @@ class SqlContext:
         self.dialect.take_limit_lock(conn, self)
 
     def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
-        """Begin the transaction that judges locks and limits. No two workers have it at the same time."""
+        """Begin a transaction that holds the limit lock, so only one worker at a time checks locks and limits."""
         return self.dialect.limit_lock(conn, self)
 
     def in_transaction(self, conn: Connection) -> bool:
@@ -126,14 +126,14 @@ class SqlContext:
         return bool(conn.info.get("rowlock_transaction"))
 
     def now_params(self) -> dict[str, Any]:
-        """Return the parameter `rl_now` that a bound clock's statements need; nothing for the database's own clock."""
+        """Return the `rl_now` parameter if the time comes from Python (a test clock, or SQLite), otherwise `{}`."""
         if self.clock.bound is None and not self.dialect.one_writer:
             return {}
         return {"rl_now": self.dialect.to_db(self.clock.host_now())}
 
 
 def in_snapshot(read: Callable[Concatenate[Connection, D, P], T]) -> Callable[Concatenate[Connection, D, P], T]:
-    """Wrap a store function with several reads, so that they see the same moment. Not for a caller's connection."""
+    """Wrap a store function so that its reads share one snapshot. Don't use it on a caller's connection."""
 
     def wrapped(conn: Connection, db: D, /, *args: P.args, **kwargs: P.kwargs) -> T:
         with db.snapshot(conn):
@@ -143,7 +143,7 @@ def in_snapshot(read: Callable[Concatenate[Connection, D, P], T]) -> Callable[Co
 
 
 def database_now(conn: Connection, db: SqlContext) -> datetime:
-    """Return now by the clock of all workers: the database's, or the test's. Also on a caller's connection."""
+    """Return the database's current time, or the test clock's. This also works on a caller's connection."""
     if db.clock.bound is not None:
         return db.clock.bound()
     value = conn.execute(text(f"SELECT {db.dialect.callers_now(db)}"), db.now_params()).scalar_one()
@@ -153,8 +153,8 @@ def database_now(conn: Connection, db: SqlContext) -> datetime:
 
 
 def rollback(conn: Connection) -> None:
-    """End an explicit transaction. A connection that can't even do that is thrown away."""
+    """Roll back an explicit transaction. Invalidate the connection if that fails."""
     try:
         conn.exec_driver_sql("ROLLBACK")
-    except Exception:  # noqa: BLE001 - whatever keeps it from ending, it must not be used again
+    except Exception:  # noqa: BLE001 - after any failure, the connection must not be reused
         conn.invalidate()

@@ -1,4 +1,4 @@
-"""The database's errors in Rowlock's words. No message has a password or a payload."""
+"""Translate driver errors to Rowlock's exceptions. No message contains a password or a payload."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ _SECRET_OPTION = re.compile(r"pass(word|wd)|secret|token", re.IGNORECASE)
 
 @contextmanager
 def translated(db: SqlContext) -> Generator[None]:
-    """Turn a missing table and a database that is not there into Rowlock's errors, and let the rest pass."""
+    """Raise Rowlock's errors for a missing table, an outage or a refused login. Other errors propagate."""
     try:
         yield
     except DBAPIError as error:
@@ -143,11 +143,11 @@ def unavailable(db: SqlContext, error: BaseException, reason: str = "") -> Datab
     """Return the error for a database that can't be reached. The text of `error` is left out."""
     if db.dialect.errors.is_read_only(error):
         return DatabaseUnavailable(
-            f"database {db.name!r} ({where(db)}) takes no writes ({_cause(error)}): it's a standby, or a server that "
-            f"is being replaced; if this lasts, look at the host in its URL"
+            f"database {db.name!r} ({where(db)}) is read-only ({_cause(error)}): it's a standby, or a server that "
+            f"is being replaced; if this lasts, check the host in its URL"
         )
     return DatabaseUnavailable(
-        f"database {db.name!r} ({where(db)}) can't be reached, or broke off ({_cause(error, reason)}); "
+        f"database {db.name!r} ({where(db)}) can't be reached, or closed the connection ({_cause(error, reason)}); "
         f"{db.dialect.errors.remedy(db)}"
     )
 
@@ -156,13 +156,13 @@ def refused(db: SqlContext, error: BaseException, look_at: str = _LOGIN, reason:
     """Return the error for a database that refuses the connection."""
     user = f" as {db.url.username!r}" if db.url.username else ""
     return LoginRefused(
-        f"database {db.name!r} ({where(db)}) refuses the connection{user} ({_cause(error, reason)}); look at {look_at}"
+        f"database {db.name!r} ({where(db)}) refuses the connection{user} ({_cause(error, reason)}); check {look_at}"
     )
 
 
 def _cause(error: BaseException, reason: str = "") -> str:
     original = driver_error(error)
-    kind = type(original.__cause__ or original).__name__  # SQLAlchemy's own class may stand between
+    kind = type(original.__cause__ or original).__name__  # SQLAlchemy's adapter may wrap the driver's error
     number = error_number(error)
     cause = kind if number is None else f"{kind}, error {number}"
     return f"{cause}: {reason}" if reason else cause
@@ -182,7 +182,7 @@ def not_in_order(error: InvalidRequestError, what: str) -> RowlockError:
 
 
 def _is_refusal(db: SqlContext, error: DBAPIError) -> bool:
-    """Return whether the connection itself failed, not a statement on it, and not for lack of time."""
+    """Return whether the error is a refused connection, rather than a failed statement, deadlock or lock timeout."""
     if error.statement is not None:
         return False
     return not (db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error))
@@ -198,7 +198,7 @@ def is_outage(db: SqlContext, error: BaseException) -> bool:
         return True
     if db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error):
         return False
-    # Drivers disagree about the class of "read-only" and "disk full": asyncpg has none for most of what a server says.
+    # Drivers use different classes for "read-only" and "disk full". asyncpg raises a generic one for most errors.
     vague = isinstance(error, InterfaceError | OperationalError | InternalError) or type(error) is DBAPIError
     return vague and not db.dialect.errors.is_statement_fault(error)
 
@@ -209,7 +209,7 @@ def broke_off(db: SqlContext, error: BaseException | None, *, disconnected: bool
     `disconnected` is whether the handler's own connection is gone. The handler may have wrapped the database's error.
     """
     seen: set[int] = set()
-    while error is not None and id(error) not in seen:  # `raise error from error` makes a circle
+    while error is not None and id(error) not in seen:  # `raise error from error` creates a cycle
         if isinstance(error, DBAPIError):
             return (disconnected and error.connection_invalidated) or db.dialect.errors.is_failing(error)
         seen.add(id(error))
@@ -223,7 +223,7 @@ def where(db: SqlContext) -> str:
 
 
 def address(url: URL, schema: str | None) -> str:
-    """Return the same for a URL."""
+    """Return a URL's address for a message, without user and password."""
     others = url.query.get("host", ())
     hosts = [others] if isinstance(others, str) else [*others]
     if url.host:

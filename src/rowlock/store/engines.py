@@ -1,4 +1,4 @@
-"""Rowlock's own engines, made from a URL or after a given engine.
+"""Create Rowlock's own engines from a URL or from the application's engine.
 
 The application's pool is never used: its traffic could starve claims and renewals. But with a given engine, every
 connection to a server is opened by that engine's own creator and listeners, so none is less secure than its own.
@@ -35,15 +35,15 @@ IDLE_BEFORE_CHECK = 5.0
 POOL_SIZE, POOL_OVERFLOW = 5, 10
 
 
-class PoolerFound(Exception):  # noqa: N818 - it tells what happened; the caller makes another engine
-    """The first connection has led to a pooler, and its driver can't work through one. Nothing has been done yet."""
+class PoolerFound(Exception):  # noqa: N818 - control flow, not an error
+    """The first connection detected a pooler that this driver doesn't suit. The caller retries with a new engine."""
 
 
 NEEDS_SESSION = "asyncpg"
 """This driver prepares every statement, which is slow through a pooler. For a URL, Rowlock then takes another."""
 LOGGING_NAME = "rowlock"
-# SQLAlchemy's own log has statements with their parameters and rows: payloads. A program that logs everything must not
-# log those, so Rowlock's engines are quiet unless their logger is asked by name, and never tell parameters (S6).
+# SQLAlchemy logs parameters and rows, which contain payloads. So Rowlock's engines ignore the root log level, and
+# always hide parameters (S6).
 _log = logging.getLogger(f"sqlalchemy.engine.Engine.{LOGGING_NAME}")
 if _log.level == logging.NOTSET:
     _log.setLevel(logging.WARNING)
@@ -88,10 +88,9 @@ class _OwnEngine(Engine):
 
 
 def sync_engine(db: SqlContext, target: Target, max_connections: int | None, *, for_handlers: bool = False) -> Engine:
-    """Make a sync engine with a pool of its own, of at most `max_connections` connections.
+    """Create a sync engine with a pool of its own, of at most `max_connections` connections.
 
-    They are in autocommit mode. `for_handlers` makes sessions as a user's program has them, and more than
-    `max_connections` when they are needed.
+    Connections use autocommit. With `for_handlers`, they use ordinary transactions and the pool can overflow.
     """
     return _engine(db, target, max_connections, is_async=False, for_handlers=for_handlers)
 
@@ -99,12 +98,12 @@ def sync_engine(db: SqlContext, target: Target, max_connections: int | None, *, 
 def async_engine(
     db: SqlContext, target: Target, max_connections: int | None, *, for_handlers: bool = False
 ) -> AsyncEngine:
-    """Make an async engine like `sync_engine`, for the running loop."""
+    """Create an async engine like `sync_engine`, for the running loop."""
     return AsyncEngine(_engine(db, target, max_connections, is_async=True, for_handlers=for_handlers))
 
 
 def plain_engine(db: SqlContext, target: Target, **options: Any) -> Engine:
-    """Make a sync engine without Rowlock's session settings. `options` go to `create_engine` if `target` is a URL."""
+    """Create a sync engine without Rowlock's session settings. `options` go to `create_engine` if `target` is a URL."""
     if (given := _given(db, target, is_async=False)) is None:
         engine = _from_url(db, is_async=False, **options)
         assert engine is not None
@@ -176,13 +175,13 @@ def _pool_options(max_connections: int | None, *, for_handlers: bool) -> dict[st
 
 def _recreated(db: SqlContext, template: Engine, *, roomy: bool) -> _OwnEngine:
     pool = template.pool.recreate()
-    if roomy and isinstance(pool, QueuePool):  # a connection for every slot, however small the user's own pool is
-        pool._max_overflow = -1  # noqa: SLF001 - no other way keeps the rest
+    if roomy and isinstance(pool, QueuePool):  # a connection forevery slot, however small the user's own pool is
+        pool._max_overflow = -1  # noqa: SLF001 - SQLAlchemy has no public setter
     return _OwnEngine(db, pool, template.dialect, template.url)
 
 
 def _bridged(db: SqlContext, make_source: Callable[[], Engine], pool_options: dict[str, Any]) -> _OwnEngine:
-    """Make an async engine on the connections of a sync one, or the other way round."""
+    """Create an async engine on the connections of a sync one, or the other way round."""
     source = make_source()
     dialect = bridged_dialect(source.dialect)
 
@@ -205,8 +204,8 @@ def _bridged(db: SqlContext, make_source: Callable[[], Engine], pool_options: di
 def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) -> None:
     """Set up each new connection.
 
-    Everywhere READ COMMITTED and UTC. Handlers send their own SQL, so their connections have no bound on lock waits and
-    no planner's settings.
+    All connections use READ COMMITTED and UTC. Handlers run their own SQL, so they don't get Rowlock's lock timeout or
+    planner settings.
     """
 
     def connected(dbapi_connection: Any, _record: Any) -> None:
@@ -220,12 +219,12 @@ def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) 
         if engine.driver == "mysqldb":
             sockets.remember(dbapi_connection)
         dbapi_connection.commit()  # keep what the application's listeners have set in an open transaction
-        if for_handlers:  # on SQLite the `begin` event begins
+        if for_handlers:  # on SQLite, the `begin` listener sends BEGIN
             isolation = "AUTOCOMMIT" if db.dialect.one_writer else "READ COMMITTED"
             engine.dialect.set_isolation_level(dbapi_connection, isolation)
         else:
-            # A user's engine gives a connection that isn't in autocommit mode. Not by an execution option: at each
-            # return to the pool SQLAlchemy would give the session the isolation level back that the engine has (C7).
+            # Set autocommit on the DBAPI connection. With an execution option, SQLAlchemy would restore the engine's
+            # isolation level at every checkin (C7).
             engine.dialect.set_isolation_level(dbapi_connection, "AUTOCOMMIT")
         db.dialect = DIALECTS[_server_kind(engine, db, dbapi_connection)]
         if for_handlers:
@@ -242,12 +241,12 @@ def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) 
     def begin(conn: Connection) -> None:
         conn.exec_driver_sql(db.dialect.begin)
 
-    # First of all: SQLAlchemy sends statements of its own, which a pooler or another kind of server may not take. But
-    # with a given engine, it first has to see that engine's own isolation level.
+    # Run before SQLAlchemy's own setup queries, which a pooler or an unsupported server may reject. With the
+    # application's engine, run after them, so that SQLAlchemy records that engine's isolation level.
     event.listen(engine, "connect", connected, insert=not given)
     if given and engine.driver == NEEDS_SESSION:
         event.listen(engine, "connect", detect_pooler, insert=True)
-    if for_handlers and db.dialect.one_writer:  # its driver begins only before a row is written
+    if for_handlers and db.dialect.one_writer:  # sqlite3 would delay BEGIN until the first write
         event.listen(engine, "begin", begin)
 
 
@@ -263,14 +262,14 @@ def _server_kind(engine: Engine, db: SqlContext, dbapi_connection: Any) -> str:
 
 
 def _listen_idle(engine: Engine, db: SqlContext) -> None:
-    """Close a connection instead of using it, if others of its time failed, or if it was idle for long and is gone."""
+    """At checkout, discard connections that predate a connection failure, and ping those that were idle."""
 
     def connected(_dbapi_connection: Any, record: Any) -> None:
         record.info["rowlock_made"] = time.monotonic()
 
     def taken(dbapi_connection: Any, record: Any, _proxy: Any) -> None:
         if record.info["rowlock_made"] < db.trusted_from:
-            raise DisconnectionError("another connection of its time failed")
+            raise DisconnectionError("the connection predates a connection failure")
         used = record.info.get("rowlock_used")
         if used is None or time.monotonic() - used < IDLE_BEFORE_CHECK:
             return
@@ -290,9 +289,9 @@ def _listen_idle(engine: Engine, db: SqlContext) -> None:
 
 
 async def drop(conn: AsyncConnection) -> None:
-    """Close a connection on which a reply may still be on its way."""
+    """Close a connection that may have a query in flight."""
     sync = conn.sync_connection
     if sync is not None and conn.dialect.has_terminate:
-        sync.invalidate()  # not through `conn`: that would first say good-bye, and wait for an answer
+        sync.invalidate()  # `conn.invalidate()` would close gracefully and wait for the server
     else:
         await conn.invalidate()

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 HAND_BACKS_FREE = 9
-"""How often a shutdown can cut off a job's handler without spending an attempt."""
+"""How many times a shutdown can interrupt a job without using up an attempt."""
 LOST = "lost"
 """The outcome of an attempt that ended with its process, or lost its lease."""
 
@@ -39,7 +39,7 @@ class FailedAttempt:
     error_location: str | None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     error_text: str | None
-    """What is kept of the exception's text. With `errors="full"`, it is the whole traceback."""
+    """The stored error message. With `errors="full"`, it is the whole traceback."""
 
 
 _SHOWN = [schema.attempt.c[name] for name in FailedAttempt.__dataclass_fields__]
@@ -60,11 +60,11 @@ def save(
     conn: Connection, db: SqlContext, ids: Sequence[int], outcome: str,
     category: str | None = None, error_class: str | None = None, place: str | None = None, kept: str | None = None,
 ) -> None:  # fmt: skip
-    """Write a row for the last attempt of each of these jobs. They have ended in the same way."""
+    """Insert a row for each job's latest attempt. All rows get the same outcome and error."""
     if not ids:
         return
     number = "attempt"
-    if outcome == "interrupted":  # the settlement has given this attempt back
+    if outcome == "interrupted":  # the settlement has already decremented `attempt`
         number = f"attempt + CASE WHEN handed_back <= {HAND_BACKS_FREE} THEN 1 ELSE 0 END"
     statement = text(
         "INSERT INTO rowlock_attempt (job_id, attempt, worker, started_at, ended_at, outcome,"
@@ -79,7 +79,7 @@ def save(
 
 def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
     """Delete the rows of jobs that this transaction deletes."""
-    # By their ids: in a caller's transaction, MySQL would lock the gaps between records, too.
+    # Delete by primary key. Otherwise MySQL would take gap locks in the caller's transaction.
     rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
     if rows:
         conn.execute(text(f"DELETE FROM rowlock_attempt WHERE id {db.dialect.in_ids([row.id for row in rows])}"))
@@ -93,7 +93,7 @@ def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[Fail
 
 
 def places_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:
-    """Return where the last failure of each job happened, as far as it is known."""
+    """Return the source location of each job's last failure, if one is stored."""
     c = schema.attempt.c
     last = select(func.max(c.id)).where(c.job_id.in_(records), c.error_location.is_not(None)).group_by(c.job_id)
     return {

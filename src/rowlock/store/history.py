@@ -1,6 +1,6 @@
-"""How many attempts succeeded and failed in each quarter of an hour.
+"""Counts of succeeded and failed attempts, in 15-minute buckets.
 
-Each worker has rows of its own, so none waits for another, and nobody counts the job table.
+Each worker updates its own rows, which avoids both lock contention and counting the job table.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ QUARTER = timedelta(minutes=15)
 
 
 class Quarter(NamedTuple):
-    """A worker's row, or the sum of all workers' rows with this `at`."""
+    """The counts of one 15-minute bucket."""
 
     at: datetime
-    """When it began."""
+    """The start of the bucket."""
     succeeded: int
     failed: int
 
 
 class Place(NamedTuple):
-    """Where a worker has added last."""
+    """The history row that a worker last updated."""
 
     id: int
     at: datetime
 
 
 def quarter_of(moment: datetime) -> datetime:
-    """Return the beginning of the instant's quarter of an hour."""
+    """Round a time down to the start of its 15-minute bucket."""
     return moment.replace(minute=moment.minute // 15 * 15, second=0, microsecond=0)
 
 
 def add(conn: Connection, db: SqlContext, succeeded: int, failed: int, last: Place | None) -> Place:
-    """Add what a worker has done since its last call."""
+    """Add a worker's counts to the current bucket. Pass the returned row as `last` next time."""
     c, at = schema.history.c, quarter_of(database_now(conn, db))
     if last is not None and last.at == at:
         sums = {"succeeded": c.succeeded + succeeded, "failed": c.failed + failed}
@@ -54,7 +54,7 @@ def add(conn: Connection, db: SqlContext, succeeded: int, failed: int, last: Pla
 
 
 def history(conn: Connection, db: SqlContext, quarters: int) -> list[Quarter]:
-    """Return the last quarters of an hour, the present one last. Those in which nothing happened are there, too."""
+    """Return the last `quarters` buckets, oldest first, including empty ones."""
     last, c = quarter_of(database_now(conn, db)), schema.history.c
     times = [last - n * QUARTER for n in reversed(range(quarters))]
     sums = select(c.at, func.sum(c.succeeded), func.sum(c.failed)).where(c.at >= times[0]).group_by(c.at)

@@ -1,7 +1,7 @@
-"""Tell whether a caller's connection leads to the database that a job is in.
+"""Check that a caller's connection points to the job's database.
 
-Each schema of Rowlock's has a random id, its installation. URLs can't tell: two of them may lead to one database, and
-one of them to another database tomorrow.
+Each installation of Rowlock's tables has a random id, which is compared. URLs aren't reliable: two can reach the same
+database, and one can reach a different database later.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SEEN = "rowlock_installation"
 
 
 class _Seen(NamedTuple):
-    """The result of the last look at a connection, and its transaction."""
+    """The cached result of checking a connection, and the transaction in which it was checked."""
 
     transaction: weakref.ref[object]
     place: object
@@ -32,18 +32,18 @@ class _Seen(NamedTuple):
 
 
 def leads_to(conn: Connection, db: Database) -> bool:
-    """Return whether the connection leads to `db`, as far as `db.installation` is known and still true.
+    """Return whether the connection's installation id matches the cached `db.installation`.
 
     Raises WrongDatabase for another kind of database.
     """
-    if not _same_kind(conn, db):  # its tables could not even be looked for
+    if not _same_kind(conn, db):  # our dialect's SQL wouldn't run there
         raise _wrong(conn, db)
     db.dialect.connector.check_callers_driver(conn)
     return db.installation is not None and _sees(conn, db)
 
 
 def require(conn: Connection, db: Database) -> None:
-    """Look again, now that `db.installation` has just been read. Raises WrongDatabase."""
+    """Check again without the cache, after `db.installation` was refreshed. Raises `WrongDatabase`."""
     conn.info.pop(SEEN, None)
     if not _sees(conn, db):
         raise _wrong(conn, db)
@@ -52,12 +52,12 @@ def require(conn: Connection, db: Database) -> None:
 def _sees(conn: Connection, db: Database) -> bool:
     try:
         return _installation(conn, db) == db.installation
-    except NotMigrated:  # where the caller is; in `db` they are looked for apart
+    except NotMigrated:  # the caller's database has no tables; `db` is checked separately
         return False
 
 
 def _installation(conn: Connection, db: Database) -> str:
-    """Return the installation that the connection leads to. Each transaction looks, as a session can be moved."""
+    """Return the connection's installation id. Check once per transaction, because a session can switch schemas."""
     by_schema: dict[str | None, _Seen] = conn.info.setdefault(SEEN, {})
     seen = by_schema.get(db.schema)
     transaction = conn.get_transaction()
@@ -73,7 +73,7 @@ def _installation(conn: Connection, db: Database) -> str:
 
 def _same_kind(conn: Connection, db: Database) -> bool:
     kinds = type(dialect_for(conn.engine.url)), type(db.dialect)
-    return issubclass(*kinds) or issubclass(*reversed(kinds))  # a MariaDB server answers to mysql:// as well
+    return issubclass(*kinds) or issubclass(*reversed(kinds))  # mysql:// also works for MariaDB
 
 
 def _wrong(conn: Connection, db: Database) -> WrongDatabase:

@@ -34,7 +34,7 @@ async def _dispose_at_the_end(engine: AsyncEngine, pid: int) -> AsyncGenerator[N
     try:
         yield
     finally:
-        # The connections are neither a fork's to close, nor can they be closed without a running loop.
+        # Don't close a parent process's connections. Closing also needs a running loop.
         with suppress(TimeoutError, RuntimeError):
             if os.getpid() == pid:
                 async with asyncio.timeout(CLOSE_S):

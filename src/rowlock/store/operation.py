@@ -1,4 +1,4 @@
-"""Operations: described once, run from sync and from async code, on Rowlock's connections or in a caller's transaction.
+"""Run the same operation from sync or async code, on Rowlock's connection or in a caller's transaction.
 
 An operation is a generator. It yields steps, each a sync function of a connection, and gets back what the function
 returned, or the exception that it raised. Only `run` and `arun` know whether the caller is sync.
@@ -36,16 +36,17 @@ class On(Enum):
     CALLER = auto()
     """In the caller's transaction. Without a caller: in a short transaction of Rowlock's own."""
     BESIDE = auto()
-    """On a connection of Rowlock's own, to see what the caller's transaction can't. Without a caller, the step isn't
-    run, and its result is an empty list."""
+    """On Rowlock's own connection, to see what the caller's transaction can't.
+
+    Without a caller, the step isn't run, and its result is an empty list.
+    """
     OWN = auto()
-    """On a connection of Rowlock's own, even if there is a caller. The step begins a transaction itself if it needs
-    one."""
+    """On Rowlock's own connection, even if there is a caller. The step begins a transaction itself if it needs one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Something to do on a connection. Without a caller it is done again after a deadlock or the like."""
+    """A function to run on a connection. In Rowlock's own transactions, it is retried after a conflict."""
 
     work: Callable[[Connection], Any]
     on: On = On.CALLER
@@ -89,7 +90,7 @@ async def arun(
 async def _driven(
     db: Database, operation: Operation[T], do: Callable[[Step], Awaitable[Any]], *, what: str, joined: bool
 ) -> T:
-    """Have each step done, and tell the operation what came of it."""
+    """Run each step, and send its result or exception back into the generator."""
     with _explained(db, what, joined=joined):
         if joined:
             operation = _in_same_database(db, operation)
@@ -110,12 +111,12 @@ async def _driven(
 
 
 def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
-    """Run the operation, unless the caller's connection leads to another database. Then raise WrongDatabase."""
+    """Check that the caller's connection points to `db`, then run the operation. Raises `WrongDatabase`."""
     if not (yield Step(lambda conn: leads_to(conn, db))):
-        try:  # what is remembered may be of tables that were made anew since
+        try:  # the cached id is stale if the tables were recreated
             db.installation = yield Step(lambda conn: migrations.verify(conn, db), On.BESIDE)
         except DBAPIError as error:
-            # SQLite: a file that isn't in WAL mode yet can't be looked at while the caller writes to it.
+            # A SQLite file that isn't in WAL mode yet can't be read while the caller writes to it.
             if db.installation is None and db.dialect.errors.is_lock_timeout(error):
                 raise not_migrated(db) from error
             raise
@@ -138,7 +139,7 @@ def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, j
 
 @contextmanager
 def _explained(db: Database, what: str, *, joined: bool) -> Generator[None]:
-    """Say in Rowlock's words what failed, and what to do about it."""
+    """Translate database errors to Rowlock's exceptions, with advice."""
     try:
         yield
     except DBAPIError as error:
@@ -160,7 +161,7 @@ def _explained(db: Database, what: str, *, joined: bool) -> Generator[None]:
             ) from error
         if dialect.errors.is_failed_transaction(error):
             raise TransactionConflict(
-                f"the caller's transaction in {where(db)} had failed before, so the database takes nothing more in it; "
+                f"the caller's transaction in {where(db)} had failed before, so it accepts no further statements; "
                 f"roll back, and run the whole transaction again"
             ) from error
         raise

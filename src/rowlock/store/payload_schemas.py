@@ -49,7 +49,7 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
 
 
 def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:
-    """Load all schemas, and then run an operation that asks which jobs this program can run."""
+    """Load all schemas, and then run an operation that asks which jobs this application can run."""
     joined = (yield Step(lambda conn: load(conn, db), On.BESIDE)) is None
     if not joined:  # without a caller, the first step is skipped
         yield Step(lambda conn: load(conn, db), On.OWN)
@@ -90,7 +90,7 @@ def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connect
 
 
 def _save_in_transaction(db: SqlContext, schemas: Mapping[str, str], caller: Connection) -> Operation[None]:
-    """With a single writer, another connection would wait. So each transaction writes, until one has committed."""
+    """Save schemas in the caller's transaction until one commits. On SQLite, a second connection would block."""
 
     def written() -> set[str]:
         transaction = caller.get_nested_transaction() or caller.get_transaction()

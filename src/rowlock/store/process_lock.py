@@ -9,7 +9,7 @@ import threading
 class ProcessLock:
     """A `threading.Lock` for each process.
 
-    If another thread holds a plain lock during a fork, it stays locked in the child for ever. `os.register_at_fork`
+    If another thread holds a plain lock during a fork, it stays locked in the child forever. `os.register_at_fork`
     isn't enough, because uWSGI forks without calling those hooks.
     """
 

@@ -96,7 +96,7 @@ result = Table(
     Column("value", Text, nullable=False),
     Column("expires_at", Instant, nullable=False),
 )
-"""What the handlers of jobs with `keep_result` have returned."""
+"""The return values of jobs with `keep_result`."""
 
 progress = Table(
     "rowlock_progress",
@@ -108,7 +108,7 @@ progress = Table(
     Column("note", String(500)),
     Column("updated_at", Instant, nullable=False),
 )
-"""How far the last attempts have got that said so."""
+"""The latest progress that each job has reported."""
 
 batch = Table(
     "rowlock_batch",
@@ -125,7 +125,7 @@ batch = Table(
     Column("purged", BigInteger),
     Column("job_id", BigInteger),
 )
-"""Records that belong together. `request` becomes the record of `job` when all of them have ended."""
+"""Batches of jobs. When all members have finished, `request` is enqueued as the callback `job`."""
 
 batch_job = Table(
     "rowlock_batch_job",
@@ -135,7 +135,7 @@ batch_job = Table(
     Column("outcome", String(16)),
     Column("added_by", BigInteger),  # the job whose handler added this one
 )
-"""The records of batches. `outcome` says how one ended that was deleted before its batch had ended."""
+"""Batch members. `outcome` keeps the final state of a job that was deleted before its batch finished."""
 
 history = Table(
     "rowlock_history",
@@ -202,7 +202,7 @@ cancel = Table(
     Column("asked_at", Instant, nullable=False),
     Column("asked_by", String(255)),
 )
-"""Records that somebody asked to cancel while they were in work; a row goes when that is carried out."""
+"""Cancel requests for running jobs. A row is deleted once it is applied."""
 
 schedule = Table(
     "rowlock_schedule",
@@ -256,7 +256,7 @@ row_start = Table(
     Column("starts", Integer, nullable=False),
     Column("started_at", Instant, nullable=False),
 )
-"""Records that a row lock holds, or held when its process died."""
+"""Start counts of queue table rows that are running under a lock, or were when their process died."""
 
 limit = Table(
     "rowlock_limit",
@@ -268,7 +268,7 @@ limit = Table(
     Column("set_concurrency", Integer),
     Column("set_rate", Integer),
 )
-"""The limits as programs have declared them, and what an operator has set instead."""
+"""The declared limits. The `set_*` columns are operators' overrides."""
 
 rate = Table(
     "rowlock_rate",
@@ -278,7 +278,7 @@ rate = Table(
     Column("until", Instant, nullable=False),
     Column("starts", Integer, nullable=False),
 )
-"""The starts that count for a rate, one row for each claim, until they leave the window."""
+"""Job starts within each rate limit's window, one row per claim."""
 
 wait_list = Table(
     "rowlock_wait_list",

@@ -25,7 +25,7 @@ MAX_TOGETHER = 64
 
 
 class Kind(Enum):
-    """The use that a function makes of the connection."""
+    """Whether a function reads, may write, or always writes."""
 
     READ = "reads"
     SEEK = "looks first, and writes only what it finds"
@@ -41,7 +41,7 @@ class _Task(NamedTuple):
     future: asyncio.Future[Any]
 
 
-class WriterStopped(Exception):  # noqa: N818 - it tells what happened; the caller asks the next thread
+class WriterStopped(Exception):  # noqa: N818 - control flow, not an error
     """The thread takes no more work: its database was closed."""
 
 
@@ -74,7 +74,7 @@ class WriterThread:
 
     def stop(self) -> None:
         """Finish the submitted functions, and end the thread."""
-        with self._lock:  # nothing is put behind the end, where nobody would answer it
+        with self._lock:  # so that no task is queued after the stop marker
             self._stopped = True
             self._queue.put(None)
         if threading.current_thread() is not self._thread:
@@ -93,7 +93,7 @@ class WriterThread:
                 if conn is None or conn.closed or conn.invalidated:
                     conn = self._connect()
                 self._perform(conn, tasks)
-            except BaseException as error:  # noqa: BLE001 - whatever it is belongs to those who wait, never to this thread
+            except BaseException as error:  # noqa: BLE001 - pass any error to the callers, and keep the thread alive
                 for task in tasks:
                     _answer(task, None, error)
                 if conn is not None:
@@ -103,7 +103,7 @@ class WriterThread:
             conn.close()
 
     def _next(self) -> tuple[list[_Task], bool]:
-        """Return the next task, with all the writes that stand right behind a write."""
+        """Return the next batch of tasks, and whether to keep running. A batch that starts with a read has one task."""
         first = self._queue.get()
         if first is None:
             return [], False
@@ -119,7 +119,7 @@ class WriterThread:
         return tasks, True
 
     def _perform(self, conn: Connection, tasks: list[_Task]) -> None:
-        # Those that only read, or may find nothing, must not take the write lock together either (C7).
+        # Don't take the write lock for a batch that may write nothing (C7).
         if len(tasks) == 1 or all(task.kind is not Kind.WRITE for task in tasks):
             for task in tasks:
                 _answer(task, *self._try(conn, task))
@@ -133,7 +133,7 @@ class WriterThread:
                     conn.exec_driver_sql("ROLLBACK TO rowlock_task")
                 done.append((task, result, error))
                 conn.exec_driver_sql("RELEASE rowlock_task")
-        for each in done:  # nothing counts as done before the commit
+        for each in done:  # report results only after the commit
             _answer(*each)
 
     def _try(self, conn: Connection, task: _Task) -> tuple[Any, Exception | None]:

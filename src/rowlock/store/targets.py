@@ -57,10 +57,10 @@ def url_of(target: Target, name: str) -> URL:
     dialect = dialect_for(engines[0].url)
     for engine in engines:
         if isinstance(engine.pool, StaticPool | AssertionPool):
-            # Threads that share a connection end each other's transactions: what was enqueued would be gone (E8).
+            # Threads that share a connection can roll back each other's enqueues (E8).
             raise UnsupportedDatabase(
-                f"database {name!r}: its engine has a {type(engine.pool).__name__}, one connection for all, and "
-                f"Rowlock works on several at once; use a file instead of an in-memory SQLite database, and "
+                f"database {name!r}: its engine has a {type(engine.pool).__name__}, which shares one "
+                f"connection, but Rowlock needs several; use a file instead of an in-memory SQLite database, and "
                 f"leave poolclass out"
             )
         if engine.driver not in dialect.connector.drivers:

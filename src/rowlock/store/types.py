@@ -27,7 +27,7 @@ class Clock:
     bound: Callable[[], datetime] | None = None
 
     def host_now(self) -> datetime:
-        """Return now, as an aware UTC datetime: of the bound clock, else of this host."""
+        """Return the current time in UTC, from the test clock if there is one, otherwise from this host."""
         return self.bound() if self.bound is not None else datetime.now(UTC)
 
 
@@ -46,7 +46,7 @@ class DialectContext(Protocol):
 
     @property
     def has_signals(self) -> bool:
-        """Whether processes tell each other of new jobs."""
+        """Whether wake-ups between processes are enabled."""
         ...
 
     def now_params(self) -> dict[str, Any]:
@@ -63,7 +63,7 @@ class DialectContext(Protocol):
 
 
 Records = Sequence[Mapping[str, Any]]
-"""Values of records by name: `id`, `token`, and those of `PARAMETERS` that an assignment names."""
+"""One mapping per job, with `id`, `token`, and the `PARAMETERS` that the SET clause uses."""
 Found = list[tuple[str, int, str]]
 """(key, id, state) of records that have a key."""
 R = TypeVar("R")
@@ -98,7 +98,7 @@ class VersionSet:
 
 @dataclass(frozen=True)
 class Source:
-    """The records that a worker can claim: those of one queue whose job and fingerprint this program knows."""
+    """The records that a worker can claim: those of one queue whose job and fingerprint this application knows."""
 
     queue: str
     versions: VersionSet
@@ -123,11 +123,11 @@ class Claimed(NamedTuple):
     token: str
     lease_ms: int
     cancelled: bool | int
-    """Somebody asked to cancel the record. So it isn't run, but settled as cancelled."""
+    """Whether the job has a cancel request. If so, it is settled as cancelled without running."""
     waited: float = 0.0
     """Seconds from `run_at` to the claim, both by the database's clock."""
     suspect: bool | int = False
-    """Its last attempt never ended, so it may be what killed its process."""
+    """Whether its previous attempt never finished, so the job may have crashed its worker."""
     limited: bool = False
     """It has a lock or a limit, so others may be able to start when it ends."""
 
@@ -204,7 +204,7 @@ class Row(NamedTuple):
 
     @property
     def wait_key(self) -> str:
-        """The range of the claim's index in which the job begins."""
+        """The job's initial `wait_key`."""
         return LIMITED if self.is_limited else READY
 
 
@@ -216,7 +216,7 @@ class Inserted(NamedTuple):
 
 
 class LeaseRef(NamedTuple):
-    """A record in work, as its holder knows it."""
+    """The id, token and lease duration of a claimed record."""
 
     id: int
     token: str
@@ -236,7 +236,7 @@ PARAMETERS = {
 """The values of a record that an assignment of `fenced_update` may name, and their types."""
 
 IS_CANCELLED = "((SELECT k.id FROM rowlock_cancel k WHERE k.id = t.id) IS NOT NULL)"
-"""SQL that is true if somebody asked to cancel the job record `t`. It looks that up by primary key.
+"""SQL that is true if the job `t` has a cancel request. It is a primary key lookup.
 
 It doesn't use EXISTS, because a planner may then read all requests.
 """
@@ -255,18 +255,18 @@ class IndexHints:
     partial: bool = True
     """Whether the database has partial indexes. Then one of them has the ids of dead, blocked and cancelled records."""
     repeats: bool = False
-    """Whether a search finds a partial index only if it repeats the index's condition. Others estimate badly then."""
+    """Whether a query must repeat a partial index's condition to use it. Elsewhere, that skews row estimates."""
 
 
 def one_of(states: Sequence[str]) -> str:
-    """Return SQL that compares with these states."""
+    """Return `= 'state'` or `IN (…)` for these states."""
     if len(states) == 1:
         return f"= '{states[0]}'"
     return "IN (" + ", ".join(f"'{state}'" for state in states) + ")"
 
 
 def at_most(suspects: int | None, records: Sequence[R], is_suspect: Callable[[R], object]) -> list[R]:
-    """Keep only the first suspects, as many as `suspects` says, and all other records. None keeps all suspects, too."""
+    """Return the records with at most `suspects` crash suspects among them. None keeps all."""
     if suspects is None:
         return list(records)
     left = suspects
@@ -299,29 +299,29 @@ def error_number(error: BaseException) -> int | str | None:
 
 
 class SettleResult(StrEnum):
-    """The answer to one settlement."""
+    """The result of writing one settlement."""
 
     SETTLED = "settled"
     CANCELLED = "cancelled"
-    """Settled as cancelled: somebody had asked to cancel the record, and the attempt didn't complete its work."""
+    """Settled as cancelled, because the job had a cancel request and the attempt didn't complete it."""
     LOST = "lost"
     """Nothing was changed, because the attempt didn't own the record any more."""
     REFUSED = "refused"
     """The user's table refused the change. The row waits, as after a failed attempt."""
     BUSY = "busy"
-    """Nothing was changed, because somebody has the row locked. It is then settled by itself, and delays no others."""
+    """Nothing was changed, because the row is locked. It is retried separately, so it doesn't delay others."""
 
 
 class Signals(Protocol):
-    """A connection on which a worker hears that other processes have enqueued."""
+    """A connection that receives notifications of other processes' enqueues."""
 
     socket: int | None
-    """Readable when there is something to hear. If it is None, `heard` has to be called again and again."""
+    """The file descriptor that becomes readable on a notification. If None, poll `heard`."""
     longest_pause_s: float
-    """Between two calls without a socket."""
+    """The max interval for polling `heard` when there is no socket."""
 
     def heard(self) -> Collection[str] | None:
-        """Return the queues that were named since the last call, or None if it may be any. Never waits.
+        """Return the queues notified since the last call, or None for any queue. This never blocks.
 
         Raises an exception of the driver if the connection is lost.
         """
@@ -333,16 +333,16 @@ class Signals(Protocol):
 
 
 class Peek(NamedTuple):
-    """Whether something is due, and else in how many seconds the next known record will be (None: none waits)."""
+    """The result of a poll: whether a record is due, or else the seconds until the next one (None if there is none)."""
 
     due: bool
     wait: float | None
     limited: bool = False
-    """Whether records with a lock or a limit are among what is due."""
+    """Whether any due job has a lock or a limit."""
 
 
 class Rescued(NamedTuple):
-    """A record whose state was changed without a worker that holds it, as it is now."""
+    """A job whose state was changed by a maintenance service, with its new state."""
 
     id: int
     job: str
@@ -353,7 +353,7 @@ class Rescued(NamedTuple):
 
 
 class Renewal(NamedTuple):
-    """The result of renewing many leases. Somebody has the `busy` rows locked, so they are renewed one by one."""
+    """The result of renewing a batch of leases. `busy` rows were locked, and must be renewed one by one."""
 
     renewed: set[int]
     lost: set[int]

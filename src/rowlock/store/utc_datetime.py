@@ -1,4 +1,4 @@
-"""The column type of an instant, for statements that SQLAlchemy builds."""
+"""The column type of a timestamp, for statements that SQLAlchemy builds."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing_extensions import override
 
 
 class Instant(TypeDecorator[datetime]):
-    """An aware UTC instant, in each database's native form."""
+    """An aware UTC timestamp, in each database's native form."""
 
     impl = DateTime(timezone=True)
     cache_ok = True
@@ -53,11 +53,11 @@ def _same(value: datetime) -> datetime:
 
 
 def to_text(moment: datetime) -> str:
-    """Return the one format of stored instants: 26 characters, UTC, microseconds; it sorts as time."""
+    """Format a time for SQLite: 26 characters, UTC, with microseconds. The strings sort chronologically."""
     utc = moment.astimezone(UTC)
     return f"{utc.year:04d}-{utc:%m-%d %H:%M:%S}.{utc.microsecond:06d}"
 
 
 def from_text(value: str) -> datetime:
-    """Return a stored instant as an aware UTC datetime."""
+    """Return a stored timestamp as an aware UTC datetime."""
     return datetime.fromisoformat(value).replace(tzinfo=UTC)

@@ -1,4 +1,4 @@
-"""The worker processes of a database: each says once a minute that it is alive, and at its end that it isn't."""
+"""Worker heartbeats. Each process writes one every minute, and records its exit."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 LIVELY = timedelta(seconds=150)
-"""Workers speak up each minute. One that hasn't for this long is gone, or doesn't reach the database."""
+"""A worker without a heartbeat for this long is considered dead or disconnected."""
 MISSED = timedelta(hours=1)
-"""For how long a worker is listed that fell silent without saying that it ends."""
+"""How long a worker stays listed after its heartbeats stop without a clean exit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,18 +35,18 @@ class WorkerInfo:
     queues: Mapping[str, int]
     """How many attempts it runs at once, for each queue and subscription."""
     running: Mapping[str, int]
-    """The jobs that it has in work, by name. Rows of queue tables aren't counted."""
+    """The number of running jobs, by job name. Queue table rows aren't counted."""
     started_at: datetime
     seen_at: datetime
-    """When it last spoke up. It does so each minute."""
+    """The time of its last heartbeat. It sends one every minute."""
     is_alive: bool
-    """False if it is silent for longer than 150 s: it was killed, hangs, or doesn't reach the database."""
+    """False after 150 s without a heartbeat: it was killed, hangs, or can't reach the database."""
 
 
 def write_alive(
     conn: Connection, db: SqlContext, name: str, version: str, queues: Mapping[str, int], pid_namespace: str = ""
 ) -> None:
-    """Write that this worker is alive."""
+    """Write this worker's heartbeat."""
     now, table = database_now(conn, db), schema.worker
     said = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
     alive = said | {"seen_at": now, "ended_at": None}
@@ -59,7 +59,7 @@ def write_alive(
 
 
 def in_namespace(conn: Connection, _db: SqlContext, pid_namespace: str) -> list[str]:
-    """Return the workers in this namespace that haven't said that they end. They can have been killed."""
+    """Return the workers in this PID namespace that haven't recorded an exit. Some may have been killed."""
     c = schema.worker.c
     return list(conn.execute(select(c.name).where(c.pid_namespace == pid_namespace, c.ended_at.is_(None))).scalars())
 
@@ -71,7 +71,7 @@ def write_end(conn: Connection, db: SqlContext, names: Collection[str]) -> None:
 
 
 def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
-    """Return the workers that are alive, and those that fell silent within the last hour."""
+    """Return the live workers, and those whose heartbeats stopped within the last hour."""
     now, c = database_now(conn, db), schema.worker.c
     rows = conn.execute(select(schema.worker).where(c.ended_at.is_(None), c.seen_at > now - MISSED).order_by(c.name))
     found = list(rows)
@@ -93,6 +93,6 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
 
 
 def serving(conn: Connection, db: SqlContext, queue: str) -> list[WorkerInfo] | None:
-    """Return the workers that are alive and serve this queue. None if workers of an earlier version may do so."""
+    """Return the live workers that serve this queue. Return None if the worker table is empty."""
     found = [worker for worker in list_(conn, db) if worker.is_alive and queue in worker.queues]
     return found if found or conn.execute(select(schema.worker.c.name).limit(1)).first() else None

@@ -44,7 +44,7 @@ class AppReference(NamedTuple):
             found = found(*self.arguments[0], **self.arguments[1])
         match getattr(found, "extensions", None):
             case {"rowlock": extension}:
-                extension.init_app(found)  # makes it the one that workers serve
+                extension.init_app(found)  # workers then use this Flask app
                 return extension
             case _:
                 return found

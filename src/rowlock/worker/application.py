@@ -107,14 +107,14 @@ class AppView(Protocol):
 
     @property
     def _open_state(self) -> Callable[[], AbstractAsyncContextManager[Any]]:
-        """Open what handlers share. What it yields is their `ctx.state`."""
+        """The application's lifespan. It yields the value of `ctx.state`."""
         ...
 
     @property
     def _imports(self) -> Sequence[str]:
-        """What a handler process loads to get the application. Empty in a test case, which starts no processes."""
+        """The modules that a handler process imports to load the application. Empty in the test kit."""
         ...
 
     def validate(self, *, queues: Collection[str] | None = None) -> None:
-        """Check everything that needs no table, for a worker of these `queues` (None: all). Raises StartRefused."""
+        """Run the startup checks that need no database, for these `queues` (None: all). Raises `StartRefused`."""
         ...

@@ -1,6 +1,6 @@
-"""The base of all background services: they work, pause, and wait longer while the database is down.
+"""The base class of background services, which poll and back off while the database is down.
 
-A service that ended by a defect is started again. If that happens too often, the process shuts down.
+A service that crashes is restarted. If it crashes too often, the process shuts down.
 """
 
 from __future__ import annotations
@@ -27,17 +27,14 @@ SOONEST_S = 0.005
 
 
 def soon_after(work: float, longest_s: float) -> float:
-    """Return how long to pause if there was last something to do at `work`: half of the time since, within bounds.
-
-    After work, more is likely to come soon.
-    """
+    """Return an adaptive poll interval: half the time since the last activity at `work`, up to `longest_s`."""
     return min(longest_s, max(SOONEST_S, (monotonic() - work) / 2))
 
 
 class Service(ABC):
     """A background loop: works, pauses, and backs off while the database is down.
 
-    A subclass says in `work` what one round does. `app.health()` has the last beat and the last error of each service.
+    Subclasses implement one iteration in `work`. `app.health()` shows each service's last heartbeat and error.
     """
 
     longest_backoff_s = LONGEST_PAUSE_S
@@ -53,9 +50,9 @@ class Service(ABC):
 
     @abstractmethod
     async def work(self) -> float:
-        """Do one round. Return how many seconds to pause before the next one.
+        """Run one iteration. Return the seconds to sleep before the next.
 
-        A round that returns 0 must have waited for something, or others would never get their turn.
+        An iteration that returns 0 must have awaited something, or it would starve the event loop.
         """
 
     async def catch_up(self) -> None:
@@ -63,7 +60,7 @@ class Service(ABC):
         await self.work()
 
     async def run(self) -> None:
-        """Work until cancelled or stopped. A database failure only makes the pauses longer."""
+        """Loop until cancelled or stopped. Back off after database failures."""
         try:
             while not self._stopped:
                 self.health.begin_round()
@@ -76,7 +73,7 @@ class Service(ABC):
                         raise
                     pause_s = min(self.health.failed(error), self.longest_backoff_s)
                 else:
-                    # A round that asked the database nothing doesn't show that an outage is over.
+                    # An iteration without a query doesn't prove that an outage is over.
                     (self.health.worked if self.health.answered else self.health.rests)(pause_s)
                 if pause_s > 0:
                     await self._rest(pause_s)
@@ -84,13 +81,13 @@ class Service(ABC):
             self.health.ended()
 
     def wake(self) -> None:
-        """End the pause at once. During a round, skip the pause after it. Call this on the service's event loop."""
+        """Interrupt the current sleep, or skip the next one. Call this on the service's event loop."""
         self._woken = True
         if self._pause is not None and not self._pause.done():
             self._pause.set_result(None)
 
     def stop(self) -> None:
-        """End after the present round."""
+        """Stop after the current iteration."""
         self._stopped = True
         self.wake()
 
@@ -107,15 +104,15 @@ class Service(ABC):
             self._pause = None
 
     def start(self, on_stuck: Callable[[str], None]) -> asyncio.Task[None]:
-        """Run as a task of the running loop, which restarts after a defect. See `supervised` for `on_stuck`."""
+        """Start the service as a task that restarts after a crash. See `supervised` for `on_stuck`."""
         beat = self.health.beat
         return asyncio.Task(supervised(self.run, beat, on_stuck), name=f"rowlock {beat.name}")
 
 
 async def supervised(body: Callable[[], Awaitable[None]], beat: Beat, on_stuck: Callable[[str], None]) -> None:
-    """Run a loop until it returns or this is cancelled. If it raises, start it again after a growing pause.
+    """Run `body` until it returns or is cancelled. If it raises, restart it with backoff.
 
-    After five defects within a minute, give up and call `on_stuck` with the reason. The process then shuts down.
+    After five crashes within a minute, call `on_stuck` with the reason. The process then shuts down.
     """
     defects: deque[float] = deque(maxlen=DEFECTS)
     pauses = Pauses()
@@ -129,7 +126,7 @@ async def supervised(body: Callable[[], Awaitable[None]], beat: Beat, on_stuck: 
                 raise
             beat.failed(error)
             defects.append(monotonic())
-            log_failure(error, "the loop %r ended by a defect, and is restarted", beat.name)
+            log_failure(error, "the loop %r failed unexpectedly, and is restarted", beat.name)
         else:
             return
         if len(defects) == DEFECTS and defects[-1] - defects[0] < WITHIN_S:

@@ -1,11 +1,11 @@
-"""The clock of leases and deadlines. It goes on while the machine sleeps, as the database's clock does."""
+"""The monotonic clock for leases and deadlines. Like the database's clock, it advances during system suspend."""
 
 from __future__ import annotations
 
 import time
 from functools import partial
 
-# `time.monotonic` stands still during a sleep on Linux and macOS.
+# `time.monotonic` stops during system suspend on Linux and macOS.
 _ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 monotonic = time.monotonic if _ID is None else partial(time.clock_gettime, _ID)

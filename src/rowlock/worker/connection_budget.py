@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rowlock.worker.application import AppView
 
 PER_DATABASE = 2
-"""For a claim and a settlement at the same time."""
+"""Connections per database, so that a claim and a settlement can run concurrently."""
 PER_SUBSCRIPTION = 1
 
 
@@ -37,7 +37,7 @@ class ConnectionBudget(NamedTuple):
 
 
 def needs_of(app: AppView, queues: Collection[str] | None) -> dict[str, ConnectionBudget]:
-    """Return the need in each database of a worker that serves `queues`, None for all. Raises `StartRefused`."""
+    """Return each database's connection budget for a worker of `queues` (None: all). Raises `StartRefused`."""
     served = queues_of(app, queues)
     return {
         name: _need(app, db, served.get(name, ()), consumers_of(app, db, queues)) for name, db in app.databases.items()
@@ -55,7 +55,7 @@ def _need(app: AppView, db: Database, queues: Collection[str], consumers: Sequen
 
 
 def refuse_small_pool(db: Database, need: ConnectionBudget) -> None:
-    """Raise `StartRefused`, with the arithmetic, for a pool in which parts of a worker would wait for each other."""
+    """Raise `StartRefused` if the pool is smaller than the budget. The message shows the calculation."""
     if db.pool is None or db.pool >= need.connections:
         return
     slots = "0 for slots, because leases need none"

@@ -1,7 +1,7 @@
-"""Lets a process run one suspect at a time.
+"""Run at most one crash suspect at a time in each process.
 
-A suspect is a record whose last attempt never ended, because its process died, and perhaps died of this very record. If
-suspects ran together, the one to blame would take the others with it again.
+A suspect is a record whose previous attempt died with its process, and may have caused the crash. Running suspects
+separately stops the culprit from using up the others' attempts.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Container
 
 
 class CrashIsolation:
-    """The one place for a suspect in a worker. A claim reserves it, and it stays taken until the record is settled."""
+    """A worker's single slot for a crash suspect. It is held from the claim until the settlement."""
 
     def __init__(self) -> None:
         self._reserved = False
@@ -18,13 +18,13 @@ class CrashIsolation:
         self._held: Container[str | None] = ()
 
     def reserve(self) -> bool:
-        """Reserve the place for a claim, until `assign`. Return False if a suspect has it."""
+        """Reserve the slot for one claim. Return False if it is taken."""
         if self._reserved or self._token in self._held:
             return False
         self._reserved = True
         return True
 
     def assign(self, token: str | None, held: Container[str | None]) -> None:
-        """End the reservation. The suspect with this token has the place as long as it is among the records in work."""
+        """End the reservation. The suspect with this token keeps the slot while it is in `held`."""
         self._reserved = False
         self._token, self._held = token, held

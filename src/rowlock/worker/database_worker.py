@@ -1,4 +1,4 @@
-"""Everything of a worker that belongs to one database."""
+"""The services and slots that a worker runs for one database."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class DatabaseWorker:
         db = self.db = registry.db
         self.registry = registry
         self.held: dict[str, Attempt] = {}
-        """The jobs in work, by token."""
+        """The running jobs, by token."""
         self._attachments = AttachmentBuffer()
         self._resources = resources
         self._suffix = suffix
@@ -62,14 +62,14 @@ class DatabaseWorker:
         self.outage.connect(writes_wait=self._handling.writes_wait, on_sign=lambda: resources.threads.call(self.wake))
         self.producers: list[Producer] = []
         self.kept: list[RenewalService] = []
-        """What runs on the thread that renews leases."""
+        """The services that run on the lease renewal thread."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
         self._presence = Presence(db, self._health("heartbeat"), slots)
         self._serving: list[Service] = [self._presence]
-        """What attempts need for as long as one of them runs."""
+        """The services that must run until the last attempt has finished."""
         self._listener = Listener(db, self._health("listener"), resources, self._wake)
         self._pollers: list[Service] = [self._listener]
-        """What looks for more to do. It ends when the shutdown begins."""
+        """The services that find new work. They stop when the shutdown begins."""
         self._feature_services: list[Service] = []
         self._historian: Historian | None = None
         modules = sorted({job.module for job in registry.jobs if job.executor == "process"})
@@ -103,7 +103,7 @@ class DatabaseWorker:
                     each.use(its_source)
             self.wake()
 
-        table = next(iter(sources.values()))  # each of them can settle and renew the whole table's
+        table = next(iter(sources.values()))  # any source can settle and renew jobs of all queues
         settler = Settler(db, health("settler"), table)
         settler.on_written(self._on_written)
         hooks = JobHooks(self._attachments, on_limit_freed=self._freed)
@@ -154,7 +154,7 @@ class DatabaseWorker:
             self._start(service)
 
     def start_settling(self) -> None:
-        """Start only what settles, for a drain by hand."""
+        """Start only the settlers, for the test kit's drain."""
         for settler in self._settlers:
             if isinstance(settler, Settler):
                 self._start(settler)
@@ -182,22 +182,22 @@ class DatabaseWorker:
         return sum(len(slots.running) for slots in self.slots)
 
     async def flush(self) -> None:
-        """Wait until every settlement has its answer, and the buffered attachments are written."""
+        """Wait until all settlements and buffered attachments are written."""
         for settler in self._settlers:
             await settler.flush()
         with suppress(*DATABASE_FAILURES):  # buffered attachments are best effort
             await self._attachments.write(self.db)
 
     async def leave(self) -> None:
-        """Write that this worker ends, and how many attempts have ended since the historian's last round."""
-        await end_all([self._tasks[self._presence]])  # or it could write once more that the worker is alive
+        """Record this worker's exit, and flush its history counts."""
+        await end_all([self._tasks[self._presence]])  # otherwise a late heartbeat could undo the exit
         with suppress(*DATABASE_FAILURES):
             await self._presence.leave()
             if self._historian is not None:
                 await self._historian.work()
 
     async def run_maintenance(self) -> None:
-        """Do one round of what a worker does beside claiming, for a drain by hand."""
+        """Run the maintenance services once, for the test kit's drain."""
         for service in self._pollers:
             if isinstance(service, Rescuer | Announcer) or service in self._feature_services:
                 await service.catch_up()
@@ -211,7 +211,7 @@ class DatabaseWorker:
             await slots.until(lambda slots=slots: slots.open <= 0)
 
     def drain(self) -> list[asyncio.Task[None]]:
-        """Look for nothing more. Return the claims that are under way."""
+        """Stop polling and claiming. Return the producer tasks, which may have a claim in flight."""
         for service in self._pollers:
             self._tasks[service].cancel()
         for producer in self.producers:
@@ -239,13 +239,13 @@ class DatabaseWorker:
         await self._handling.aclose()
 
     def wake(self, queue: str | None = None) -> None:
-        """Look now, because something may be due in `queue`, or in any."""
+        """Trigger a claim for `queue`, or for all queues if it is None."""
         for producer in self.producers:
             if queue is None or producer.slots.queue == queue:
                 producer.call()
 
     def _wake(self, queues: Collection[str] | None) -> None:
-        """Claim from these queues. If it may be any (None), look first: that costs less in vain."""
+        """Trigger a claim for these queues. With None, only poll all queues, which is cheaper if nothing is due."""
         for producer in self.producers:
             if queues is None:
                 producer.wake()
@@ -257,7 +257,7 @@ class DatabaseWorker:
             producer.on_capacity()
 
     def _freed(self) -> None:
-        """Look for records that waited for a lock or a limit, in any queue."""
+        """Trigger a claim in every queue, because a lock or a limit was freed."""
         for producer in self.producers:
             if isinstance(producer.claimer, JobClaimer):
                 producer.claimer.expect_limited()

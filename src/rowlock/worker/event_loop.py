@@ -1,4 +1,4 @@
-"""The event loop for a worker that doesn't run in one of the application's."""
+"""The event loop of a standalone worker."""
 
 from __future__ import annotations
 

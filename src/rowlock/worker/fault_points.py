@@ -1,4 +1,4 @@
-"""Points at which a test can make the runtime fail. `rowlock.testing.fault` arms them."""
+"""Fault injection points for tests. `rowlock.testing.fault` arms them."""
 
 from __future__ import annotations
 

@@ -20,7 +20,7 @@ from rowlock.worker.resources import WorkerResources
 
 @dataclass(frozen=True, slots=True)
 class ServiceContext:
-    """What a worker offers to a feature, for one database whose jobs it runs."""
+    """The worker state that a feature's services can use, for one database."""
 
     app: AppView
     db: Database

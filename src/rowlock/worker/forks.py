@@ -1,4 +1,4 @@
-"""Lets a handler's fork behave like that of a plain program: without Rowlock's signal handlers, sockets and loops."""
+"""Remove Rowlock's signal handlers and sockets from processes that a handler forks."""
 
 from __future__ import annotations
 
@@ -84,11 +84,11 @@ def _reset_child() -> None:
         if signal.getsignal(number) is ours:
             signal.signal(number, original)
     if _handlers:
-        signal.set_wakeup_fd(-1)  # it leads to the parent's event loop
+        signal.set_wakeup_fd(-1)  # it would wake the parent's event loop
     _handlers.clear()
     _unblock_signals()
     nothing = os.open(os.devnull, os.O_RDWR)
-    for number in _sockets:  # not closed, because objects of the fork would close the number once more
+    for number in _sockets:  # redirect instead of closing, because inherited objects will close them later
         os.dup2(nothing, number, inheritable=False)
     _sockets.clear()
     os.close(nothing)

@@ -1,4 +1,4 @@
-"""What the worker and its features provide for the jobs of one database in one worker."""
+"""The callbacks and services shared by a worker's jobs in one database."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How long the lease of a record is. On SQLite, a handler's own transaction can keep it from being renewed."""
+"""Choose lease durations. On SQLite, a handler's transaction blocks renewal, so the lease must cover the timeout."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def effective_lease(served: Leased, given: timedelta | None, default: timedelta,
         return max(default, served.timeout + COVER)
     if given > served.timeout or not served.transactional:
         return given
-    if db.clock.bound is not None:  # a test case, which may stand in for a server
+    if db.clock.bound is not None:  # the test kit may use SQLite in place of a server
         return served.timeout + COVER
     raise StartRefused(
         f"{served.where}: its lease of {given.total_seconds():g} s doesn't cover "

@@ -1,4 +1,4 @@
-"""Renews the leases of records in work, and tells attempts when they have lost theirs.
+"""Renew the leases of running records, and notify attempts that have lost theirs.
 
 This has its own thread, event loop and connections. So leases are renewed even if a handler blocks the worker's loop,
 fills its threads or burns the CPU.
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 SINGLES = 2
 SHARE = 3
-"""A statement gets a third of the lease. If a connection swallows it, there is time to try another one."""
+"""Renew after a third of the lease, and time out after another third. That leaves time for a retry."""
 
 
 class RenewalService(Protocol):
@@ -74,7 +74,7 @@ class RenewedLeases(Service):
         self._source = source
         self.held = held
         self.pace_s = min(1.0, shortest_lease_s / 6)
-        # While leases last, try again hardly later than the next round would be.
+        # Keep the backoff short, so that a retry comes before the leases expire.
         self.longest_backoff_s = max(self.pace_s, 0.1)
         self.singles: dict[str, asyncio.Task[None]] = {}
         self._max_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 1))
@@ -105,7 +105,7 @@ class RenewedLeases(Service):
             gone = await self._ask_soon(batch, self.db.aread(self._source.verify_holds, pairs))
             self._lost_of(batch, gone)
         if self._attachments is not None and self._attachments.due and not self.health.outage.writes_wait():
-            # As long as a renewal may take, so that the next one is in time.
+            # Use a renewal's timeout, so that this write can't make a lease expire.
             await self.ask(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / SHARE))
         return self.pace_s
 
@@ -134,7 +134,7 @@ class RenewedLeases(Service):
         return await self.ask(statement, max(0.2, shortest / SHARE))
 
     def _renew_singly(self, hold: Attempt) -> None:
-        """Wait for a row that somebody else has locked, so that it delays only its own renewal.
+        """Wait for a row that another transaction has locked, so that it delays only its own renewal.
 
         If too many wait already, the row is tried again with the others.
         """
@@ -204,7 +204,7 @@ class LeaseRenewer:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 runner.run(self._main())
         except BaseException as error:  # noqa: BLE001 - without renewal the worker must not go on
-            log_failure(error, "the renewal thread ended by a defect")
+            log_failure(error, "the renewal thread failed unexpectedly")
             self._stuck(f"the renewal thread ended by {error_class(error)}")
         finally:
             self._resources.threads.call(lambda: self.ended.done() or self.ended.set_result(None))
@@ -224,7 +224,7 @@ class LeaseRenewer:
         self._resources.threads.call(lambda: self._on_stuck(why))
 
     def _job_of(self, task: asyncio.Task[Any]) -> str | None:
-        """Name the job and the record that this task works on."""
+        """Return the id and name of the job that this task runs, for log messages."""
         for kept in self._kept:
             for attempt in snapshot(kept.held):
                 if attempt.task is task:
@@ -233,9 +233,9 @@ class LeaseRenewer:
 
 
 def snapshot(held: Mapping[str, Attempt]) -> list[Attempt]:
-    """The attempts at this moment."""
+    """Return a copy of the attempts. Another thread may be changing the mapping."""
     while True:
         try:
             return list(dict(held).values())
-        except RuntimeError:  # the collector ran in the middle of the copy, and let the other thread in
+        except RuntimeError:  # garbage collection allowed a thread switch during the copy
             continue

@@ -1,4 +1,4 @@
-"""Opens what handlers share before the first claim, and closes it after the last attempt."""
+"""Enter the application's lifespan before the first claim, and exit it after the last attempt."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def opener(given: Opener | None) -> Opener:
 
 
 class Lifespan:
-    """The context manager of one worker. A task of its own enters and leaves it, because some libraries need that."""
+    """A worker's lifespan. One dedicated task both enters and exits it, as some libraries require."""
 
     def __init__(self, open: Opener) -> None:
         self._open = open
@@ -56,7 +56,7 @@ class Lifespan:
             raise
         if not opened.done():
             await task  # raises
-        why = "the lifespan of App(…) ended, so handlers lack what they share"
+        why = "the lifespan of App(…) ended, so ctx.state is no longer usable"
         task.add_done_callback(lambda _: None if self._over.is_set() else on_stuck(why))
         return opened.result()
 

@@ -26,7 +26,7 @@ _LOCKED = b"locked"
 
 
 def hold() -> None:
-    """Lock this process's file, or keep it fresh for cleaners of temporary files. If that fails, leases decide."""
+    """Lock this process's file, or touch it so that temp cleaners keep it. On failure, lease expiry still works."""
     with suppress(OSError):
         path = _path(process_name.name())
         if path.exists():

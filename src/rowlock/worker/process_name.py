@@ -1,4 +1,4 @@
-"""The name of a worker process, as its records and operators have it."""
+"""The unique name of a worker process, as stored in `claimed_by` and shown to operators."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ is_of_handler = False
 
 
 def name() -> str:
-    """Return the name of this process: host:pid, and behind it a random id, since containers can have the same."""
+    """Return this process's name, `host:pid-id`. The random id separates containers with the same host and PID."""
     return name_of(os.getpid(), _id())
 
 
 def name_of(pid: int, id: str) -> str:
-    """Return the name of a process on this machine. No other process has ever had it, on any machine."""
+    """Return the globally unique name of a process on this machine."""
     return f"{socket.gethostname()}:{pid}"[:100] + f"-{id}"
 
 
@@ -30,7 +30,7 @@ def pid_of(name: str) -> str:
 
 @cache
 def pid_namespace() -> str:
-    """Return what tells processes apart that can't see each other: the machine since its start, and its container.
+    """Return an identifier of this PID namespace: the boot id and the namespace's inode.
 
     Without /proc, this is the host name.
     """
@@ -44,4 +44,4 @@ def pid_namespace() -> str:
 @cache
 def _id() -> str:
     """Return the id that a supervisor has given this process, or else a new one."""
-    return os.environ.pop(VARIABLE, None) or secrets.token_hex(4)  # programs that a handler starts don't inherit it
+    return os.environ.pop(VARIABLE, None) or secrets.token_hex(4)  # subprocesses must not inherit it

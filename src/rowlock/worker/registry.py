@@ -1,4 +1,4 @@
-"""What this program serves: which queues of which database, with how many slots, and every job that it can run."""
+"""The jobs, queues and slot counts that this application serves in each database."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from rowlock.worker.lease_length import lease_of
 
 
 class JobHandler(HandlerSpec):
-    """How to run records that have this job name and this fingerprint."""
+    """The handler for one job version (name and fingerprint)."""
 
     __slots__ = ("backoff", "job", "lease_s")
 
@@ -61,15 +61,15 @@ def _decoder(job: Job[Any, Any], fingerprint: str) -> Callable[[bytes | str], An
 
 
 class JobRegistry:
-    """The jobs of one database that this program has handlers for."""
+    """The jobs of one database that this application has handlers for."""
 
     def __init__(self, app: AppView, db: Database, *, largest_lease: bool = False) -> None:
         self.db = db
         self.jobs = jobs_of(app, db)
         self.enqueueable = list(self.jobs)
-        """The jobs that services may enqueue on their own initiative. A drain can narrow them."""
+        """The jobs that services such as the scheduler may enqueue. The test kit can restrict them."""
         self.claimed_names = {name for job in self.jobs for name in job.names}
-        """The job names that the worker claims. A drain can narrow them."""
+        """The job names that the worker claims. The test kit can restrict them."""
         settings = app.settings.job
         default = (
             timedelta(milliseconds=settings.lease_max_ms)
@@ -92,7 +92,7 @@ class JobRegistry:
                     )
         known = pairs_of(app, db)
         self.pairs = set(known)
-        """All jobs that this program knows, also those whose handlers are in another program."""
+        """All jobs that this application knows, including those whose handlers are in another program."""
         used = {job.limit for job in known.values()}
         self.limits = [limit for name, limit in sorted(app.declared_limits.items()) if name in used]
         """The limits of these jobs."""
@@ -103,10 +103,7 @@ class JobRegistry:
     """Handlers of jobs take one record each."""
 
     def learn(self, found: Iterable[JobVersion]) -> set[JobVersion]:
-        """Add those of the pairs whose records can run here, because their stored schema fits.
-
-        Returns the new ones.
-        """
+        """Register the job versions whose stored schema is compatible with a handler. Return the new ones."""
         new = {pair for pair in found if self.can_run(pair)} - self.pairs
         for pair in new:
             job = self.names[pair.job]
@@ -116,11 +113,11 @@ class JobRegistry:
         return new
 
     def can_run(self, pair: JobVersion) -> bool:
-        """Return whether a job here can read payloads of this pair."""
+        """Return whether a handler here can decode this job version's payloads."""
         return pair.job in self.names and self.names[pair.job]._knows(pair.fingerprint, self.db.payload_schemas)
 
     def spec_of(self, record: Claimed) -> HandlerSpec:
-        """Return how to run the record. Raise `Refused` if its job isn't known here, or its limits make no sense."""
+        """Return the job's handler. Raises `Refused` for an unknown version, or invalid attempts or timeout."""
         spec = self.specs.get((record.job, record.fingerprint))
         if spec is None:
             raise Refused(
@@ -134,8 +131,8 @@ class JobRegistry:
         return spec
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
-        """Return what `end` means for the record."""
-        own = isinstance(end, Blocked | GivenBack | Cancelled)  # a record that this program does not know has no plan
+        """Return the settlement for an attempt that ended with `end`."""
+        own = isinstance(end, Blocked | GivenBack | Cancelled)  # the job may have no handler here
         backoff = self.backoff if own else self.specs[record.job, record.fingerprint].backoff
         final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
         max_attempts = record.attempt if final else record.max_attempts
@@ -144,11 +141,11 @@ class JobRegistry:
 
     @property
     def shortest_lease_s(self) -> float:
-        """Return the shortest lease. It sets the pace of renewal and of the search for expired records."""
+        """The shortest lease. It determines how often leases are renewed and checked for expiry."""
         return min((spec.lease_s for spec in self.specs.values()), default=60.0)
 
     def source(self, queue: str) -> Source:
-        """Return the source of `queue`."""
+        """Return the claim parameters for `queue`: its job versions and this worker's name."""
         return self._source(queue, self.specs)
 
     def split_sources(self, queue: str) -> tuple[Source, Source]:
@@ -168,7 +165,7 @@ class JobRegistry:
 
 
 def jobs_of(app: AppView, db: Database) -> list[Job[Any, Any]]:
-    """Return the jobs of `db` that this program has handlers for."""
+    """Return the jobs of `db` that this application has handlers for."""
     return [
         job
         for name, job in app.declared_jobs.items()
@@ -177,7 +174,7 @@ def jobs_of(app: AppView, db: Database) -> list[Job[Any, Any]]:
 
 
 def pairs_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
-    """Return all jobs of `db` that the program knows, also those whose handlers are in another program."""
+    """Return all jobs of `db` that the application knows, including those whose handlers are in another program."""
     return {
         JobVersion(name, fingerprint): job
         for job in app.declared_jobs.values()
@@ -188,9 +185,9 @@ def pairs_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
 
 
 class KnownPairs(Mapping[JobVersion, Known]):
-    """The jobs of `pairs_of`, with what operators' calls need to know.
+    """The declared job versions, for replay, release and explain.
 
-    After `payload_schemas.load`, a lookup also finds other signatures of a job that fit.
+    After `payload_schemas.load`, a lookup also finds compatible signatures.
     """
 
     def __init__(self, app: AppView, db: Database) -> None:
@@ -228,7 +225,7 @@ def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, li
     """
     named = {name: {job.queue for job in jobs_of(app, db)} for name, db in app.databases.items()}
     declared = set[str]().union(*named.values())
-    consumed = {subscription.name for subscription in app.subscriptions}  # their slots stand in the settings, too
+    consumed = {subscription.name for subscription in app.subscriptions}  # also configured in job.queues
     extra = (set(app.declared_queues) | (set(app.settings.job.queues) - consumed)) - declared
     served = {name: sorted(queues | extra) for name, queues in named.items() if queues}
     if only is None:

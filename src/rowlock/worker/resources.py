@@ -1,4 +1,4 @@
-"""What the parts of one worker share: the event loop, threads, hooks, metrics and health, and the flag to stop."""
+"""State shared within one worker: the event loop, threads, hooks, metrics, health, and the shutdown flag."""
 
 from __future__ import annotations
 
@@ -35,19 +35,19 @@ class WorkerResources:
         self.shortage = Shortage(health)
         threads.on_shortage = self.shortage.report
         self.max_memory_mb: int | None = None
-        """The size at which a handler process is replaced."""
+        """The memory limit at which a handler process is replaced."""
         self.tally = tally or Tally()
         self.jitter = jitter
         self.on_stuck = on_stuck
-        """Called with the reason why the worker can't go on."""
+        """Called with the reason when the worker can't continue."""
         self.isolation = CrashIsolation()
         self.state = state
-        """What the application's lifespan has yielded, for all handlers."""
+        """The value that the application's lifespan yielded, which handlers get as `ctx.state`."""
         self.draining = False
         """True from the beginning of a shutdown. From then on, no record is claimed or started."""
         hooks = events.hooks
         self.middleware = tuple(hooks.middleware)
         self.failure = tuple(hooks.on_failure)
-        # Asked once, so that an event without listeners costs nothing for each record.
+        # Cached, so that events without listeners cost nothing per job.
         self.emits_claimed = events.wanted("claimed")
         self.emits_settled = events.wanted("settled")

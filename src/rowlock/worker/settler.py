@@ -1,4 +1,4 @@
-"""Writes how attempts ended. One statement is under way at a time, and takes all that has collected meanwhile.
+"""Write attempts' outcomes in batches. One write runs at a time, and takes everything queued meanwhile.
 
 No settlement disappears silently: it is written, or its attempt is told that another worker can have the record.
 
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
 MAX_BATCH = 500
 SINGLES = 2
 AGAIN_S = 0.2
-"""A locked row is tried again after this time. At most `SINGLES` rows are waited for on connections of their own."""
+"""The retry interval for a locked row. At most `SINGLES` rows wait for their lock on separate connections."""
 MAX_DEFERRED = 32
 """A larger batch is worth its own commit, and is written in parallel with the claim."""
 MAX_DEFER_S = 0.1
-"""How long a success waits for a claim to begin, and then for its answer, before it is settled alone."""
+"""Max wait of a deferred success, first for a claim and then for its result. After that, the settler writes it."""
 
 
 class Loan(NamedTuple):
@@ -69,7 +69,7 @@ class Settler(Service):
         """Tokens of settlements whose statement failed. It may have taken effect all the same."""
         self._singles: dict[str, asyncio.Task[None]] = {}
         self._claiming: set[object] = set()
-        """The slots that are filled again as soon as one is free."""
+        """The queues' `Slots` that will claim again as soon as a slot is free."""
         self._deferred: dict[int, Entry] = {}
         self._defer_timer: asyncio.TimerHandle | None = None
         self._lent = 0
@@ -87,7 +87,7 @@ class Settler(Service):
         return len(self._waiting) + len(self._under_way) + len(self._singles) + len(self._deferred) + self._lent
 
     def add(self, attempt: Attempt, settlement: Settlement) -> None:
-        """Add a settlement to those that `work` writes. The attempt's owner gets the answer."""
+        """Queue a settlement. The result goes to the attempt's owner."""
         if attempt.unsure:
             self._unsure.add(settlement.token)
         entry = Entry(attempt, settlement)
@@ -101,15 +101,14 @@ class Settler(Service):
             self._defer_timer = asyncio.get_running_loop().call_later(MAX_DEFER_S, self._stop_deferring)
 
     def _queue(self, entries: list[Entry]) -> None:
-        if entries and not self._waiting:  # else the service works already, or pauses because the database fails
+        if entries and not self._waiting:  # otherwise the service is already running or backing off
             self.wake()
         self._waiting.extend(entries)
 
     def drop(self, attempt: Attempt) -> None:
-        """Write nothing for this record, because it is lost.
+        """Discard the queued settlement of a record whose claim was lost.
 
-        A settlement that is under way, or whose statement failed, may have been written in time. So it gets its own
-        answer.
+        A settlement that is in flight, or whose statement failed, is kept, because it may have been committed in time.
         """
         if not attempt.closed:  # nothing was added
             return
@@ -124,7 +123,7 @@ class Settler(Service):
                     return
 
     async def flush(self) -> None:
-        """Wait until every settlement has its answer."""
+        """Wait until all queued settlements are written."""
         self._stop_deferring()
         while self.backlog:
             self._empty.clear()
@@ -147,8 +146,8 @@ class Settler(Service):
             settlements = [entry.settlement for entry in batch]
             verdicts = await self.ask(self.db.arun(self.source.settle, settlements, repeated=repeated))
         except BaseException:
-            # The statement may have taken effect, so the next try has to recognise that. It goes behind the others, in
-            # smaller batches. If one settlement is the cause, the rest get past it.
+            # The statement may have committed, so mark these as unsure. Retry them last and in smaller batches, so that
+            # one bad settlement can't block the rest.
             self._under_way = []
             self._unsure.update(entry.settlement.token for entry in batch)
             self._size = max(1, len(batch) // 2)
@@ -165,7 +164,7 @@ class Settler(Service):
         return 0.0
 
     def _take(self) -> list[Entry]:
-        """Return the next batch. It has no record twice, because the answers are by id."""
+        """Return the next batch. Each id appears once, because results are keyed by id."""
         waiting = self._waiting
         batch: list[Entry] = []
         ids: set[int] = set()
@@ -187,7 +186,7 @@ class Settler(Service):
     # --- successes that go with a claim -----------------------------------------------------------------------
 
     def expect_claim(self, slots: object, *, expected: bool) -> None:
-        """Say whether a claim will call `lend` as soon as one of these slots is free."""
+        """Set whether a claim will call `lend` as soon as one of these slots is free."""
         if expected:
             self._claiming.add(slots)
         elif slots in self._claiming:
@@ -196,7 +195,7 @@ class Settler(Service):
 
     @contextmanager
     def lend(self) -> Generator[Loan]:
-        """Lend the deferred successes to the claim in the block. Those that it doesn't settle in time come back."""
+        """Pass the deferred successes to the claim in the block. Queue those that it doesn't settle in time."""
         entries = self._take_deferred()
         loan = Loan([entry.settlement for entry in entries], set())
         self._lent += len(entries)
@@ -221,7 +220,7 @@ class Settler(Service):
     def _can_defer(self, entry: Entry) -> bool:
         attempt, settlement = entry
         return (
-            not self._waiting  # a statement of the settler's follows anyway
+            not self._waiting  # otherwise the settler is about to write anyway
             and attempt.owner in self._claiming
             and settlement.state is State.SUCCEEDED
             and settlement.attachment is None
@@ -237,7 +236,7 @@ class Settler(Service):
     def _stop_deferring(self) -> None:
         self._queue(self._take_deferred())
 
-    # --- rows that somebody else has locked -------------------------------------------------------------------
+    # --- rows that another transaction has locked -------------------------------------------------------------
 
     def _wait_singly(self, entry: Entry) -> None:
         """Let a locked row delay only its own settlement."""
@@ -259,7 +258,7 @@ class Settler(Service):
         task.add_done_callback(done)
 
     async def _later(self, entry: Entry) -> None:
-        """Try again with the others. Too many wait for a row already."""
+        """Retry in a later batch, because too many settlements are already waiting for row locks."""
         await asyncio.sleep(AGAIN_S)
         self._queue([entry])
 
@@ -270,7 +269,7 @@ class Settler(Service):
             try:
                 settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._unsure)
                 verdict = await settle
-            except Exception as error:  # noqa: BLE001 - whatever it is, this settlement must not disappear
+            except Exception as error:  # noqa: BLE001 - never drop a settlement, whatever the error
                 self._unsure.add(token)
                 self.health.failed(error)
                 await asyncio.sleep(pauses.next())

@@ -21,7 +21,7 @@ RETRY_S = 0.5
 
 
 class Work(Protocol):
-    """What a thread runs, and what the loop does afterwards."""
+    """A work item for the thread pool, with a completion callback on the event loop."""
 
     def in_thread(self) -> None:
         """Run on the thread. It must not raise."""
@@ -67,7 +67,7 @@ class ThreadCall(Generic[T]):
             self._error = error
 
     def on_loop(self) -> None:
-        """Hand over the result."""
+        """Wake the awaiting coroutine, or pass the result to `unwanted` if it was cancelled."""
         if self._future.done():
             if self._unwanted is not None and self._error is None:
                 self._unwanted(self._result)
@@ -76,7 +76,7 @@ class ThreadCall(Generic[T]):
 
 
 class Threads:
-    """A pool that grows to as many threads as were ever needed at once, at most `max_threads`."""
+    """A thread pool that grows on demand up to a max size, and never shrinks."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, max_threads: int, name: str = "job") -> None:
         self._name = name
@@ -137,13 +137,13 @@ class Threads:
             self._idle.release()  # before the result frees a slot, whose next job would ask for a new thread
             self._done.append(work)
             del work  # an idle thread must not keep a record's input alive
-            # One wake-up of the loop takes all results that are there by then.
+            # One wake-up of the event loop delivers all results that are ready.
             if not self._told:
                 self._told = True
                 self.call(self._deliver)
 
     def _deliver(self) -> None:
-        self._told = False  # before emptying: a result that comes after this line asks for the next wake-up
+        self._told = False  # reset first, so that a later result schedules a new wake-up
         while self._done:
             self._done.popleft().on_loop()
 

@@ -1,4 +1,4 @@
-"""Time limits for Rowlock's own statements, and a way to end tasks for certain."""
+"""Query timeouts, and reliable task cancellation."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ AGAIN_S = 0.5
 async def bounded(db: Database, statement: Coroutine[Any, Any, T], seconds: float) -> T:
     """Return the result of a statement. After `seconds`, close its connection and raise DatabaseUnavailable.
 
-    SQLite statements have no such limit. No network can swallow their results, they limit their own waits, and their
-    thread would go on with them anyway.
+    There is no timeout on SQLite, which has its own busy timeout and whose thread can't be interrupted.
     """
     if db.dialect.one_writer:
         return await statement
@@ -45,4 +44,4 @@ async def end_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
         done, left = await asyncio.wait(left, timeout=AGAIN_S)
         for task in done:
             if not task.cancelled():
-                task.exception()  # otherwise asyncio logs that nobody looked at it
+                task.exception()  # avoids "exception was never retrieved"

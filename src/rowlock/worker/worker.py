@@ -1,4 +1,4 @@
-"""A worker: a pipeline for each database, one lease renewer and one set of threads. They start and stop as one."""
+"""The worker: one `DatabaseWorker` per database, a lease renewer and a thread pool, started and stopped together."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ DRAIN_FLUSH_S = 60.0
 class Worker:
     """Serves the jobs of `app` on the running loop.
 
-    Arguments: `queues` are the names of the queues to serve, None for all. `jitter` returns a random number in
-    0..1 for each retry. `largest_lease` gives every record a lease of two hours. `handlers` makes the connections of
-    transactional handlers. Raises `StartRefused` for what the program can't do.
+    `queues` names the queues to serve, None for all. `jitter` returns a random number in 0..1 for each retry.
+    `largest_lease` gives every record a lease of `job.lease_max_ms`. `handlers` creates the connection pool for
+    transactional handlers. Raises `StartRefused` for an invalid configuration.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class Worker:
         """Why the worker can't go on, or None. If this is set, the process has to stop, with exit code 1."""
         self.on_stuck: Callable[[], None] = lambda: None
         self.max_memory_mb: int | None = None
-        """The size at which a handler process is replaced. Set it before `start`."""
+        """The memory limit at which a handler process is replaced. Set it before `start`."""
         self.owns_loop = True
         """False on the application's event loop, whose task factory stays untouched. Set it before `start`."""
         self._lifespan = Lifespan(app._open_state)
@@ -82,7 +82,7 @@ class Worker:
 
     @property
     def running(self) -> int:
-        """Attempts whose handler has not ended."""
+        """The number of running handlers."""
         return sum(pipeline.running for pipeline in self.pipelines)
 
     @property
@@ -135,7 +135,7 @@ class Worker:
         self.health.status = "ok"
 
     def close_gate(self) -> None:
-        """Claim and start nothing from here on. A signal handler can call this, because it only sets a flag."""
+        """Stop claiming and starting jobs. This only sets a flag, so it is safe in a signal handler."""
         if self._resources is not None:
             self._resources.draining = True
 
@@ -145,7 +145,7 @@ class Worker:
         await asyncio.gather(*(pipeline.finish() for pipeline in self.pipelines))
 
     async def stop(self, grace: float) -> bool:
-        """Let running attempts finish for `grace` seconds. Then cancel them, and give their records back.
+        """Let running attempts finish for `grace` seconds. Then cancel and requeue them.
 
         Return True if no handler is left running and everything is settled. A second call waits for the first. If a
         handler calls this, it waits for itself, so it is cancelled when the time is over.
@@ -158,7 +158,7 @@ class Worker:
         return await asyncio.shield(self._stopping)
 
     def wake(self, queue: str | None = None) -> None:
-        """Look for due records now, in `queue` or in all queues. Call this on the event loop."""
+        """Trigger a claim for `queue`, or for all queues. Call this on the event loop."""
         for pipeline in self.pipelines:
             pipeline.wake(queue)
 
@@ -178,10 +178,10 @@ class Worker:
             await self._close(join_s=1.0)
         return claimed
 
-    # --- inside -------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------
 
     async def _build(self, slots: int | None = None) -> None:
-        """Make the pipelines. `slots` is the number for every queue, None for the declared numbers."""
+        """Create the `DatabaseWorker`s. `slots` overrides every queue's concurrency, unless it is None."""
         state = await self._lifespan.start(self._stuck)
         loop, app = asyncio.get_running_loop(), self._app
         names = [
@@ -194,7 +194,7 @@ class Worker:
         }
         max_threads = sum(number for each in queues.values() for number in each.values())
         max_threads += sum(sum(sizes.values()) for each in consumed.values() for sizes in each.values())
-        # One more than there are handlers: a connection for the next record is looked for meanwhile.
+        # One extra thread opens the next record's connection while all handlers are busy.
         threads = Threads(loop, max_threads + 1)
         events = Events(self._app._hooks)
         self._resources = WorkerResources(
@@ -237,7 +237,7 @@ class Worker:
         resources.draining = True
         self.health.status = "draining"
         try:
-            # Records that are claimed at this very moment go back at once.
+            # Records from claims still in flight are requeued immediately.
             claiming = [task for pipeline in self.pipelines for task in pipeline.drain()]
             for task in self._feature_tasks:
                 task.cancel()

@@ -21,7 +21,7 @@ TRY_S = 30.0
 
 
 async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequence[Subscription[Any]]) -> None:
-    """Raise `StartRefused` for a subscription whose locks another worker wouldn't notice."""
+    """Raise `StartRefused` if a pooler or a multi-primary cluster makes a subscription's locks ineffective."""
     locked = [each.name for each in subscriptions if is_held(each.table.claim)]
     keyed = [each.name for each in subscriptions if isinstance(each.table.claim, AdvisoryLock)]
     if db.pooler and keyed and await bounded(db, on_a_thread(lambda: changes_sessions(db)), TRY_S):
@@ -59,7 +59,7 @@ def subscription_findings(app: AppView, subscription: Subscription[Any], db: Dat
 
 
 def _refused_form(claim: Form | None, db: Database) -> str | None:
-    """Return why records can't be held in this form in this database, or None if they can."""
+    """Return why the database doesn't support this claim strategy, or None if it does."""
     if isinstance(claim, RowLock) and not db.dialect.row_locks:
         return f"{db.dialect.label} has no row locks; use claim=Lease(…) or AdvisoryLock(…)"
     if isinstance(claim, AdvisoryLock) and db.pooler_declared:

@@ -24,7 +24,7 @@ from rowlock.worker.monitoring.error_log import log
 
 
 class RowHandler(HandlerSpec):
-    """How the rows of a subscription are run."""
+    """The handler of a subscription."""
 
     __slots__ = ()
 
@@ -72,11 +72,11 @@ class RowRegistry:
         self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
 
     def spec_of(self, record: Claimed) -> HandlerSpec:
-        """Return how to run a row."""
+        """Return the subscription's handler."""
         return self._spec
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
-        """Return what `end` means for the row."""
+        """Return the settlement for an attempt that ended with `end`."""
         subscription = self.subscription
         settlement = decide_row(
             end,
@@ -90,7 +90,7 @@ class RowRegistry:
             on_decode_error=subscription.on_decode_error,
         )
         if isinstance(end, Blocked):
-            goes = self._end if settlement.state is State.DEAD else "it is looked at again later"
+            goes = self._end if settlement.state is State.DEAD else "it is retried later"
             log.warning(
                 "subscription %r, row %s: %s; %s", subscription.name, record.id, self._why(record.payload), goes
             )
@@ -99,7 +99,7 @@ class RowRegistry:
         return settlement
 
     def _why(self, payload: Any) -> str:
-        """Say what is wrong with the payload, without any of its values. The table has no place for that."""
+        """Describe the decode error for the log, without payload values. The table has no error column."""
         try:
             self._spec.decode(payload)
         except CorruptPayload as error:
@@ -109,7 +109,7 @@ class RowRegistry:
         return "its payload can't be read"
 
     def _given_up(self, end: End, settlement: Settlement) -> str | None:
-        """Say that a handler gave up a row, because the table has no place for the reason. None for any other end.
+        """Return a log message if the handler returned `Dead`, or `Retry` on its last attempt. Otherwise None.
 
         Exceptions and timeouts are logged already.
         """

@@ -12,7 +12,7 @@ from rowlock.store.sessions.file_lock import FileLock
 
 
 class SingleProcessLock:
-    """The right to serve the subscriptions of `db` that use advisory locks. `names` are their names.
+    """A file lock that lets only one process serve the advisory-lock subscriptions `names` of `db`.
 
     Only SQLite needs this, because it has no advisory locks. Elsewhere, `acquire` does nothing.
     """
@@ -47,7 +47,7 @@ def _refusal(db: Database, holder: str, keyed: Sequence[str]) -> str:
     these = ", ".join(map(repr, keyed))
     return (
         f"database {db.name!r}: {who} already serves queue tables with claim=AdvisoryLock(…) in {db.url.database!r}, "
-        f"so this one can't serve {these}. {db.dialect.label} has no locks on keys: one worker keeps them in memory. "
+        f"so this one can't serve {these}. {db.dialect.label} has no advisory locks: one worker keeps them in memory. "
         f"Stop the other worker, or leave these tables to it and name the rest with --queue. With PostgreSQL, MySQL "
         f"or MariaDB, any number of processes can serve them"
     )

@@ -1,4 +1,4 @@
-"""Works off one queue table: claims, settles, and moves rows without attempts left to the dead letter."""
+"""Consume one queue table: claim and settle rows, and dead-letter those without attempts left."""
 
 from __future__ import annotations
 
@@ -53,9 +53,9 @@ class SubscriptionWorker:
         size: int,
     ) -> None:
         self.held: dict[str, Attempt] = {}
-        """The rows in work, by token."""
+        """The running rows, by token."""
         self.kept: RenewedLeases | None = None
-        """The renewal of its leases. None if it has none."""
+        """The lease renewal service, or None if the table uses locks."""
         self.monitored: Monitored | None = None
         """The connections that hold its rows. None for leases, and on SQLite."""
         self._resources, self._rows, self._handling, self._health = resources, rows, handling, health
@@ -131,7 +131,7 @@ class ExhaustedRows(Service):
         self._bury = bury
 
     async def work(self) -> float:
-        """Take one bounded step. Return 0 if there may be more to do."""
+        """Process one batch. Return 0 if more rows may remain."""
         found = await self._bury(MAX_BURIED)
         self.health.note_answer()
         if found:

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class Action(StrEnum):
-    """An action of an operator that the audit keeps."""
+    """An operator action that is written to the audit log."""
 
     REPLAY = "replay"
     PURGE = "purge"
@@ -38,13 +38,13 @@ class Action(StrEnum):
     PAUSE = "pause"
     RESUME = "resume"
     ACCEPT = "accept"
-    """Accept a schedule's changed cron text."""
+    """Accept a schedule's changed cron expression."""
     FORGET = "forget"
     """Delete a schedule's cursor."""
     RUN = "run"
-    """Make an extra job of a schedule."""
+    """Enqueue a schedule's job once, outside its schedule."""
     LIMIT = "limit"
-    """Change the numbers of a limit, or take such a change back."""
+    """Override a limit's concurrency or rate, or remove the override."""
 
 
 @dataclass(frozen=True, slots=True)

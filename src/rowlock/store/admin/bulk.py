@@ -1,7 +1,7 @@
 """Replay, release and purge: one job, or all that match a filter, each change with a row in the audit table.
 
-Many jobs are changed oldest first, 200 in a transaction. If such a change is cut off, its audit row says how far it
-came, and the next one does the rest. Jobs that another transaction has locked are left out.
+Bulk changes run oldest first, 200 jobs per transaction. After an interruption, the audit row has the committed count,
+and running the change again does the rest. Jobs locked by another transaction are skipped.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 BATCH = 200
-"""The most jobs that one transaction changes."""
+"""Max jobs changed per transaction."""
 AUDITED_IDS = 50
-"""The audit lists the ids of a change up to this many."""
+"""The audit row lists the job ids only if there are at most this many."""
 PAGE = 5_000
-"""The most ids that one query finds."""
+"""Max ids returned per query."""
 Page = tuple[list[int], int | None]
 """Some ids in order, and the id after which the next page begins. None on the last page."""
 _COLUMNS = ("id", "job", "fingerprint", "key", "max_attempts", "timeout_ms", "state", "error_category")
@@ -44,9 +44,10 @@ _COLUMNS = ("id", "job", "fingerprint", "key", "max_attempts", "timeout_ms", "st
 
 @dataclass(frozen=True, slots=True)
 class BulkResult:
-    """How many jobs were changed, or would be in a dry run. `conflicts` stay as they are: their keys are taken.
+    """The number of jobs that were changed, or would be in a dry run.
 
-    `unknown` of the replayed jobs wait for a program that knows their name and signature. This one doesn't.
+    `conflicts` counts jobs that were skipped because an active job has the same key. `unknown` counts replayed jobs
+    that may never run, because this application doesn't declare their name and signature.
     """
 
     count: int
@@ -71,7 +72,7 @@ class Change(ABC):
         self.db = db
 
     def among(self) -> list[ColumnElement[bool]]:
-        """Return further conditions for the jobs to look at."""
+        """Return extra WHERE conditions for selecting jobs."""
         return []
 
     @abstractmethod
@@ -87,7 +88,7 @@ class Change(ABC):
         """Change jobs that this transaction has locked. It can be called again after a conflict."""
 
     def unknown(self, conn: Connection, ids: Sequence[int]) -> int:
-        """Return how many of the changed jobs may wait for ever, because no program knows them."""
+        """Return how many of the changed jobs may never run, because no application declares them."""
         return 0
 
 
@@ -108,7 +109,7 @@ def one(change: Change, id: int, *, dry_run: bool = False, by: str | None = None
             raise EnqueueBusy(f"job {id}: another transaction is enqueueing its key right now; try again")
         raise KeyTaken(id, batch.conflicts[id])
     if id not in batch.ids:
-        raise InvalidState(f"job {id} is being changed by another transaction; look at it again, then try again")
+        raise InvalidState(f"job {id} is being changed by another transaction; check its state, then try again")
     return BulkResult(1, 0, written.unknown, (id,))
 
 
@@ -171,7 +172,7 @@ def _batch(
     if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
         rows: list[Row] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
         held |= yield from held_outside(change.db, rows)
-        # The caller's snapshot may hide earlier cancels, too. They must not end the record after its replay.
+        # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
         unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.BESIDE)
     written: _Written = yield Step(lambda conn: _written(conn, change, ids, held, entry, told, dry_run=dry_run))
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
@@ -196,7 +197,7 @@ def told_of(filter: Filter) -> dict[str, object]:
 
 
 def _check(conn: Connection, change: Change, id: int) -> None:
-    if not 0 <= id <= MAX_ID:  # no driver could send it
+    if not 0 <= id <= MAX_ID:  # outside the bigint range
         raise no_record(change.db, id)
     row = conn.execute(select(*(schema.job.c[name] for name in _COLUMNS)).where(schema.job.c.id == id)).first()
     if row is None:
@@ -239,7 +240,7 @@ def oldest_page(
 
 
 def _rows(conn: Connection, change: Change, ids: list[int], *, lock: bool) -> list[Row]:
-    """Return the jobs that can still be changed, and lock them if asked to."""
+    """Return the jobs that can still be changed. With `lock`, also lock them."""
     dialect = change.db.dialect
     columns = ", ".join(dialect.quoted(name) for name in _COLUMNS)
     still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""

@@ -1,4 +1,4 @@
-"""Find records of one state in order of id, however many of other states there are.
+"""Page through the jobs of one state by id, without scanning those of other states.
 
 The nearest ids are read by primary key, the rest from the state's index, sorted by id. So a page stays fast in a table
 full of ended records, and with a long backlog.
@@ -22,7 +22,7 @@ NEAR = 5_000
 
 _id: ColumnElement[int] = column("id", BigInteger)
 _sorted = _id + literal_column("0")
-"""The id, written so that no planner reads by primary key to get the order."""
+"""`id + 0`, which stops the planner from scanning the primary key for the ORDER BY."""
 LETTERS = frozenset({State.DEAD, State.BLOCKED, State.CANCELLED})
 """The states whose ids are in an index of their own, if the database has partial indexes."""
 
@@ -68,7 +68,7 @@ def among(
 
 
 def _in_order(db: SqlContext, state: State) -> bool:
-    """Whether an index has them in order of id. For succeeded ones, most of the table, it is the primary key."""
+    """Return whether an index lists this state's jobs by id. Most jobs have succeeded, so they use the primary key."""
     return state is State.SUCCEEDED or (db.dialect.index_hints.partial and state in LETTERS)
 
 
@@ -83,7 +83,7 @@ def _by_id(db: SqlContext, state: State) -> tuple[str, str]:
 
 
 def _by_index(db: SqlContext, state: State) -> tuple[str, str]:
-    """Return the same to read the state's index. The state is written out: a parameter would hide partial indexes."""
+    """Return the table and condition that use the state's index. A bound parameter would rule out partial indexes."""
     if state is State.SUCCEEDED:
         return _by_id(db, state)
     condition = f"state = '{state}'"

@@ -31,7 +31,7 @@ States = dict[int, str]
 
 
 class Left(NamedTuple):
-    """The result of one batch: records that are cancelled now, running ones to be stopped, and all states seen."""
+    """The result of one batch: the cancelled ids, the running ids that got a cancel request, and all states read."""
 
     cancelled: set[int]
     asked: set[int]
@@ -100,7 +100,7 @@ def _states(conn: Connection, db: Database, ids: Sequence[int]) -> States:
 def at_once_or_beside(
     conn: Connection, db: Database, waiting: set[int], running: set[int], told: Told, entry: int | None
 ) -> Left:
-    """Cancel the waiting records, and ask the workers of running or locked ones to stop. `entry`: the audit row."""
+    """Cancel pending jobs, and write cancel requests for running or locked ones. `entry` is the audit row's id."""
     found = _locked(conn, db, waiting)
     ending = {id_ for id_, state in found.items() if state == State.PENDING}
     if ending and _end(conn, db, sorted(ending)) < len(ending):
@@ -119,7 +119,7 @@ def at_once_or_beside(
 
 
 def _locked(conn: Connection, db: Database, ids: set[int]) -> States:
-    """Lock those that nobody else has locked. Return their states."""
+    """Lock the jobs with SKIP LOCKED, and return their states by id."""
     if not ids:
         return {}
     condition = f"id {db.dialect.in_ids(sorted(ids))} ORDER BY id {db.dialect.skip_locked()}"

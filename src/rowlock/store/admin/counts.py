@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 EXACT = 10_000
-"""The most ended jobs of a state that are counted one by one. More are estimated."""
+"""Finished jobs are counted exactly up to this many per state, and estimated above it."""
 RUNS = 200
 RUN = 20
-"""Ids in a run. If a queue has half of the jobs, 200 runs find that to 2 %, or 7 % if neighbours share a queue."""
+"""Consecutive ids per sample run. For a queue with half of all jobs, the error is 2 %, or 7 % if they are clustered."""
 _FEW = 50
 _NEWEST = 1_000
 
@@ -46,7 +46,7 @@ class Count:
     future: int
     estimated: bool = False
     oldest: datetime | None = None
-    """For pending ones that are due: since when the first of them has been due."""
+    """The earliest `run_at` of the due pending jobs."""
 
     @property
     def due(self) -> int:
@@ -96,7 +96,7 @@ def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
         return []
     low, high = min(ends), max(ends)
     size = high - low + 1
-    chance = random.Random(high)  # noqa: S311 - no secret; the same table gives the same answer
+    chance = random.Random(high)  # noqa: S311 - seeded, so that the estimate is repeatable
     part = size / RUNS
     starts = [low + int(part * (n + chance.random())) for n in range(RUNS)]
     ids = sorted({id_ for start in starts for id_ in range(start, min(start + RUN, high + 1))})
@@ -109,7 +109,7 @@ def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
         )
         found.update({queue: int(count) for queue, count in rows})
     total = size * found.total() / len(ids)
-    if found.total() < _FEW:  # too few in the sample: take the shares of the queues from the newest ones
+    if found.total() < _FEW:  # the sample is too small; use the newest jobs' queue distribution
         found = _of_newest(conn, db, state)
     each = max(total, EXACT + 1) / max(found.total(), 1)
     return [Count(queue, state, round(count * each), 0, estimated=True) for queue, count in found.items()]

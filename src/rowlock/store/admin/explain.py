@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 HIDDEN = "(hidden)"
 MAX_BEFORE = 1_000
 SOON = timedelta(seconds=5)
-"""A free worker that knows the job claims it within this time."""
+"""A worker with a free slot is expected to claim a due job within this time."""
 _NO_TEXT = "; the exception's text isn't kept, but App(errors=\"full\") keeps it next time"
 
 
@@ -44,17 +44,17 @@ class Reason(StrEnum):
     WAITING = "waiting"
     """Due, and a worker that knows the job is running, but has no free slot for it yet."""
     LOCKED = "locked"
-    """Due, and another job with the same lock is in work."""
+    """Due, and another job with the same lock is running."""
     LIMITED = "limited"
     """Due, and its limit is reached."""
     NO_WORKER = "no_worker"
-    """Due, and this program knows the job, but no worker that does has been running lately."""
+    """Due and declared by this application, but no worker that can run it was seen recently."""
     NO_PROGRAM = "no_program"
-    """Due, but this program doesn't know this signature, and no worker that does is sure to be running."""
+    """Due, but this application doesn't declare its signature, and no running worker is known to."""
     EXHAUSTED = "attempts_exhausted"
-    """Pending, with no attempt left. A worker will soon set it aside."""
+    """Pending, with no attempts left. A worker will soon mark it as dead."""
     CANCEL_ASKED = "cancel_asked"
-    """Pending, and somebody asked to cancel it. A worker will soon make it cancelled."""
+    """Pending, with a cancel request that a worker will soon apply."""
     HELD = "held"
     LEASE_EXPIRED = "lease_expired"
     """Its worker is gone. Another worker will soon make it pending again, or dead."""
@@ -66,7 +66,7 @@ class Reason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    """A fixed word as reason, a sentence for people, and its facts by name. Times are aware and in UTC."""
+    """Why a job is in its state: a reason code, a readable sentence, and the facts. Times are aware and in UTC."""
 
     id: int
     state: State
@@ -118,7 +118,7 @@ def _pending(
     if record.attempt >= record.max_attempts:
         facts: dict[str, object] = {"attempt": record.attempt, "max_attempts": record.max_attempts}
         summary = f"its {record.attempt} attempts of {record.max_attempts} are used up"
-        return _Answer(Reason.EXHAUSTED, [summary, "a worker will soon set it aside"], facts)
+        return _Answer(Reason.EXHAUSTED, [summary, "a worker will soon mark it as dead"], facts)
     pair = JobVersion(record.job, record.fingerprint)
     announced = last_announced(conn, db, pair)
     here, lively = pair in program, announced is not None and now - announced <= LIVELY
@@ -171,7 +171,7 @@ def _pending(
 
 
 def _limited(conn: Connection, db: SqlContext, record: JobRecord) -> _Answer | None:
-    """Say which lock or limit the job waits for. Return None if it can start."""
+    """Explain which lock or limit the job waits for. Return None if it can start."""
     lock, limit = record.lock_name, record.limit_name
     holders = [] if lock is None else [each.id for each in in_work(conn, db) if each.lock == lock]
     if holders:
@@ -183,7 +183,7 @@ def _limited(conn: Connection, db: SqlContext, record: JobRecord) -> _Answer | N
 
 
 def _unknown(record: JobRecord, program: KnownVersions, silent: timedelta | None, unknown_ms: int) -> list[str]:
-    """Return why the job may wait for ever, and what follows. Return nothing if another program can run it."""
+    """Return why the job may never run, and advice. Return an empty list if another application can run it."""
     if silent is None or silent > LIVELY:
         why = (
             f"no program has said {_silence(silent)} that it knows job {record.job!r} with its signature, and this one "
@@ -193,7 +193,7 @@ def _unknown(record: JobRecord, program: KnownVersions, silent: timedelta | None
     if record.job not in own_jobs(program):
         return []
     advice = (
-        f"a worker that knows this one was there {about(silent)} ago: if a deploy has replaced it, add the earlier "
+        f"a worker that knows this one was seen {about(silent)} ago: if a deploy has replaced it, add the earlier "
         f"signature to the job's accepts=…"
     )
     return [f"this program knows job {record.job!r} with another signature", advice]
@@ -222,13 +222,15 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     facts |= {} if asked is None else _cancel(asked)
     attempt = f"attempt {record.attempt} of {record.max_attempts}"
     if record.lease_expires_at > now:
-        hint = f", and holds it until {_time(record.lease_expires_at)} or renews that"
+        hint = f", and holds it until {_time(record.lease_expires_at)} unless it renews the lease"
         return _Answer(Reason.HELD, [f"{record.claimed_by} works on it, {attempt}"], facts, hint)
     following = State.PENDING if record.attempt < record.max_attempts else State.DEAD
     if asked is not None:
         following = State.CANCELLED
     left = f"it becomes {following}{' again' if following is State.PENDING else ''}"
-    summary = f"{record.claimed_by} held it until {_time(record.lease_expires_at)} and didn't renew that ({attempt})"
+    summary = (
+        f"{record.claimed_by} held it until {_time(record.lease_expires_at)} and didn't renew the lease ({attempt})"
+    )
     clauses = [summary, f"{left} within 5 s if a worker is running"]
     return _Answer(Reason.LEASE_EXPIRED, clauses, {**facts, "next": following.value})
 

@@ -33,13 +33,13 @@ class Failure:
     count: int
     first: datetime | None
     last: datetime | None
-    """When the first and the last of them ended."""
+    """When the group's first and last job finished."""
     latest: JobRecord
-    """The newest of them."""
+    """The newest job of the group."""
 
 
 def failures(conn: Connection, db: SqlContext) -> list[Failure]:
-    """Return the groups, the last failure first. Of each state, only the newest 10,000 jobs are looked at."""
+    """Return the groups, latest failure first. Only the newest 10,000 jobs of each state are read."""
     found: list[Any] = []
     for state in (State.DEAD, State.BLOCKED):
         newest = (

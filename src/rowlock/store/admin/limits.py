@@ -1,4 +1,4 @@
-"""The numbers of limits: what programs have declared, and what an operator has set instead."""
+"""Store the declared concurrency and rate limits, and operators' overrides."""
 
 from __future__ import annotations
 
@@ -29,25 +29,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class LimitInfo:
-    """One limit, with the numbers that count now."""
+    """A limit with its effective values."""
 
     name: str
     concurrency: int | None
-    """How many of its jobs can be in work at once, or None. If the limit has `per`, this is for each value."""
+    """How many of its jobs can be running at once, or None. If the limit has `per`, this is for each value."""
     rate: int | None
     """How many can start in any window of the length `every`, or None."""
     every: timedelta | None
     is_set: bool
-    """Whether an operator has set one of the numbers. Then it counts until it is reset."""
+    """Whether an operator has overridden a value. An override applies until it is reset."""
     in_work: int
-    """How many of its jobs are in work, for all values of `per` together."""
+    """How many of its jobs are running, for all values of `per` together."""
 
 
 def declare(conn: Connection, db: SqlContext, limits: Iterable[Limit]) -> list[str]:
-    """Write down the limits of a program that runs, and return those that were there with other numbers.
-
-    What an operator has set stays.
-    """
+    """Store the application's limits, and return the names of those that changed. Overrides are kept."""
     changed: list[str] = []
     c = schema.limit.c
     known = {name: tuple(values) for name, *values in conn.execute(select(c.name, c.concurrency, c.rate, c.every_ms))}
@@ -68,16 +65,16 @@ def declare(conn: Connection, db: SqlContext, limits: Iterable[Limit]) -> list[s
 
 
 def _reopen(conn: Connection, db: SqlContext, limit: str) -> None:
-    """Let workers check the jobs again that wait for a changed limit.
+    """Make workers recheck the jobs that wait for a changed limit.
 
-    Call this with the lock of `limit_lock`. Otherwise a claim could park them again by the earlier numbers.
+    Call this while holding `limit_lock`. Otherwise a claim could park them again using the old values.
     """
     waiting = _is_of(schema.wait_list.c.limit_name, limit)
     conn.execute(schema.wait_list.update().where(waiting).values(opens_at=database_now(conn, db)))
 
 
 def left_over(conn: Connection, _db: SqlContext, jobs: Collection[str], known: Collection[str]) -> list[str]:
-    """Return the limits beside the `known` ones that pending jobs with these names were enqueued with."""
+    """Return the limits that pending jobs of these names still use, but that aren't in `known`."""
     c = schema.job.c
     pending = select(c.id).where(c.state == "pending", c.job.in_(jobs)).limit(1)
     others = [name for name in read_numbers(conn) if name not in known]
@@ -106,7 +103,7 @@ def list_(conn: Connection, db: SqlContext) -> tuple[LimitInfo, ...]:
 
 
 def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: str | None) -> Operation[None]:
-    """Set numbers of a limit, or take them back with None. Raises `NotFound`, `ArgumentError`."""
+    """Override a limit's values. None removes an override. Raises `NotFound`, `ArgumentError`."""
 
     def write(conn: Connection, *, from_snapshot: bool = False) -> None:
         c = schema.limit.c

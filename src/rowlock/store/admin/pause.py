@@ -32,7 +32,7 @@ def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]
 
 
 def resume(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]:
-    """End a pause. Return False if there was none."""
+    """Resume a queue. Return False if it wasn't paused."""
 
     def write(conn: Connection) -> bool:
         c = schema.pause.c

@@ -55,17 +55,17 @@ class JobRecord:
     claimed_at: datetime | None
     finished_at: datetime | None
     lock_name: str | None = None
-    """The job's lock: of all jobs with this one, one runs at a time."""
+    """The job's lock. Jobs with the same lock run one at a time."""
     limit_name: str | None = None
-    """The job's limit, and behind a colon what it counts separately."""
+    """The job's limit: `name`, or `name:value` if the limit has `per`."""
     error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     progress: Progress | None = None
-    """How far the last attempt has got, if its handler said so. Only `jobs.get` looks for it."""
+    """The progress that the last attempt reported. Only `jobs.get` loads it."""
     result_expires_at: datetime | None = None
-    """Until when the job's result is kept. Only `jobs.get` looks for it."""
+    """When the job's stored result expires. Only `jobs.get` loads it."""
     batch: int | None = None
-    """The batch that the job was enqueued with. `app.batches.get` shows it. Only `jobs.get` looks for it."""
+    """The id of the job's batch, for `app.batches.get`. Only `jobs.get` loads it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ class Page:
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """A choice of jobs. Every given field must match. `older_than` is the least time since their creation."""
+    """A filter on jobs. Every given field must match. `older_than` is the minimum time since creation."""
 
     state: State | None = None
     job: str | None = None
@@ -98,7 +98,7 @@ def no_record(db: SqlContext, id: int) -> NotFound:
 
 def get(conn: Connection, db: Database, id: int) -> JobRecord:
     """Return one job. Raises `NotFound`."""
-    if not 0 <= id <= MAX_ID:  # no driver could send it
+    if not 0 <= id <= MAX_ID:  # outside the bigint range
         raise no_record(db, id)
     row = conn.execute(select(*_SHOWN).where(schema.job.c.id == id)).first()
     if row is None:
@@ -126,10 +126,10 @@ def list_(
 ) -> Page:
     """Return at most `limit` (1..1,000) matching jobs, newest first. `after` is the `next` of the page before.
 
-    Only ids `above` this one are looked at.
+    Only ids greater than `above` are searched.
     """
     before = MAX_ID if after is None else after
-    newer = [column("id") > above] if above else []  # without need, it would lead planners to the primary key
+    newer = [column("id") > above] if above else []  # `id > 0` would make the planner use the primary key
     wanted = conditions(conn, db, filter) + newer
     following: int | None = None
     if filter.state is None:
@@ -150,7 +150,7 @@ def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, lim
 
 
 def below_newest(conn: Connection, _db: SqlContext, ids: int) -> int:
-    """Return the id from which on there are jobs beside the newest `ids`. 0 if there are none."""
+    """Return the highest id minus `ids`, as a lower bound for searches. Return 0 if no job is that old."""
     last, first = (conn.execute(select(end(schema.job.c.id))).scalar_one() for end in (func.max, func.min))
     return last - ids if last is not None and first <= last - ids else 0
 
@@ -181,13 +181,13 @@ def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnE
 
 
 def _told(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
-    """Return the rows as jobs. Those that failed say where."""
+    """Convert rows to `JobRecord`s, and load the error locations of failed jobs."""
     failed = [row.id for row in rows if row.error_category in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}]
     places = places_of(conn, failed) if failed else {}
     return [_record(row, places.get(row.id)) for row in rows]
 
 
 def _record(row: Row[Any], place: str | None) -> JobRecord:
-    values = dict(row._mapping)  # noqa: SLF001 - public, in spite of its name
+    values = dict(row._mapping)  # noqa: SLF001 - public despite the underscore
     values["state"] = State(values["state"])
     return JobRecord(**values, error_location=place)

@@ -1,4 +1,4 @@
-"""Make blocked records pending again that this program can run now."""
+"""Release blocked jobs that this application can now run."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _NOT_TRIED = "error_category = NULL, error_class = NULL, error_summary = NULL"
 
 
 class Known(NamedTuple):
-    """A job that this program knows: the names that share its keys, its own first, and its lease."""
+    """A job that this application declares. `names` are the job names that share its keys, its own first."""
 
     names: tuple[str, ...]
     lease_ms: int | None
@@ -39,7 +39,7 @@ KnownVersions = Mapping[JobVersion, Known]
 
 
 def own_jobs(program: KnownVersions) -> set[str]:
-    """Return the names of the jobs that this program runs."""
+    """Return the names of the jobs that this application runs."""
     return {pair.job for pair, known in program.items() if known.runs}
 
 
@@ -72,11 +72,11 @@ class Release(Change):
 
 
 def why_not(program: KnownVersions, row: Any) -> str | None:
-    """Return why this program can't run the record, or None if it can."""
+    """Return why this application can't run the record, or None if it can."""
     if row.state != State.BLOCKED.value:
         return f"it is {row.state}, not blocked"
     if row.error_category not in _CATEGORIES:
-        return f"it is blocked as {row.error_category}, which no program can cure; replay or purge it"
+        return f"it is blocked as {row.error_category}, which a deploy can't fix; replay or purge it"
     known = program.get(JobVersion(row.job, row.fingerprint))
     if known is None:
         what = "with its signature" if any(each.job == row.job for each in program) else "at all"

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 DEAD_LETTERS = (State.DEAD, State.BLOCKED)
 
-# The last failure stays visible until the record ends again. The token stays, too: a worker whose connection broke
-# while it settled recognizes by it that its settlement was written (L1).
+# The last error stays visible until the job finishes again. The token is kept too: a worker that lost its connection
+# while settling uses it to see that its settlement was committed (L1).
 _ANEW = "attempt = 0, handed_back = 0"
 
 
@@ -64,7 +64,7 @@ class Replay(_OfDeadLetters):
             conn, select(c.job, c.fingerprint, func.count()).where(c.id.in_(ids)).group_by(c.job, c.fingerprint)
         )
         counts: Counter[JobVersion] = Counter()
-        for job, fingerprint, count in rows:  # a fingerprint can be there in several forms
+        for job, fingerprint, count in rows:  # on SQLite, different stored values can decode to the same pair
             if (pair := JobVersion(job, fingerprint)) not in self._program:
                 counts[pair] += count
         return sum(counts[pair] for pair in may_wait_for_ever(conn, self.db, counts, own_jobs(self._program)))

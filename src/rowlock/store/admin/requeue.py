@@ -1,7 +1,7 @@
-"""Make records pending again. If another active record has taken a record's key by now, that is a conflict.
+"""Make jobs pending again. A job conflicts if another active job now has its key.
 
-Keys that are taken are looked for first. If one is taken between that look and the write, the unique index refuses the
-write. Then the records are written one by one, so that a conflict of one doesn't undo the others.
+Keys are checked first. If one is taken between the check and the UPDATE, the unique index rejects the UPDATE. The jobs
+are then updated one by one, so that one conflict doesn't fail the others.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Holders = dict[tuple[str, str], int]
 """The active record that has a key, by the job's name and the key."""
 _Active = list[tuple[str, int, str]]
 UNSEEN = 0
-"""Stands for a record that can't be seen yet, because the transaction that inserts it hasn't ended."""
+"""A placeholder id for a job whose INSERT isn't committed yet."""
 
 _BACK = (
     "UPDATE rowlock_job {hint} SET state = 'pending', run_at = {now},"
@@ -47,18 +47,18 @@ _BACK = (
 
 
 class Requeued(NamedTuple):
-    """The result for some records."""
+    """The result of requeueing a batch of jobs."""
 
     ids: list[int]
     """The records that were changed."""
     conflicts: dict[int, int]
-    """The records that weren't, each with the record that has its key."""
+    """Maps each skipped job's id to the id of the active job with the same key."""
     keys: Holders
     """The keys of `ids`."""
 
 
 def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
-    """Return the holders of keys that the caller's snapshot hides. Those that it shows are left out."""
+    """Return the active jobs with these keys that aren't visible in the caller's snapshot."""
     held: Holders = {}
     for names, keys in _by_names(rows).items():
         seen: _Active = yield Step(partial(db.dialect.enqueue.find_active, jobs=names, keys=keys))
@@ -104,7 +104,7 @@ class Requeue:
             key = None if row.key is None else (row.names[0], row.key)
             if key is None:
                 free.append(row)
-            elif (holder := held.setdefault(key, row.id)) == row.id:  # of several with one key, the oldest
+            elif (holder := held.setdefault(key, row.id)) == row.id:  # the oldest job gets the key
                 self._made.keys[key] = row.id
                 free.append(row)
             else:
@@ -129,7 +129,7 @@ class Requeue:
         try:
             with _savepoint(conn, self._db):
                 conn.execute(text(statement), self._db.now_params())
-                # An earlier cancel that came too late must not end the record now.
+                # Delete stale cancel requests, or they would cancel the requeued job.
                 forget(conn, self._db, cancel_requested(conn, self._db, [row.id for row in rows]))
         except DBAPIError as error:
             if isinstance(error, IntegrityError) or (
@@ -150,7 +150,7 @@ def _by_names(rows: Sequence[Row]) -> dict[tuple[str, ...], list[str]]:
 
 @contextmanager
 def _savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
-    if db.dialect.one_writer:  # a failed statement undoes only itself, and a driver may commit at a RELEASE
+    if db.dialect.one_writer:  # SQLite rolls back only the failed statement, and RELEASE may commit
         yield
         return
     conn.exec_driver_sql("SAVEPOINT rowlock_revive")

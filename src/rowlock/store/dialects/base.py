@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 
 LIMIT_LOCK_IDLE_S = 10
-"""How long a worker that stands still while it judges locks and limits can keep others from that."""
+"""Idle timeout while holding the limit lock, so that a stalled worker can't block the others for longer."""
 
 
 class Dialect(ABC):
@@ -50,19 +50,19 @@ class Dialect(ABC):
     name: ClassVar[str]
     label: ClassVar[str]
     max_batch: ClassVar[int]
-    """The most records that one statement can name."""
+    """Max job ids per statement."""
     one_writer: ClassVar[bool] = False
     """One transaction at a time can write, so Rowlock's async work shares one thread and its transactions."""
     begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
-    """Begins a transaction whose reads all see the same moment, and that holds no writer up."""
+    """The statements that begin a snapshot transaction, which doesn't block writers."""
     begin: ClassVar[str] = "BEGIN"
-    aging: ClassVar[TimeColumns] = TimeColumns()  # how retention meets tables of any shape
-    name_hash: ClassVar[str | None] = None  # of a cursor: its column, where names are too long for an index
+    aging: ClassVar[TimeColumns] = TimeColumns()  # SQL for timestamp columns in users' tables
+    name_hash: ClassVar[str | None] = None  # the hash column, if schedule names are too long to index
     due_hint: ClassVar[str] = ""
-    """An index hint for searches for pending rows. It stands behind the name of the job table."""
+    """The index hint for queries on pending jobs. It follows the table name."""
     index_hints: ClassVar[IndexHints] = IndexHints()
     row_locks: ClassVar[bool] = True
-    """A session can keep single rows locked, and others pass over them."""
+    """Whether the database has row locks and SKIP LOCKED."""
 
     connector: ConnectorHooks
     enqueue: EnqueueHooks
@@ -72,36 +72,36 @@ class Dialect(ABC):
     # --- wake-ups -----------------------------------------------------------------------------------------
 
     has_signals: ClassVar[bool] = False
-    """Whether a worker can hear that other processes have enqueued. Elsewhere it finds out by looking."""
+    """Whether workers can be notified of other processes' enqueues. Otherwise they rely on polling."""
 
     def signals(self, connection: Any, db: DialectContext) -> Signals:
-        """Begin to listen on a connection of the driver's that is for nothing else."""
+        """Start listening for notifications on a dedicated DBAPI connection."""
         raise NotImplementedError
 
     # --- time ---------------------------------------------------------------------------------------------
 
     @abstractmethod
     def now(self, db: DialectContext) -> str:
-        """Return SQL for now, read when it is evaluated: after any wait for a lock."""
+        """Return SQL for the current time at evaluation, so after any lock wait."""
 
     @abstractmethod
     def scan_now(self, db: DialectContext) -> str:
-        """Return SQL for now, read once for the whole statement, so that an index can serve it."""
+        """Return SQL for the current time, fixed per statement so that an index scan can use it."""
 
     def callers_now(self, db: DialectContext) -> str:
-        """Return SQL for now, also on a caller's connection, whose session has a time zone of its own."""
+        """Return SQL for the current time that is correct in any session time zone."""
         return self.now(db)
 
     @abstractmethod
     def plus_ms(self, instant: str, milliseconds: str) -> str:
-        """Return SQL for `instant` moved by a number of milliseconds, itself SQL."""
+        """Return SQL for `instant` plus `milliseconds`. Both arguments are SQL expressions."""
 
     def to_db(self, moment: datetime) -> Any:
-        """Return an aware instant as this database's parameter."""
+        """Convert an aware datetime to a bind parameter."""
         return moment
 
     def from_db(self, value: Any) -> datetime | None:
-        """Return a stored instant as an aware UTC datetime."""
+        """Return a stored timestamp as an aware UTC datetime."""
         return None if value is None else value.astimezone(UTC)
 
     # --- records ------------------------------------------------------------------------------------------
@@ -109,9 +109,9 @@ class Dialect(ABC):
     def levels(
         self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
-        """Yield the first job of each wait key and priority behind `after`, up to the key's first that is due.
+        """Yield the first job of each wait key and each priority greater than `after`, most urgent first.
 
-        Better priorities come first. A paused queue has none.
+        Stop at a wait key's first due job. Yield nothing for a paused queue.
         """
         statement = claim_queries.levels(len(wait_keys), self.scan_now(db))
         for row in fetch(conn, statement, claim_queries.parameters(db, source, wait_keys) | {"after": after}):
@@ -139,12 +139,12 @@ class Dialect(ABC):
         """Find and claim at most `limit` due jobs without a lock or a limit. `also` runs in the same statement."""
         raise NotImplementedError
 
-    def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - with one writer, any write does it
+    def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - SQLite's write lock is enough
         """Take the lock of `limit_lock` in an open transaction, without changing a setting of the session."""
 
     @abstractmethod
     def limit_lock(self, conn: Connection, db: DialectContext) -> AbstractContextManager[None]:
-        """Begin a transaction that no other worker can have at the same time. It ends if this process stands still."""
+        """Begin a transaction that holds the exclusive limit lock. The server ends it if this process stalls."""
 
     @abstractmethod
     def fenced_update(
@@ -152,8 +152,8 @@ class Dialect(ABC):
     ) -> set[int]:
         """Update the records whose (id, token) pair holds an unexpired lease, and return their ids.
 
-        `assignments` is SQL in which `{now}` is the clock after the lock and `{name}` the value `name`
-        of each record. Rows that others have locked are passed over unless `wait`.
+        `assignments` is a SET clause. In it, `{now}` is the time after locking, and `{name}` is each record's value
+        `name`. Locked rows are skipped unless `wait` is set.
         """
 
     def quoted(self, name: str) -> str:
@@ -165,19 +165,19 @@ class Dialect(ABC):
         return name if db.schema is None else f"{self.quoted(db.schema)}.{name}"
 
     def raw(self, column: str) -> str:
-        """Return a text column as stored: where a driver decodes on fetching, as bytes."""
+        """Return SQL that reads a text column. SQLite returns bytes, so invalid UTF-8 can't fail the fetch."""
         return self.quoted(column)
 
     def is_still(self, *states: str) -> str:
-        """ "In one of these states", for rows that are named by id, in words that keep the primary key's index."""
+        """Return a condition on `state`, written so that a lookup by id still uses the primary key."""
         return f"state {one_of(states)}"
 
     def exhausted(self) -> str:
-        """Return the condition for pending jobs without attempts left, and the order that only its index has."""
+        """Return the condition for pending jobs without attempts left, with an ORDER BY that selects their index."""
         return "state = 'pending' AND attempt >= max_attempts ORDER BY attempt"
 
     def as_text(self, value: str) -> ColumnElement[str]:
-        """Return a text for a statement of SQLAlchemy's. No character set of a caller's session can damage it."""
+        """Return a string as a SQL expression that is safe in any session character set."""
         return literal(value)
 
     def or_update(self, key: str, *columns: str) -> str:
@@ -186,30 +186,30 @@ class Dialect(ABC):
         return f"ON CONFLICT ({key}) DO UPDATE SET {changes}"
 
     def in_ids(self, ids: Sequence[int]) -> str:
-        """Return SQL for membership in a list of ids that keeps the primary key's index at every length."""
+        """Return an `IN (ids)` condition that uses the primary key for any number of ids."""
         return f"IN ({','.join(map(str, ids))})"
 
     def skip_locked(self) -> str:
-        """Return the end of a SELECT that locks the rows it returns and passes over locked ones."""
+        """Return the FOR UPDATE SKIP LOCKED clause, if the database has one."""
         return "FOR UPDATE SKIP LOCKED"
 
     def note_cancels(self, conn: Connection, db: DialectContext, ids: Sequence[int], by: str | None) -> None:
-        """Write a request to cancel these records. An earlier request stays as it is.
+        """Insert cancel requests for these jobs. Existing requests are kept.
 
-        Also on a caller's connection. Waits only for an uncommitted cancel of one of the same records.
+        This also works on a caller's connection. It blocks only on an uncommitted cancel of the same job.
         """
         rows = ", ".join(f"({id_}, {self.callers_now(db)}, :by)" for id_ in ids)
         statement = f"INSERT INTO rowlock_cancel (id, asked_at, asked_by) VALUES {rows} ON CONFLICT (id) DO NOTHING"
         conn.execute(text(statement), {"by": by} | db.now_params())
 
-    # --- programs and what they know (S7) ---------------------------------------------------------------
+    # --- job versions (S7) ------------------------------------------------------------------------------
 
     def pending_versions(self, conn: Connection) -> dict[JobVersion, int]:
         """Return the versions that have pending jobs, each with the id of one such job."""
         return {JobVersion(row.job, row.fingerprint): row.id for row in fetch(conn, claim_queries.PENDING_VERSIONS)}
 
     def upsert_programs(self, conn: Connection, db: DialectContext, rows: Sequence[Mapping[str, str]]) -> None:
-        """Write that the pairs (`pair`, `job`, `fingerprint`) are announced now."""
+        """Upsert job versions (`pair`, `job`, `fingerprint`), and set their `announced_at` to now."""
         statement = text(
             "INSERT INTO rowlock_known_job (pair, job, fingerprint, announced_at)"
             f" VALUES (:pair, :job, :fingerprint, {self.now(db)}) {self.or_update('pair', 'announced_at')}"
@@ -218,7 +218,7 @@ class Dialect(ABC):
 
     def jobs_of_version(self, version: JobVersion, sample_id: int) -> tuple[str, dict[str, Any]]:
         """Return FROM and WHERE for the pending jobs of an entry of `pending_versions`, and the parameters."""
-        # By the sample's row: on SQLite, a name that isn't valid UTF-8 doesn't survive the way through Python.
+        # Compare with the sample row. On SQLite, a name with invalid UTF-8 doesn't round-trip through Python.
         return (
             f"FROM rowlock_job WHERE {claim_queries.BY_VERSION}"
             " AND job = (SELECT job FROM rowlock_job WHERE id = :sample_id)"
@@ -243,5 +243,5 @@ def fetch(conn: Connection, statement: Executable, params: Mapping[str, Any] | N
 
 
 def digest(*parts: str) -> bytes:
-    """Return the SHA-256 of these texts. Each ends with a NUL, so that ("ab", "c") and ("a", "bc") differ."""
+    """Return the SHA-256 of these strings. Each ends with a NUL, so that ("ab", "c") and ("a", "bc") differ."""
     return hashlib.sha256("".join(f"{part}\0" for part in parts).encode("utf-8", "surrogatepass")).digest()

@@ -42,5 +42,5 @@ class CatalogHooks(ABC):
     def lock_migration(self, conn: Connection, db: DialectContext) -> None:
         """Wait until no other process migrates this database, and lock it until the transaction or session ends."""
 
-    def unlock_migration(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - most need none
+    def unlock_migration(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - optional hook
         """Release the migration lock if the session holds it."""

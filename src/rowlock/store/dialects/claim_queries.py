@@ -50,7 +50,7 @@ def runnable_or_future(now: str, *, skip_suspects: bool = False) -> str:
 
 @lru_cache(maxsize=8)
 def levels(wait_keys: int, now: str) -> TextClause:
-    """Find the first job of each wait key and priority behind `after`, up to the first that is due.
+    """Find the first job of each wait key and each priority greater than `after`, up to the first due job.
 
     The recursion takes two index probes for each priority. The first row's CASE is a NULL of the type of `run_at`.
     """
@@ -94,7 +94,7 @@ SELECT * FROM (
 
 
 def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect: bool) -> Claimed:
-    """Return the row that a claim has taken."""
+    """Convert a row returned by a claim to a `Claimed`."""
     key = row.key
     return Claimed(
         id=row.id,

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
 LONGEST_HOLD_S = 10_800
-"""The longest timeout and the longest overrun: no session of a living worker is idle for longer while it holds."""
+"""The idle timeout of database sessions that stay open while a handler runs."""
 CONNECT_TIMEOUT_S = 10
 
 
@@ -40,43 +40,43 @@ class ConnectorHooks(ABC):
         Return None if no async driver can honour all options of the URL. The sync driver then runs on threads.
         """
 
-    def check_callers_driver(self, conn: Connection) -> None:  # noqa: B027 - most have no such driver
+    def check_callers_driver(self, conn: Connection) -> None:  # noqa: B027 - optional hook
         """Raise `UnsupportedDatabase` if the driver of a caller's connection can't send Rowlock's statements."""
 
     @abstractmethod
     def meet(self, connection: Any) -> str:
         """Return the name of the dialect that the server behind a new connection speaks.
 
-        `connection` is the driver's. Raises `UnsupportedDatabase` for a server that would break Rowlock's promises.
+        `connection` is a DBAPI connection. Raises `UnsupportedDatabase` if the server is too old or incompatible.
         """
 
     @abstractmethod
     def on_connect(self, connection: Any, db: DialectContext) -> None:
-        """Set up the session of a connection of Rowlock's own: READ COMMITTED, UTC, a bound on lock waits.
+        """Configure one of Rowlock's own sessions: READ COMMITTED, UTC and a lock timeout.
 
-        If a pooler gives the session to others as well, change nothing, and set `db.pooler`.
+        If a pooler shares the session with other clients, change nothing and set `db.pooler`.
         """
 
     @abstractmethod
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
-        """`on_connect` for a connection that a handler works on: only what its settlement relies on."""
+        """Configure a handler's session, with only the settings that settling its job needs."""
 
     def place_of_handlers(self, db: DialectContext) -> Path | None:
         """Return the file to lock for a handler's transaction, where only one transaction can write."""
         return None
 
-    def add_functions(self, cursor: Any) -> None:  # noqa: B027 - most need none
+    def add_functions(self, cursor: Any) -> None:  # noqa: B027 - optional hook
         """Add the SQL functions that statements use and the database lacks, also to a caller's connection."""
 
     driver_always_sends_rollback: ClassVar[bool] = False
     """Whether the drivers' `rollback()` costs a round trip even if no transaction is open."""
     has_transaction_poolers: ClassVar[bool] = False
-    """Whether such poolers exist for this kind of database."""
+    """Whether Rowlock supports transaction poolers for this database."""
     handler_session: ClassVar[str | None] = None
-    """The first statement of a handler's transaction behind a pooler: settings that its session can't be given."""
+    """The statement that applies the session settings to each handler transaction behind a pooler."""
 
     def detect_pooler(self, connection: Any, db: DialectContext) -> None:
-        """If a new connection leads to a pooler, set `db.pooler`, and stop the driver from preparing statements."""
+        """Detect a pooler on a new connection. If there is one, set `db.pooler` and disable prepared statements."""
         raise NotImplementedError
 
     def begin_pooled(self, conn: Connection, wait_ms: int) -> None:

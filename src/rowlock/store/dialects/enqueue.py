@@ -37,7 +37,7 @@ class EnqueueHooks(ABC):
         """Return the last succeeded record of each of these keys, if it is younger than the window."""
 
     def is_blind(self, conn: Connection) -> bool:
-        """Return whether a caller's transaction doesn't see the records that others commit meanwhile."""
+        """Return whether the caller's transaction reads from a snapshot that hides later commits."""
         return False
 
     def is_autocommit(self, conn: Connection) -> bool:
@@ -46,8 +46,7 @@ class EnqueueHooks(ABC):
         return conn.dialect.detect_autocommit_setting(raw)
 
     checks_keys_on_own_connection: ClassVar[bool] = False
-    """A caller's snapshot can be blind to committed records here, so keys are looked up on a connection of
-    Rowlock's own before a caller's transaction is touched (`find_active_waiting`)."""
+    """Whether to look up keys on Rowlock's own connection, because the caller's snapshot may hide committed jobs."""
 
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - most need none
         """Wait, up to a limit, for uncommitted enqueues of these keys, before a caller's transaction inserts them.
@@ -58,7 +57,7 @@ class EnqueueHooks(ABC):
     def find_active_waiting(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str]
     ) -> Found:
-        """Wait, up to a limit, for uncommitted enqueues, then `find_active`. On a connection of Rowlock's own."""
+        """Wait, up to a limit, for uncommitted enqueues, then `find_active`. On Rowlock's own connection."""
         return self.find_active(conn, jobs, keys)
 
     def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
@@ -66,17 +65,17 @@ class EnqueueHooks(ABC):
         return self.find_active(conn, jobs, keys)
 
     def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
-        """Return the records that the caller's own transaction made. Waits for nobody, at any isolation level."""
+        """Return the active jobs that the caller's transaction sees, including its own. This never blocks."""
         return self.find_active(conn, jobs, keys)
 
     @contextmanager
     def needs_key_lock(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
-        """Let only one caller at a time look for one of these keys and insert it.
+        """Lock these keys, so that only one caller at a time checks and inserts them.
 
         A connection of Rowlock's own holds the lock. Raises `EnqueueBusy`.
         """
         yield
 
     def place(self, conn: Connection, db: DialectContext) -> object:
-        """Return a value that changes if a caller's session leads to other tables than before. One cheap read."""
+        """Return a cheap identifier of the tables that the caller's session resolves to, to detect a schema switch."""
         return None

@@ -23,34 +23,31 @@ class ErrorsHooks(ABC):
     def is_missing_table(self, error: BaseException) -> bool: ...
 
     def refusal(self, db: DialectContext, error: BaseException) -> str | None:
-        """Return what the user has to change, if the database would refuse every further try, too.
-
-        For errors that look like an outage to the driver.
-        """
+        """Return what the user must fix if the error is permanent, although the driver reports it like an outage."""
         return None
 
     def remedy(self, db: DialectContext) -> str:
         """Return what to do about a database that can't be reached."""
-        return "look whether it runs, and at its URL, user and password"
+        return "check that it is running, and check its URL, user and password"
 
     def is_conflict(self, error: BaseException) -> bool:
         """Return whether it is a deadlock or serialization failure: the transaction is gone, but may succeed again."""
         return self.code(error) in self.conflicts
 
     def is_failed_transaction(self, error: BaseException) -> bool:
-        """Return whether an earlier statement failed, so that the transaction takes no other."""
+        """Return whether the transaction was aborted by an earlier failed statement."""
         return False
 
     def is_lock_timeout(self, error: BaseException) -> bool:
-        """Return whether a wait for a lock ended at its bound."""
+        """Return whether the error is a lock timeout."""
         return self.code(error) in self.lock_timeouts
 
     def is_failing(self, error: BaseException) -> bool:
-        """Return whether the server itself says that it can't work now, for example in the middle of a fail-over."""
+        """Return whether the server reports a temporary failure, for example during a failover."""
         return False
 
     def is_read_only(self, error: BaseException) -> bool:
-        """Return whether the server takes no writes."""
+        """Return whether the server is read-only."""
         return False
 
     @abstractmethod

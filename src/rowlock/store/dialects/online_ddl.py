@@ -22,7 +22,7 @@ MAX_WAIT_S = 60
 
 
 class OnlineDdl:
-    """SQLite's way. It has one writer, so enqueues get their turn only between the steps."""
+    """Online DDL for SQLite, and the base class. With a single writer, enqueues run only between migration steps."""
 
     no_lock: ClassVar[str] = ""
     """The end of an ALTER TABLE that makes it fail if it would lock the table while it works."""
@@ -36,7 +36,7 @@ class OnlineDdl:
         """Wait before the next try for a lock."""
 
     def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
-        """Let those write that have waited for the last step."""
+        """Pause, so that writers blocked by the last step can proceed."""
         if not db.in_transaction(conn):
             time.sleep(0.11)  # SQLite's busy handler polls up to 100 ms apart
 
@@ -80,11 +80,11 @@ class _ServerOnlineDdl(OnlineDdl):
         conn.exec_driver_sql(self.sleep)
 
     def yield_to_writers(self, conn: Connection, db: DialectContext) -> None:
-        """Do nothing: they write beside the migration."""
+        """Do nothing, because the migration doesn't block writers."""
 
 
 class PostgreSQLOnlineDdl(_ServerOnlineDdl):
-    """PostgreSQL's way."""
+    """Online DDL for PostgreSQL."""
 
     settings = "SELECT set_config('lock_timeout', '100ms', false), set_config('statement_timeout', '0', false)"
     try_lock = "SELECT pg_try_advisory_lock(782210346, hashtext(coalesce(CAST(:schema AS text), current_schema())))"
@@ -104,7 +104,7 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
 
 
 class MySQLOnlineDdl(_ServerOnlineDdl):
-    """MySQL's and MariaDB's way. One second is MySQL's shortest wait for a table's lock."""
+    """Online DDL for MySQL and MariaDB. One second is MySQL's minimum `lock_wait_timeout`."""
 
     no_lock = ", LOCK=NONE"
     settings = "SET SESSION lock_wait_timeout = 1"

@@ -1,4 +1,4 @@
-"""Keep what a handler sets in its database session away from its settlement, and from the next job."""
+"""Stop a handler's session settings from leaking into its settlement or the next job."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class SessionState:
 
 
 class MySQLSessionState(SessionState):
-    """The drivers of MySQL and MariaDB can't reset a session either."""
+    """Session state on MySQL and MariaDB. Their drivers can't reset a session, so a changed one is closed."""
 
     irreversible = re.compile(rf"{_NOT_DML}|:=|INTO\s*@|GET_LOCK|;\s*\S", re.IGNORECASE | re.DOTALL)
 

@@ -1,7 +1,7 @@
-"""SQL for retention on users' tables: compare their time columns, name rows by any primary key, give space back.
+"""SQL for users' tables: compare timestamp columns, select rows by any primary key, and reclaim disk space.
 
-Databases differ in how to compare an instant with a time column so that the column's index is used. A sweep also reads
-where in time a row stands, and goes on from there. A value that the column's type can't read must not end it.
+Each database needs a different comparison to use the column's index. A sweep also reads a row's timestamp as its
+pagination cursor, which must work even if the column's type can't parse the value.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ _Aware = sa.TIMESTAMP(timezone=True)
 
 
 class _AsStored(UserDefinedType[Any]):
-    """The type of a value as stored. Unlike SQLAlchemy's null type, the type of the other side doesn't replace it."""
+    """A type that passes raw values through. Unlike `NullType`, it isn't coerced to the other operand's type."""
 
     cache_ok = True
 
     def get_col_spec(self, **_: Any) -> str:
-        """SQLAlchemy asks for it, and never writes it."""
+        """Return a dummy type name. SQLAlchemy requires one, but never emits it."""
         return "BLOB"
 
 
@@ -36,7 +36,7 @@ AS_STORED = _AsStored()
 
 
 class TimeColumns:
-    """The SQL for PostgreSQL, and what other databases change."""
+    """Timestamp SQL for PostgreSQL, and the base class for the other databases."""
 
     def moment(self, column: Column[Any], at: datetime) -> ColumnElement[Any]:
         """Return `at` in a form that can be compared with the column. A column without a time zone holds UTC."""
@@ -45,49 +45,49 @@ class TimeColumns:
         return sa.cast(sa.literal(at.astimezone(UTC).isoformat(" "), sa.String()), _Aware)
 
     def passed(self, column: Column[Any], now: ColumnElement[Any]) -> ColumnElement[bool]:
-        """Return the condition that the column's instant isn't after `now`, which is what `moment` returned."""
+        """Return the condition that the column's timestamp isn't after `now`, which is what `moment` returned."""
         return column <= now
 
     def changed(self, column: Column[Any], to: Any) -> Any:
-        """Return the value that puts off a row until the instant `to`."""
+        """Return the value that postpones a row until `to`."""
         return to
 
     def old(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
-        """Return the conditions for instants up to `at`. The first one is for the column's index."""
+        """Return the conditions for timestamps up to `at`. The first one is for the column's index."""
         return [column <= self.moment(column, at)]
 
     def elsewhere(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
-        """Return further ranges of the index with instants up to `at`, for texts that don't sort as times."""
+        """Return further ranges of the index with timestamps up to `at`, for strings that don't sort as times."""
         return []
 
     def place(self, column: Column[Any]) -> ColumnElement[Any]:
-        """Return the column for reading a row's place in time, as text, because drivers can't read 'infinity'."""
+        """Return the column as a pagination cursor. It is cast to text, because drivers can't parse 'infinity'."""
         return sa.cast(column, sa.String()) if is_native(column) else column
 
     def at_place(self, column: Column[Any], place: Any) -> ColumnElement[Any]:
-        """Return a place that was read before, in a form that can be compared with the column."""
+        """Convert a cursor read with `place` to a value that can be compared with the column."""
         if not is_native(column):
             return sa.bindparam(None, place, type_=column.type)
         return sa.cast(sa.literal(place, sa.String()), _Aware)
 
     def in_keys(self, ids: str | None, columns: Sequence[Column[Any]], keys: Sequence[Key]) -> ColumnElement[bool]:
-        """Return the condition "is one of these rows" in words that keep the primary key's index.
+        """Return a condition that matches these primary keys and uses the primary key index.
 
-        `ids` is that condition as the dialect writes it for whole numbers, if the keys are such.
+        For integer keys, `ids` is the dialect's SQL for that condition.
         """
         if len(columns) > 1:
             return self.in_tuples(columns, keys)
         if ids is None:
             return columns[0].in_([key[0] for key in keys])
-        # Not a literal of type Boolean: where there is none, `… = 1` would be written behind it, and no index used.
+        # Not a Boolean literal: without native booleans, SQLAlchemy appends `= 1`, which defeats the index.
         return cast("ColumnElement[bool]", sa.text(ids.replace(":", "\\:")))
 
     def beside(
         self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
-        """Conditions beside `in_keys`, in words that no index fits: else it is the one of age that is read, whole.
+        """Wrap the conditions that accompany `in_keys`, so that the planner doesn't scan the timestamp index.
 
-        Keys of several columns are found by no index as a list, and need the one of age.
+        A list of composite keys can't use the primary key index, so its conditions stay unwrapped.
         """
         return [_opaque(conditions)] if len(columns) == 1 else list(conditions)
 
@@ -101,7 +101,7 @@ class TimeColumns:
 
 
 class MySQLAging(TimeColumns):
-    """MySQL's and MariaDB's: texts are compared as instants with columns of instants, by their index."""
+    """Timestamp SQL for MySQL and MariaDB, which can use an index to compare a datetime column with a string."""
 
     def moment(self, column: Column[Any], at: datetime) -> ColumnElement[Any]:
         if not is_native(column):
@@ -120,34 +120,34 @@ class MySQLAging(TimeColumns):
         return [_opaque(conditions)]
 
     def in_tuples(self, columns: Sequence[Column[Any]], keys: Sequence[Key]) -> ColumnElement[bool]:
-        # Not a list of row values: MariaDB reads the whole table for it, and SKIP LOCKED keeps locked what was read.
+        # Avoid `(a, b) IN (…)`. MariaDB would scan the whole table, and lock every row that it reads.
         return sa.or_(*(sa.and_(*(c == v for c, v in zip(columns, key, strict=True))) for key in keys))
 
 
 class SQLiteAging(TimeColumns):
-    """SQLite's: a column has what its type wrote, so an instant goes through that type."""
+    """Timestamp SQL for SQLite. The column's SQLAlchemy type defines the stored format, so values go through it."""
 
     def moment(self, column: Column[Any], at: datetime) -> ColumnElement[Any]:
         return _by_type(column, at)
 
     def passed(self, column: Column[Any], now: ColumnElement[Any]) -> ColumnElement[bool]:
-        """Other programs write "2027-03-01T12:00:00Z" or "2027-03-01 14:00:00+02:00", which don't compare as texts.
+        """Compare Julian days, because "2027-03-01T12:00:00Z" and "2027-03-01 14:00:00+02:00" differ as strings.
 
-        What is no instant, as "Mon, 1 Mar 2027", counts as passed. So a worker finds the row, and warns of it.
+        An unparsable value such as "Mon, 1 Mar 2027" counts as due, so that a worker finds the row and warns.
         """
         if not is_native(column):
             return column <= now
         return sa.func.coalesce(_julian(column) <= _julian(now), sa.or_(column <= now, _is_none(column, now)))
 
     def changed(self, column: Column[Any], to: Any) -> Any:
-        """Keep what is no instant: nobody knows when this row should run, and somebody has to repair it."""
+        """Return the new timestamp, but keep an unparsable value so that the user can fix it."""
         if not is_native(column):
             return to
         new = sa.literal(to, column.type)
         return sa.case((_is_none(column, new), column), else_=new)
 
     def old(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
-        """Other programs also write numbers, or "18.12.2026". Nobody knows how old these rows are, so they stay."""
+        """Also exclude unparsable values such as "18.12.2026", because the age of those rows is unknown."""
         found = super().old(column, at)
         if not is_native(column):
             return found
@@ -155,15 +155,15 @@ class SQLiteAging(TimeColumns):
         return [*found, sa.func.coalesce(_julian(column) <= julian, julian.is_(None))]
 
     def elsewhere(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
-        """Return the ranges for time zones in the east, which are ahead, for texts with a "T", and for no instants."""
+        """Return the index ranges for positive UTC offsets, for a "T" separator, and for unparsable values."""
         if not is_native(column):
             return []
         latest = at + EAST
         day = latest.astimezone(UTC).date().isoformat()
         ahead = sa.and_(column > self.moment(column, at), column <= self.moment(column, latest))
         first, last = (sa.literal(f"{day}{mark}", sa.String()) for mark in "TU")
-        # "2027/03/01" stands behind all instants of its year, and "31.12.2027" or "Mon, 1 Mar" behind this century.
-        # The bounds have a "~", because SQLite would compare "2027" or "21" as a number, which is less than any text.
+        # "2027/03/01" sorts after all ISO timestamps of its year, and "31.12.2027" or "Mon, 1 Mar" after this century.
+        # The "~" stops SQLite from comparing a bound as a number, which sorts before any string.
         year, century, last_year = (sa.literal(text, sa.String()) for text in (f"{day[:4]}-~", "20~", f"{day[:4]}~"))
         others = [column.between(year, last_year), column > century]
         return [ahead, column.between(first, last), *others]
@@ -176,11 +176,11 @@ class SQLiteAging(TimeColumns):
 
     def reclaim(self, conn: Connection, pages: int) -> tuple[int, bool]:
         if conn.exec_driver_sql("PRAGMA auto_vacuum").scalar_one() != INCREMENTAL:
-            return 0, False  # a file that somebody else made, in another way
+            return 0, False  # the file was created without incremental vacuum
         before = conn.exec_driver_sql("PRAGMA freelist_count").scalar_one()
         if not before:
             return 0, False
-        for _ in range(min(pages, before)):  # the driver ends the statement at its first page, whatever it is asked for
+        for _ in range(min(pages, before)):  # sqlite3 frees one page per call, whatever the argument
             conn.exec_driver_sql("PRAGMA incremental_vacuum(1)")
         after = conn.exec_driver_sql("PRAGMA freelist_count").scalar_one()
         size = conn.exec_driver_sql("PRAGMA page_size").scalar_one()
@@ -194,12 +194,12 @@ INCREMENTAL = 2
 
 
 def _julian(instant: ColumnElement[Any]) -> ColumnElement[Any]:
-    """Return the instant as a number, and NULL for a value that SQLite can't read."""
+    """Return the timestamp as a number, and NULL for a value that SQLite can't read."""
     return sa.func.julianday(instant)
 
 
 def _is_none(column: Column[Any], like: ColumnElement[Any]) -> ColumnElement[bool]:
-    """Return the condition that the value is no instant. The column's type has written `like`, maybe in its own way."""
+    """Return the condition that the value isn't a timestamp. `like` is a valid value in the column's format."""
     begins_with_year = column.op("GLOB", is_comparison=True)(sa.literal("[0-9][0-9][0-9][0-9][-0-9]*", sa.String()))
     text = sa.and_(sa.func.typeof(column) == sa.literal("text", sa.String()), begins_with_year)
     return sa.and_(column.is_not(None), _julian(column).is_(None), _julian(like).is_not(None), sa.not_(text))
@@ -210,7 +210,7 @@ def _opaque(conditions: Sequence[ColumnElement[bool]]) -> ColumnElement[bool]:
 
 
 def is_native(column: Column[Any]) -> bool:
-    """Return whether the database itself knows the column's values as instants."""
+    """Return whether the column's underlying type is `DateTime`."""
     return isinstance(beneath(column), sa.DateTime)
 
 
@@ -219,7 +219,7 @@ def _by_type(column: Column[Any], at: datetime) -> ColumnElement[Any]:
 
 
 def accepted(column: Column[Any], at: datetime) -> datetime:
-    """Aware or naive, whichever the column's type takes: types of the user's own refuse one of them."""
+    """Return `at` as an aware or naive datetime, whichever the column's type accepts."""
     aware = at.astimezone(UTC)
     kind = column.type
     if isinstance(kind, TypeDecorator):
@@ -229,7 +229,7 @@ def accepted(column: Column[Any], at: datetime) -> datetime:
         if processor is not None:
             try:
                 processor(aware)
-            except Exception:  # noqa: BLE001 - code of the user's own, that may refuse in any way
+            except Exception:  # noqa: BLE001 - a custom type may raise anything
                 return aware.replace(tzinfo=None)
         return aware
     return aware.replace(tzinfo=None)

@@ -1,8 +1,7 @@
-"""Cancels that were asked for while a record was in work: seeing them, and carrying them out.
+"""Read and apply cancel requests for running jobs.
 
-A cancel of a record that somebody holds is a row of `rowlock_cancel`, so that it neither locks the record nor waits for
-it. Whoever can still end the record honours it: the settlement of an attempt that did not complete the work, the claim,
-which says of a record that it must not be run, and `carry_out`, for what nobody holds any more.
+A request is a row in `rowlock_cancel`, so cancelling never waits for the job's row lock. It is applied when an
+unfinished attempt is settled, when the job is claimed, or by `apply_cancels` if no worker owns the job.
 """
 
 from __future__ import annotations
@@ -27,7 +26,10 @@ AS_CANCELLED = (
     "state = 'cancelled', finished_at = {now}, lease_expires_at = NULL,"
     f" error_category = '{ErrorCategory.CANCELLED}', error_class = NULL, error_summary = NULL"
 )
-"""The values of every cancelled record. They stand behind assignments that read the earlier state."""
+"""The SET clause that cancels a job.
+
+Put it after assignments that read `state`, because MySQL applies them in order.
+"""
 
 
 class Carried(NamedTuple):
@@ -38,22 +40,21 @@ class Carried(NamedTuple):
 
 
 def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
-    """Return those of the records that somebody asked to cancel. Reads without a lock."""
+    """Return the ids that have a cancel request. Takes no lock."""
     statement = text(f"SELECT id FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}")
     return {row.id for row in fetch(conn, statement)}
 
 
 def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
-    """Delete cancel requests, since these records are about to run anew with the same ids."""
+    """Delete the cancel requests of these jobs."""
     if ids:
         conn.execute(text(f"DELETE FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
 
 
 def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Carried:
-    """Cancel the records that somebody asked to cancel and that nobody holds any more. Delete the requests.
+    """Apply and delete one page of cancel requests, for jobs that no worker owns. Locked rows are skipped.
 
-    A record whose work completed stays as it is: succeeded, or dead by its handler's own word. A record that
-    ended in another way did so before its worker saw the cancel, and becomes cancelled. Waits for nobody's lock.
+    A job that succeeded, or whose handler returned `Dead`, keeps its state. All others become cancelled.
     """
     page = fetch(
         conn, text(f"SELECT id FROM rowlock_cancel WHERE id > :after ORDER BY id LIMIT {PAGE}"), {"after": after}
@@ -62,7 +63,7 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Carried:
     following = ids[-1] if len(ids) == PAGE else None
     if not ids:
         return Carried([], None)
-    # Whether it is held is asked of each row, not a condition: by that an optimizer might read all that is in work.
+    # Select the lease check as a column. In the WHERE clause, it could make the optimizer scan all running jobs.
     statement = f"SELECT id, {_held(db)} AS is_held FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
     held: dict[int, bool | None] = {row.id: row.is_held for row in fetch(conn, text(statement), db.now_params())}
     loose = [id_ for id_ in ids if not held.get(id_)]
@@ -74,8 +75,8 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Carried:
 
 
 def _carry_out(conn: Connection, db: SqlContext, loose: Sequence[int], there: set[int]) -> list[Rescued]:
-    # A cancel that is just being asked for once more is locked too, and would be waited for when it is dropped. The
-    # record's own lock keeps it in the life that the cancel was meant for.
+    # Lock the requests with SKIP LOCKED, so that the DELETE can't block on a concurrent cancel. Lock the jobs too, so
+    # that they can't be replayed meanwhile.
     skip, in_ids = db.dialect.skip_locked(), db.dialect.in_ids
     ids = [row.id for row in fetch(conn, text(f"SELECT id FROM rowlock_cancel WHERE id {in_ids(loose)} {skip}"))]
     if not ids:
@@ -87,8 +88,8 @@ def _carry_out(conn: Connection, db: SqlContext, loose: Sequence[int], there: se
     rows = fetch(conn, text(statement), db.now_params())
     ending = [row for row in rows if not _complete(row.state, row.error_category)]
     if ending:
-        # The token tells a worker that its settlement was written, if it missed the answer. So an ended record keeps
-        # its token. A running one loses it, because its worker hasn't settled it (L1).
+        # After a lost connection, a worker uses the token to see that its settlement was committed. So keep the token
+        # of a settled job, and clear that of a running one (L1).
         change = (
             f"UPDATE rowlock_job {db.dialect.index_hints.by_id}"
             " SET token = CASE WHEN state = 'running' THEN NULL ELSE token END,"

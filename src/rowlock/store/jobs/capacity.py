@@ -1,7 +1,7 @@
 """How many records with a lock or a limit can start now. A lock is a limit of one.
 
-The running records say what is in work, so there is no number that can drift. A dead worker's records count until
-somebody has put them back into their queue. To judge their leases here would be wrong: a renewal may be under way.
+Usage is counted from the running jobs, so there is no counter that can drift. A dead worker's jobs count until they are
+requeued. Expired leases aren't excluded here, because a renewal may be in progress.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 NO_LIMIT = 1 << 30
 NEVER = datetime(9999, 12, 31, tzinfo=UTC)
-"""When a limit of 0 opens. To change it opens its wait lists."""
+"""The `opens_at` for a limit set to 0. Changing the limit reopens its wait lists."""
 
 
 class InWork(NamedTuple):
-    """A record in work that has a lock or a limit."""
+    """A running record that has a lock or a limit."""
 
     id: int
     queue: str
@@ -37,7 +37,7 @@ class InWork(NamedTuple):
 
 
 def in_work(conn: Connection, db: SqlContext) -> list[InWork]:
-    """Return the records in work that have a lock or a limit."""
+    """Return the running records that have a lock or a limit."""
     hint = db.dialect.index_hints.by_state.get("running", "")
     rows = fetch(conn, text(
         f"SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint} WHERE state = 'running'"
@@ -47,22 +47,22 @@ def in_work(conn: Connection, db: SqlContext) -> list[InWork]:
 
 
 class LimitValues(NamedTuple):
-    """The numbers of a limit that count now."""
+    """The effective values of a limit."""
 
     concurrency: int | None
     rate: int | None
     every_ms: int | None
     is_set: bool = False
-    """Whether an operator has set one of them."""
+    """Whether an operator has overridden a value."""
 
 
 def read_numbers(conn: Connection) -> dict[str, LimitValues]:
-    """Return the numbers of each limit: an operator's, else those that a program has declared."""
+    """Return each limit's effective values: the operator's override, or else the declared value."""
     rows = conn.execute(select(schema.limit).order_by(schema.limit.c.name))
     return {
         row.name: LimitValues(
             row.concurrency if row.set_concurrency is None else row.set_concurrency,
-            # An operator's rate counts only in a window that the program declares.
+            # A rate override applies only if the application declares a rate, which defines the window.
             row.rate if row.set_rate is None or row.rate is None else row.set_rate,
             row.every_ms,
             is_set=row.set_concurrency is not None or row.set_rate is not None,
@@ -79,7 +79,7 @@ class Capacity:
         self._in_work: Counter[tuple[str, str | None]] = Counter()
         self._queues: defaultdict[tuple[str, str | None], set[str]] = defaultdict(set)
         self._starts: dict[str, tuple[int, Any]] = {}
-        """The starts in the window of each limit with a rate, and when the first of them leaves it."""
+        """For each rate limit: the number of starts in the current window, and when the oldest one expires."""
         for each in in_work(conn, db):
             self.reserve(each.queue, each.lock, each.limit)
 
@@ -88,11 +88,11 @@ class Capacity:
         return read_numbers(self._conn)
 
     def _numbers(self, limit: str) -> LimitValues:
-        """Return the numbers of a record's limit. Until a worker has declared it, no record starts."""
+        """Return a limit's values. A limit that no worker has declared yet has a concurrency of 0."""
         return self._limits.get(limit.partition(":")[0], _UNKNOWN)
 
     def look_up(self, limits: Iterable[str | None]) -> None:
-        """Read the starts of these limits, if they have a rate and weren't read yet."""
+        """Load the start counts of these rate limits, unless they are cached."""
         new = {name for name in limits if name and name not in self._starts and self._numbers(name).rate is not None}
         hashes = {self._window(name): name for name in new}
         self._starts |= dict.fromkeys(new, (0, None))
@@ -117,7 +117,7 @@ class Capacity:
         return max(left, 0)
 
     def full(self, limit: str) -> str | None:
-        """Say why no more records of a limit can start now, or return None."""
+        """Return a message that explains why the limit is full, or None if it isn't."""
         self.look_up([limit])
         if self.left(None, limit):
             return None
@@ -127,14 +127,14 @@ class Capacity:
         if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
             return f"it is set to 0, so none can start until `rowlock limits reset {limit.partition(':')[0]}`"
         if numbers.concurrency is not None and running >= numbers.concurrency:
-            return f"{numbers.concurrency} can be in work at once, and {running} are"
+            return f"{numbers.concurrency} can run at once, and {running} are"
         then = self.opens_at(limit)
         next_one = "" if then is None else f"; the next of those that wait can start at {then:%H:%M:%S}Z"
         window = about(timedelta(milliseconds=numbers.every_ms or 0))
         return f"{numbers.rate} can start in {window}, and {self._starts[limit][0]} have{next_one}"
 
     def take(self, lock: str | None, limit: str | None, number: int = 1) -> None:
-        """Count one more record that starts, or with -1 one less."""
+        """Count a starting job against its lock and limit. Pass -1 to undo that."""
         self._in_work.update({("lock", lock): number, ("limit", limit): number})
         if limit in self._starts:
             self._starts[limit] = (self._starts[limit][0] + number, self._starts[limit][1])
@@ -162,7 +162,7 @@ class Capacity:
         return self._db.dialect.from_db(self._starts[limit][1])
 
     def started(self, limits: Iterable[str | None]) -> None:
-        """Write down starts that count for a rate, and forget those that don't count any more."""
+        """Record job starts for rate limiting, and delete expired entries."""
         started = Counter(name for name in limits if name and self._numbers(name).rate is not None)
         if not started:
             return
@@ -178,7 +178,7 @@ class Capacity:
         )
 
     def _window(self, limit: str) -> str:
-        """Return what identifies the window of a limit. With another length, a new one begins."""
+        """Return the key of a rate limit's window. Changing `every` starts a new window."""
         return digest(f"{self._numbers(limit).every_ms}:{limit}").hex()
 
 

@@ -33,8 +33,8 @@ def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
 def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None = None) -> list[Claimed]:
     """Take ownership of at most `limit` due jobs, in claim order: priority, run_at, id.
 
-    The attempt is counted in the same step. Rows that others have locked are skipped. `suspects` is how many of the
-    jobs may have a last attempt that never ended, None for any number.
+    The same step increments `attempt`. Locked rows are skipped. `suspects` is the max number of jobs whose previous
+    attempt crashed, or None for no limit.
     """
     if not source.versions or limit < 1:
         return []
@@ -62,7 +62,7 @@ def settle_and_claim(
 def _claim_candidates(
     conn: Connection, db: SqlContext, source: Source, candidates: list[Candidate], limit: int, suspects: int | None
 ) -> list[Claimed]:
-    """Claim the candidates. Read further if others have taken or locked some, so that those hide nothing."""
+    """Claim the candidates. If other workers took or locked some, read more to fill the limit."""
     claimed, tried, window = list[Claimed](), set[int](), limit
     while True:
         untried = [each for each in candidates if each.id not in tried]
@@ -91,7 +91,7 @@ def read_front(
     front: list[Candidate] = []
     for key, rows in by_key.items():
         due = [row for row in rows if row.is_due]
-        if len(due) < len(rows) == limits[key]:  # due jobs of a worse priority may be behind the future ones
+        if len(due) < len(rows) == limits[key]:  # future jobs may hide due jobs of a lower priority
             due = _read_by_priority(conn, db, source, key, limits[key], skip_suspects=skip_suspects)
         front += due
     return sorted(front, key=claim_order)

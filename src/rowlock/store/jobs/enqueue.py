@@ -24,10 +24,10 @@ if TYPE_CHECKING:
 def enqueue(
     db: Database, requests: Requests, caller: Connection | None = None
 ) -> Operation[dict[Job[Any, Any], list[Enqueued]]]:
-    """Write records, all or none, in the transaction of `caller` if it is given. That is never ended here.
+    """Insert jobs atomically. With `caller`, use its transaction and don't commit it.
 
-    Without a caller the records are durable at the end. Raises EnqueueBusy, and what `operate.run` raises.
-    A feature can refuse the enqueue with its own errors.
+    Without a caller, the jobs are committed on return. Raises `EnqueueBusy`, the errors of `operation.run`, and any
+    error with which a feature rejects the enqueue.
     """
     extra = [writes for feature in db.features if (writes := feature.enqueue_writes(db, requests)) is not None]
     yield from save_for_enqueue(db, {job._parameters.fingerprint: job._parameters.schema for job in requests}, caller)
@@ -52,7 +52,7 @@ def enqueue(
             after_insert(conn)
 
     first = next(iter(insertions.values()))
-    # If each statement on the caller's connection commits, a record could not be taken back.
+    # An autocommit connection can't make several statements atomic, so use Rowlock's own.
     if caller is None or ((several or first.windowed) and (yield Step(db.dialect.enqueue.is_autocommit))):
         yield Step(write_together if several else first.write_alone, On.OWN)
     else:
@@ -65,7 +65,7 @@ def enqueue(
 
 
 def _insertions(db: Database, requests: Requests) -> dict[Job[Any, Any], Insertion]:
-    """Jobs are written in one order everywhere, so that two enqueues with keys can't deadlock."""
+    """Return the insertions sorted by job name, so that two enqueues with keys can't deadlock."""
     return {job: Insertion(db, job, requests[job]) for job in sorted(requests, key=attrgetter("name"))}
 
 

@@ -27,7 +27,7 @@ class _Freed(NamedTuple):
 
 
 def remember(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
-    """Remember that these records were ended on this connection."""
+    """Remember that this connection's transaction cancelled these jobs."""
     transaction = conn.get_transaction()
     if not db.dialect.enqueue.checks_keys_on_own_connection or transaction is None or db.in_transaction(conn):
         return
@@ -38,7 +38,7 @@ def remember(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
 
 
 def freed(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
-    """Return those of these records that the connection's open transaction has ended, and not taken back since."""
+    """Return the ids that the connection's open transaction has cancelled and not rolled back."""
     seen: _Freed | None = conn.info.get(_FREED)
     if seen is None or seen.transaction() is not conn.get_transaction():
         return set()

@@ -24,13 +24,13 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 CHUNK = 1_000
-"""The most rows in one INSERT."""
+"""Max rows in one INSERT."""
 CHUNK_CHARACTERS = 1 << 20
-"""The most characters of payload in one INSERT of several rows: servers bound the length of a statement."""
+"""Max characters of payload in one INSERT of several rows: servers bound the length of a statement."""
 
 
 class JobPolicy(Protocol):
-    """What an insert needs of a job. A batch stores it, because any worker may enqueue its callback."""
+    """The job settings that an insert needs. A batch stores them, because any worker may enqueue its callback."""
 
     name: str
     names: tuple[str, ...]
@@ -38,19 +38,19 @@ class JobPolicy(Protocol):
 
     @property
     def max_attempts(self) -> int:
-        """The attempts of each record."""
+        """The max number of attempts per job."""
         ...
 
     @property
     def timeout_ms(self) -> int:
-        """The timeout of a record that has none of its own."""
+        """The default timeout, in milliseconds."""
         ...
 
 
 class Insertion:
     """The records of one enqueue. It remembers which keys have a record, found or inserted, and which don't yet.
 
-    Every job is written here, also those that features enqueue. With `exact`, a `run_at` in the past is kept.
+    Every job is written here, including those that features enqueue. With `exact`, a `run_at` in the past is kept.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Insertion:
         """Whether succeeded records count as duplicates, too, for as long as `dedupe_for` says."""
 
     def _begin(self) -> None:
-        """Begin anew, because the transaction with the earlier work was rolled back."""
+        """Reset the state, at the start or after a rollback."""
         self._ids: dict[str, int] = {}
         self._found: dict[str, tuple[int, State]] = {}
         self._plain: list[Row] = []
@@ -104,8 +104,8 @@ class Insertion:
     # --- the three ways to write --------------------------------------------------------------------------
 
     def write_alone(self, conn: Connection) -> None:
-        """Write on a connection of Rowlock's own. Can be called again after a conflict."""
-        if len(self._rows) == 1 and not self.windowed:  # one statement needs no transaction, which triples its price
+        """Write on Rowlock's own connection. Can be called again after a conflict."""
+        if len(self._rows) == 1 and not self.windowed:  # one statement is atomic without BEGIN and COMMIT
             self._write(conn)
             return
         self._begin()
@@ -129,9 +129,9 @@ class Insertion:
     def insert_under_key_lock(self, own: Connection, conn: Connection) -> DBAPIError | None:
         """Find or insert the records with keys, if the caller's transaction may not see what others have committed.
 
-        `own` is a connection of Rowlock's, which sees it. It also holds a lock on these keys from the look to the
-        insert, so that the caller's insert waits for nobody. If the caller's connection fails, its error is returned,
-        not raised, because `own` still works.
+        `own` is Rowlock's connection, which sees all commits. It locks the keys from lookup to insert, so the caller's
+        INSERT never blocks. An error on the caller's connection is returned instead of raised, so that `own` isn't
+        invalidated.
         """
         dialect, names = self._db.dialect, self._job.names
         while self._keyed:
@@ -139,7 +139,7 @@ class Insertion:
             with dialect.enqueue.needs_key_lock(own, self._db, names[0], missing):
                 active = dialect.enqueue.find_active_nowait(own, names, missing)
                 try:
-                    if active is None:  # an enqueue of one of them is not committed: it may be the caller's own
+                    if active is None:  # a key has an uncommitted enqueue, maybe the caller's own
                         self._learn(dialect.enqueue.find_own(conn, names, missing))
                     else:
                         self._learn_outside(conn, active)
@@ -164,7 +164,7 @@ class Insertion:
             return error
         return None
 
-    # --- looking ------------------------------------------------------------------------------------------
+    # --- finding duplicates -------------------------------------------------------------------------------
 
     def _find_duplicates(self, conn: Connection) -> None:
         """Look for records that count as duplicates, without a lock."""
@@ -177,7 +177,7 @@ class Insertion:
                 self._found[key] = (id_, State(state))
 
     def _learn_outside(self, conn: Connection, active: Sequence[tuple[str, int, str]]) -> None:
-        """`_learn`, except for records that the caller's transaction itself has ended."""
+        """Record these jobs as duplicates, except those that the caller's transaction has cancelled."""
         own = freed(conn, self._db, [id_ for _, id_, _ in active])
         self._learn([(key, id_, state) for key, id_, state in active if id_ not in own])
 
@@ -205,8 +205,8 @@ class Insertion:
             self._ids |= dict(self._db.dialect.enqueue.insert(conn, self._db, chunk))
 
     def _insert_keyed(self, conn: Connection, looks: Connection) -> None:
-        """Insert what is missing. A key that is taken after all stays missing."""
-        # Keys in one order everywhere, so that two batches can't wait for each other in a circle.
+        """Insert the jobs whose keys weren't found. A key that conflicts stays in `_keyed` for the next try."""
+        # Insert in key order, so that two batches can't deadlock.
         self._insert(conn, [self._keyed[key] for key in sorted(self._keyed)])
         made = [key for key, row in self._keyed.items() if row.nonce in self._ids]
         for key in made:
@@ -216,8 +216,8 @@ class Insertion:
     def _take_back(self, conn: Connection, recent: Sequence[tuple[str, int, str]]) -> None:
         """Delete new records whose key turned out to belong to a succeeded record.
 
-        Between the look and the insert, another record with the key can be enqueued, run and succeed. After the insert
-        this can't happen any more, because our row has the key. So a second look finds every such record.
+        Between the lookup and the insert, another job with the key can be enqueued and succeed. After the insert our
+        row holds the key, so a second lookup finds every such job.
         """
         ours = {row.key: row.nonce for row in self._rows if row.nonce in self._ids} if recent else {}
         again = [(key, id_, state) for key, id_, state in recent if key in ours]
@@ -230,11 +230,11 @@ class Insertion:
         return bool(self._ids) and (isinstance(error, RowlockError) or self._db.dialect.errors.is_lock_timeout(error))
 
     def undo(self, conn: Connection) -> None:
-        """Delete what was made in a caller's transaction."""
+        """Delete the jobs that this call inserted in the caller's transaction."""
         try:
             self._delete(conn, list(self._ids.values()))
         except DBAPIError:
-            return  # the transaction has failed as a whole, and nothing of it will stay
+            return  # the transaction is aborted, so its rollback removes them
 
     def _delete(self, conn: Connection, ids: Sequence[int]) -> None:
         for start in range(0, len(ids), CHUNK):
@@ -244,7 +244,7 @@ class Insertion:
     def _refuse_late(self) -> None:
         if self._keyed and time.monotonic() >= self._deadline:
             raise EnqueueBusy(
-                f"job {self._job.name!r}: other enqueues of the same key kept coming and going for "
+                f"job {self._job.name!r}: other enqueues of the same key kept conflicting for "
                 f"{self._db.wait_ms} ms (job.enqueue_wait_ms); nothing was written, try again"
             )
 
@@ -262,7 +262,7 @@ class Insertion:
 
 
 def _chunks(rows: Sequence[Row]) -> list[list[Row]]:
-    """Return the rows in their order, as many at a time as one INSERT takes."""
+    """Split the rows into chunks that each fit one INSERT, keeping their order."""
     chunks: list[list[Row]] = []
     characters = 0
     for row in rows:

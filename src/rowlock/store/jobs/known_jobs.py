@@ -1,7 +1,8 @@
-"""The jobs that running programs know, and the records that none of them does.
+"""Track which job versions running workers declare, and block jobs that none can run.
 
-A worker claims only pairs of job and fingerprint that it knows, so an old program leaves a new one's records alone.
-A pair is unknown only when nobody has announced it for `unknown_ms`, and its record has waited as long.
+A version, or pair, is a job name and a signature fingerprint. A worker claims only versions that it knows, so old code
+leaves newer jobs alone during a deploy. A job is blocked once it has been due for `unknown_ms`, and no worker has
+announced its version in that time.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ MAX_COUNTED = 1_000
 
 
 def announce(conn: Connection, db: SqlContext, pairs: Collection[JobVersion]) -> None:
-    """Announce that this process knows these pairs. Call it at the start and each minute."""
+    """Record that this process can run these job versions. Call this at startup and every minute."""
     if not pairs:
         return
     rows = [{"pair": _key(pair), "job": pair.job, "fingerprint": pair.fingerprint} for pair in sorted(pairs)]
@@ -41,10 +42,9 @@ def announce(conn: Connection, db: SqlContext, pairs: Collection[JobVersion]) ->
 def block_unknown(
     conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int, limit: int = 200
 ) -> list[Rescued]:
-    """Block due records with a pair that nobody has announced for `unknown_ms`. They are kept whole.
+    """Block due jobs whose version no worker has announced for `unknown_ms`, at most `limit` per version.
 
-    The category is `unknown_job` if no program knows the job's name, `schema_mismatch` if one knows it with another
-    input. At most `limit` of each pair in one call.
+    The category is `unknown_job` if the name is unknown, and `schema_mismatch` if only the signature differs.
     """
     found = _not_known(conn, db, known)
     if not found:
@@ -61,7 +61,7 @@ def block_unknown(
 
 
 def strangers(conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int) -> set[JobVersion]:
-    """Return the pairs of pending records, due or not, that are not `known` and that nobody has announced of late."""
+    """Return the versions of pending jobs that aren't in `known` and weren't announced within `unknown_ms`."""
     found = set(_not_known(conn, db, known))
     if not found:
         return found
@@ -72,10 +72,10 @@ def strangers(conn: Connection, db: SqlContext, known: Collection[JobVersion], u
 def may_wait_for_ever(
     conn: Connection, db: SqlContext, unknown: Collection[JobVersion], own: Collection[str]
 ) -> set[JobVersion]:
-    """Return those of the `unknown` pairs that perhaps no running worker knows.
+    """Return the `unknown` versions that may be left without a worker.
 
-    `own` are the names of the jobs that this program runs. Their pairs are returned even if a running worker knows
-    them, because a deploy will replace that worker.
+    `own` has the job names that this application runs. Their versions are returned even if another worker knows them,
+    because a deploy will replace that worker.
     """
     running = _announced(conn, database_now(conn, db) - LIVELY, inclusive=True) if unknown else set[JobVersion]()
     return {pair for pair in unknown if pair.job in own or pair not in running}
@@ -84,9 +84,9 @@ def may_wait_for_ever(
 def left_behind(
     conn: Connection, db: SqlContext, known: Collection[JobVersion], own: Collection[str]
 ) -> dict[str, str]:
-    """Return a sentence for each job with pending records that may wait for ever: how many there are, and what to do.
+    """Return a warning for each job name whose pending jobs may never run, with their count and advice.
 
-    `own` are the names of the jobs that this program runs.
+    `own` are the names of the jobs that this application runs.
     """
     found = _not_known(conn, db, known)
     if not found:
@@ -117,13 +117,13 @@ def _sentence(job: str, count: int, *, own: bool) -> str:
 
 
 def last_announced(conn: Connection, db: SqlContext, pair: JobVersion) -> datetime | None:
-    """When a serving process last said that it knows this pair; None if none has in the last 30 days."""
+    """Return when a worker last announced this job version, or None if none has in the last 30 days."""
     row = conn.execute(select(schema.known_job.c.announced_at).where(schema.known_job.c.pair == _key(pair))).first()
     return None if row is None else row.announced_at
 
 
 def runnable_blocked(conn: Connection, db: SqlContext, jobs: Collection[str]) -> list[tuple[JobVersion, int]]:
-    """Return how many records of these jobs were blocked as unknown or mismatched, for each pair."""
+    """Count the jobs with these names that are blocked as unknown or mismatched, by version."""
     c = schema.job.c
     categories = (ErrorCategory.UNKNOWN_JOB.value, ErrorCategory.SCHEMA_MISMATCH.value)
     rows = fetch(

@@ -26,9 +26,9 @@ WAIT_LIST_POLL_S = 5.0
 
 
 class JobLeases:
-    """The records of one queue. `source` says which jobs this program knows.
+    """The claim, renew and settle operations for one queue. `source` has the job versions to claim.
 
-    Renewals and settlements are about single records, of whatever queue.
+    Renewing and settling work by id, so they accept jobs of any queue.
     """
 
     settle = staticmethod(settle)
@@ -45,7 +45,7 @@ class JobLeases:
         self.source = source
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
-        """Return whether something is due."""
+        """Return whether any record is due."""
         seen = peek(conn, db, self.source)
         if seen.limited or monotonic() < db.skip_wait_lists_until.get(self.source.queue, 0.0):
             return seen

@@ -34,9 +34,9 @@ CONTENDED_POLL_S = 0.25
 MAX_BLOCKED = 32
 """If more jobs than this can't start, they are parked."""
 CROWDED_WINDOW = 2_000
-"""How many jobs to read at once where blocked ones crowd the front."""
+"""How many jobs to read at once when the front of the queue is full of jobs that can't start."""
 MAX_CLAIM_S = 0.1
-"""How long one claim goes on parking jobs."""
+"""Max time that one claim spends parking jobs."""
 
 
 def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
@@ -56,7 +56,7 @@ def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
 
 
 def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None) -> list[Claimed]:
-    """Claim those of the first `limit` jobs that can start, as far as they have a lock or a limit."""
+    """Among the next `limit` jobs that can start, claim those with a lock or a limit."""
     if not source.versions or monotonic() < db.skip_limit_lock_until:
         return []
     ensure_stored(conn, db, source.versions)
@@ -65,7 +65,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
             return sorted(_Claim(conn, db, source, suspects).run(limit), key=claim_order)
     except DBAPIError as error:
         timeout = db.dialect.errors.is_lock_timeout(error)
-        if timeout:  # a worker is frozen while it holds the lock, and plain jobs must not wait for it each time
+        if timeout:  # the holder has stalled; don't delay unlimited jobs on every claim
             db.skip_limit_lock_until = monotonic() + SKIP_LOCK_S
         if db.in_transaction(conn) or not (timeout or db.dialect.errors.is_conflict(error)):
             raise
@@ -73,7 +73,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
 
 
 class _Choice(NamedTuple):
-    """The front of a queue, sorted by what happens to each job."""
+    """The jobs at the front of a queue, grouped by what the claim does with them."""
 
     chosen: list[Candidate]
     blocked: list[Candidate]
@@ -92,7 +92,7 @@ class _Claim:
         self._capacity = Capacity(conn, db)
         self._lists = WaitLists(conn, db, source, self._capacity)
         self._locked = set[int]()
-        """Jobs that are skipped because somebody has locked their rows."""
+        """Jobs that are skipped because another transaction has locked their rows."""
 
     def run(self, limit: int) -> list[Claimed]:
         claimed: list[Claimed] = []
@@ -116,7 +116,7 @@ class _Claim:
             chosen, blocked, misplaced, plain = self._choose(front, wanted)
             taken = self._take(chosen)
             claimed += taken
-            if chosen and len(blocked) <= MAX_BLOCKED:  # to read a few again costs less than to park them
+            if chosen and len(blocked) <= MAX_BLOCKED:  # rereading a few is cheaper than parking them
                 blocked = [each for each in blocked if self._lists.needs_reservation(each)]
             skipped = self._lists.park(blocked + misplaced)
             for each in misplaced:  # more jobs with this lock may follow
@@ -157,7 +157,7 @@ class _Claim:
         return _Choice(chosen, blocked, [], plain)
 
     def _take(self, chosen: Sequence[Candidate]) -> list[Claimed]:
-        """Claim these jobs, except for those that somebody has locked."""
+        """Claim these jobs, skipping locked rows."""
         if not chosen:
             return []
         by_id = {each.id: each for each in chosen}

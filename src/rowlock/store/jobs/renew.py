@@ -1,4 +1,4 @@
-"""Renew leases, and check whether they still stand."""
+"""Renew leases, and check whether they are still valid."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def renew(conn: Connection, db: SqlContext, holds: Sequence[LeaseRef]) -> Renewal:
-    """Renew all leases that still stand. Waits for nobody's lock."""
+    """Renew all leases that are still valid. Locked rows are skipped."""
     renewed: set[int] = set()
     for start in range(0, len(holds), db.dialect.max_batch):
         part = [hold._asdict() for hold in holds[start : start + db.dialect.max_batch]]

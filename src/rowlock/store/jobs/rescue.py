@@ -24,17 +24,16 @@ MAX_PAGES = 50
 
 
 def rescue(conn: Connection, db: SqlContext, limit: int = 200, *, crashed: bool = True) -> list[Rescued]:
-    """Move on running records whose lease has ended: back to pending, or to dead with no attempt left.
+    """Requeue running jobs whose lease has expired, or mark them dead if they have no attempts left.
 
-    Whether this program knows their jobs doesn't matter: some worker can always move a record on. The token is cleared,
-    so that the earlier worker doesn't think that it settled the record itself. A token of NULL also marks the record as
-    a suspect. If `crashed` is False, the record isn't marked, because an outage may have ended the leases of healthy
-    workers.
+    Any worker can rescue any job. The token is cleared, so the previous owner can't mistake this for its own
+    settlement. A NULL token also marks the job as a crash suspect. Pass `crashed=False` to skip that mark after an
+    outage, which can expire the leases of healthy workers.
     """
     expired = f"lease_expires_at <= {db.dialect.scan_now(db)}"
     for ids in _pages(conn, db, f"state = 'running' AND {expired} ORDER BY lease_expires_at", limit):
         with db.transaction(conn):
-            # The clock is read after the rows are held; what was renewed or settled meanwhile is left alone (L2).
+            # Recheck the expiry while locking, to skip jobs that were renewed or settled meanwhile (L2).
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('running')} AND {expired}")
             back = [row for row in rows if row.attempt < row.max_attempts]
             dead = [row for row in rows if row.attempt >= row.max_attempts]
@@ -51,13 +50,13 @@ def free(conn: Connection, db: SqlContext, workers: Collection[str]) -> None:
     write_end(conn, db, workers)
     c = schema.job.c
     held = (c.state == State.RUNNING.value, c.claimed_by.in_(workers))
-    # Read first: MySQL and MariaDB would lock every record in work. Somebody may have taken one over since.
+    # Select the ids first, or MySQL would lock every running job. The UPDATE rechecks the owner.
     if ids := [row.id for row in fetch(conn, select(c.id).where(*held))]:
         conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
 
 
 def bury(conn: Connection, db: SqlContext, limit: int = 200) -> list[Rescued]:
-    """Set aside pending records without attempts left: dead, or blocked if their limits make no sense."""
+    """Mark pending jobs without attempts left as dead, or as blocked if `max_attempts` is invalid."""
     for ids in _pages(conn, db, db.dialect.exhausted(), limit):
         with db.transaction(conn):
             rows = _lock(conn, db, ids, f"{db.dialect.is_still('pending')} AND attempt >= max_attempts")
@@ -73,7 +72,7 @@ def bury(conn: Connection, db: SqlContext, limit: int = 200) -> list[Rescued]:
 
 
 def _pages(conn: Connection, db: SqlContext, condition: str, limit: int) -> Iterator[list[int]]:
-    """Return the ids that match, `limit` at a time. If others hold all of these, take the next page."""
+    """Yield matching ids in pages of `limit`, so that the caller can get past locked rows."""
     for page in range(MAX_PAGES):
         offset = f" OFFSET {page * limit}" if page else ""
         statement = text(f"SELECT id FROM rowlock_job WHERE {condition} LIMIT {limit}{offset}")
@@ -101,7 +100,7 @@ def _move(
     *,
     mark: str = "NULL",
 ) -> None:
-    """Give rows another state. This transaction has them locked, so they are as they were read."""
+    """Change the state of rows that this transaction has locked."""
     if not rows:
         return
     ended = "" if category is None else f", finished_at = {db.dialect.now(db)}, error_category = '{category}'"

@@ -1,4 +1,4 @@
-"""Write how attempts ended. Only this module writes a `Settlement` to the job table.
+"""Write the attempts' outcomes. Only this module writes a `Settlement` to the job table.
 
 One statement settles all records with the same kind of outcome. It changes a record only if the id, the token and the
 state match and the lease hasn't expired.
@@ -31,13 +31,13 @@ if TYPE_CHECKING:
 def settle(
     conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False, wait: bool = False
 ) -> list[SettleResult]:
-    """Write settlements, and return an answer for each, in their order. Don't wait for locked rows, unless `wait`.
+    """Write settlements, and return their results in order. Locked rows are skipped unless `wait` is set.
 
-    `repeated` says that an earlier try got no answer. If a record isn't running any more and still has this token, that
-    try has settled it.
+    Set `repeated` when retrying after a lost response. A job that has this token but is no longer running then counts
+    as settled by the earlier try.
     """
     written, cancelled = settlements, set[int]()
-    # Only an attempt that didn't complete the work can turn out to be cancelled, so if all went well, nobody is asked.
+    # Cancel requests only affect unfinished work, so skip the query if every attempt succeeded.
     if unfinished := [s for s in settlements if s.state is not State.SUCCEEDED and not _is_decided(s)]:
         cancelled = _cancelled(conn, db, [s.id for s in unfinished])
         written = [_as_cancelled(s) if s.id in cancelled else s for s in settlements]
@@ -59,7 +59,7 @@ def success_update(db: SqlContext, successes: Sequence[Settlement]) -> FencedUpd
 
 
 def _cancelled(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]:
-    """Return the records that somebody has asked to cancel."""
+    """Return the ids that have a cancel request."""
     found: set[int] = set()
     for start in range(0, len(ids), db.dialect.max_batch):
         found |= cancel_requested(conn, db, ids[start : start + db.dialect.max_batch])
@@ -67,7 +67,7 @@ def _cancelled(conn: Connection, db: SqlContext, ids: Sequence[int]) -> set[int]
 
 
 def _is_decided(settlement: Settlement) -> bool:
-    """Return whether a cancel request comes too late: the handler gave up the record, or it is cancelled already."""
+    """Return whether a cancel request has no effect: the handler returned `Dead`, or the job is already cancelled."""
     return settlement.state is State.CANCELLED or settlement.category == ErrorCategory.REJECTED
 
 
@@ -79,13 +79,13 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
     """Write with one statement for each kind of outcome. Return the ids of the records that were still held."""
     kinds: dict[_Kind, list[dict[str, Any]]] = {}
     for settlement in settlements:
-        if settlement.state is State.SUCCEEDED:  # nearly all: nothing else is written of one
+        if settlement.state is State.SUCCEEDED:  # the common case needs only id and token
             kind = _SUCCEEDED if settlement.attachment is None else _WITH_ATTACHMENT
             kinds.setdefault(kind, []).append({"id": settlement.id, "token": settlement.token})
         else:
             kinds.setdefault(_kind(settlement), []).append(_values(db, settlement))
     done: set[int] = set()
-    # On SQLite, commits are the limit, so all kinds share one.
+    # Commits are SQLite's bottleneck, so use one transaction for all kinds.
     with db.transaction(conn) if len(kinds) > 1 and db.dialect.one_writer else nullcontext():
         for kind, records in kinds.items():
             assignments = _assignments(db.dialect, kind)
@@ -123,7 +123,7 @@ def _values(db: SqlContext, settlement: Settlement) -> dict[str, Any]:
 
 
 class _Kind(NamedTuple):
-    """The parts of a settlement that its SET clause depends on. Without a record's values, so one text serves many."""
+    """The properties of a settlement that determine its SET clause. Settlements of one kind share a statement."""
 
     state: State
     refund: bool
@@ -145,8 +145,7 @@ def _kind(settlement: Settlement) -> _Kind:
         s.state,
         s.refund,
         s.handed_back,
-        s.outcome
-        not in {"snooze", "interrupted"},  # these say nothing about the work: an earlier failure stays in sight
+        s.outcome not in {"snooze", "interrupted"},  # these keep the previous error visible
         s.at is not None,
         s.delay_ms is not None,
         s.attachment is not None,
@@ -179,7 +178,7 @@ def _assignments(dialect: Dialect, kind: _Kind) -> str:
 def _refund(kind: _Kind) -> str:
     if not kind.handed_back:
         return "attempt = attempt - 1"
-    # In this order: MySQL's assignments see the values that earlier ones made.
+    # The order matters: in MySQL, an assignment sees the results of earlier ones.
     return (
         f"attempt = attempt + CASE WHEN handed_back < {HAND_BACKS_FREE} THEN -1 ELSE 0 END,"
         " handed_back = handed_back + 1"

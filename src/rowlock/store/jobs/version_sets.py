@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 CHECK_EVERY = timedelta(seconds=10)
-"""A worker claims nothing without its rows, and a fail-over or a restore can lose them."""
+"""How often to check that the set is still stored. A failover or restore can lose it, which stops all claims."""
 REFRESH_AFTER = timedelta(days=1)
 """Retention deletes the sets that no worker refreshes."""
 
@@ -37,7 +37,7 @@ def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> Non
 
 
 def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
-    """Write without a transaction. All workers of a program write the same rows, and would wait for a frozen one."""
+    """Upsert the set without a transaction. Workers write the same rows, so a stalled one would block the others."""
     stored_at = db.dialect.to_db(max(database_now(conn, db), db.clock.host_now()))
     insert = "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"
     refresh = db.dialect.or_update("set_id, job, fingerprint", "stored_at")

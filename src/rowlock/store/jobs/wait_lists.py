@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 MAX_LISTS = 64
-"""The most wait lists that one claim takes jobs from."""
+"""Max wait lists that one claim takes jobs from."""
 TURN_MS = 500
-"""A reservation counts after this time. A hand-over between processes takes a poll, too long to do after each job."""
+"""A reservation takes effect after this time. Switching processes costs a poll, too slow to do after every job."""
 RESERVATION_MS = 2_000
-"""A reservation ends this long after `opens_at`, so a worker that is gone or has no free slot holds up nobody."""
+"""A reservation expires this long after `opens_at`, so that a dead or busy worker doesn't block other queues."""
 ALWAYS = datetime(1970, 1, 1, tzinfo=UTC)
 """The `opens_at` of a list that every claim checks, because a running job can end at any moment."""
 
@@ -124,15 +124,15 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
                 self.to_reserve.append(each)
 
     def needs_reservation(self, blocked: WaitList | Candidate) -> bool:
-        """Return whether another queue could take what these jobs wait for, before this worker learns of it."""
+        """Return whether another queue could take these jobs' lock or limit before this worker's next poll."""
         users = self._capacity.queues_using(blocked.lock_name, blocked.limit_name)
         return bool(users - {self._source.queue}) or self._capacity.opens_at(blocked.limit_name) is not None
 
     def take_turn(self) -> list[WaitList]:
-        """Return the lists to claim from, and end their reservations. Reserve for the lists that go on waiting."""
+        """Return the lists to claim from, and clear their reservations. Renew those of the lists that still wait."""
         self._save(self.to_reserve)
         lists = self.ready[:MAX_LISTS]
-        if len(lists) < len(self.ready):  # these go behind the others, so that none waits for ever
+        if len(lists) < len(self.ready):  # move these to the back, so that no list starves
             self._update(lists, opens_at=self._now)
         self._update(self._reserved.intersection(lists), waiting_since=None)
         return lists
@@ -149,7 +149,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         return wait_list_of(self._source.queue, job.job, job.fingerprint, lock, job.limit_name)
 
     def park(self, blocked: Sequence[Candidate]) -> set[int]:
-        """Move jobs that can't start to their wait lists. Skip those that somebody has locked, and return their ids."""
+        """Move jobs that can't start to their wait lists. Return the ids of locked rows, which are skipped."""
         conn, dialect = self._conn, self._db.dialect
         lists = {each.id: self._list_for(each) for each in blocked}
         skipped = set(lists)

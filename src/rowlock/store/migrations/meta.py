@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 COMPATIBLE, BREAKING = "migration:", "breaking:"
-"""The prefixes of migrations' rows. They tell a version that doesn't know a migration whether it can go on."""
+"""Prefixes of the migration rows. They tell an older Rowlock whether it can still use the database."""
 DONE = "done"
 
 

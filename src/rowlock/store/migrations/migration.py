@@ -1,4 +1,4 @@
-"""A named change of tables that are in use, and its kinds of steps.
+"""Online schema migrations, and their step types.
 
 Progress is recorded after each step. A process can die between the two, so every step is safe to repeat.
 """

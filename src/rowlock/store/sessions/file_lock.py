@@ -57,7 +57,7 @@ class FileLock:
         return ""
 
     def is_taken(self) -> bool:
-        """Return whether anybody is known to have the lock now. Any thread can ask."""
+        """Return whether any process holds the lock, or False if that can't be checked. Thread-safe."""
         probe = FileLock(self.path)
         try:
             return self._descriptor is not None or (self.path.exists() and not probe.take())

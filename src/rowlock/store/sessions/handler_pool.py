@@ -50,7 +50,7 @@ class Handlers:
     async def aopen(self, source: PooledSource, patience_s: float) -> AsyncGenerator[HandlerTransaction]:
         """Begin a transaction for an async handler. Close its connection if the handler was cancelled.
 
-        A cancelled handler may have left a reply on its way. Raises TimeoutError if it can't begin within `patience_s`.
+        A cancelled handler may leave a query in flight. Raises `TimeoutError` if beginning takes over `patience_s`.
         """
         async with self.within(patience_s):  # outside, so that a timeout isn't translated
             with translated(self.db):
@@ -69,7 +69,7 @@ class Handlers:
             await self._end(transaction, conn, patience_s)
 
     def within(self, seconds: float) -> asyncio.Timeout:
-        """Limit how long to wait for a server's answer. SQLite has no network, and limits its own waits."""
+        """Return a timeout for server responses. SQLite needs none, because it has its own busy timeout."""
         return asyncio.timeout(None if self.db.dialect.one_writer else seconds)
 
     async def _end(self, transaction: HandlerTransaction, conn: AsyncConnection, patience_s: float) -> None:

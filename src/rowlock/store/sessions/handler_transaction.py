@@ -29,7 +29,7 @@ from rowlock.store.types import SettleResult
 _OWNER = "rowlock_handler"
 """The entry in an ORM session's `info` for its `HandlerTransaction`."""
 JOINED = "rowlock_transaction"
-"""The entry in a connection's `info` if somebody else ends its transaction (see `Database.transaction`)."""
+"""The `Connection.info` key that makes `Database.transaction` join the open transaction."""
 INITIAL_STATE = "rowlock_initial_state"
 """The entry in a connection's `info` for its session's state before the first handler."""
 WHOLE = "whole"
@@ -54,12 +54,12 @@ class HandlerTransaction:
         self._raw: Any = None
         """The driver's connection, while this transaction uses it."""
         self._ours = False
-        """Whether Rowlock itself ends the transaction now."""
+        """Whether Rowlock is ending the transaction, so that commit and rollback are allowed."""
         self._ended = False
         self.flushes = 0
-        """The number of running flushes. One that fails rolls back, and `finish` misses the savepoint."""
+        """The number of ORM flushes in progress. A failed flush may roll back, which `finish` detects."""
         self.dropped = False
-        """Whether a reply may still be on its way to a stopped handler. The connection can't be used again."""
+        """Whether a cancelled handler may have left a query in flight, which makes the connection unusable."""
         self._listener_removers: list[Callable[[], None]] = []
         self._initial: SessionState | None = None
         """The state to restore. None if no handler has had the session since it was last reset."""
@@ -69,7 +69,7 @@ class HandlerTransaction:
 
     @property
     def keeps_writers_out(self) -> bool:
-        """Whether nobody else can write to the database until this transaction ends."""
+        """Whether this transaction blocks all other writers (SQLite)."""
         return self.db.dialect.one_writer
 
     # --- for the handler ----------------------------------------------------------------------------------
@@ -103,7 +103,10 @@ class HandlerTransaction:
         return self._asession
 
     def for_savepoint(self) -> AsyncSession | Session | AsyncConnection | Connection:
-        """Return what to begin a savepoint on. A session has to know of it, or it flushes earlier changes into it."""
+        """Return the object to begin a savepoint on.
+
+        Prefer the ORM session, so that it flushes earlier changes first.
+        """
         return self._asession or self._session or self.aconnection or self.sync
 
     def _require(self, what: str, *, is_async: bool) -> None:
@@ -183,11 +186,11 @@ class HandlerTransaction:
         self._restore_for_settlement()
 
     def broke_off(self, error: BaseException) -> bool:
-        """Return whether the server is to blame for an error, because it is gone or can't work now."""
+        """Return whether the error was caused by a lost connection or a server outage."""
         return broke_off(self.db, error, disconnected=self.sync.invalidated or self.sync.closed)
 
     def settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write all settlements or none, without a commit. After `BUSY`, ask again: somebody has a row locked."""
+        """Write all settlements or none, without committing. `BUSY` means a row is locked, so retry."""
         set_verbatim(self.sync, self.db, verbatim=False)
         several = len(settlements) > 1
         self.sync.info[JOINED] = WHOLE
@@ -231,11 +234,11 @@ class HandlerTransaction:
             session.expunge_all()
 
     def mark_dropped(self) -> None:
-        """Keep the connection from being used again, because a reply may still be on its way."""
+        """Mark the connection as unusable, because a query may still be in flight."""
         self.dropped = True
 
     def cut_off(self) -> None:
-        """Shut down the connection's socket from another thread, so that a wait for an answer ends with an error.
+        """Shut down the socket from another thread, so that a blocked query fails.
 
         This stops a sync handler that has lost its record, so that it can't commit any more. SQLite has no socket.
         """
@@ -243,7 +246,7 @@ class HandlerTransaction:
             shut(self._raw)
 
     def quiet(self) -> None:
-        """Stop watching for commits and rollbacks, because others use the connection next."""
+        """Remove the event listeners before the connection is reused."""
         while self._listener_removers:
             self._listener_removers.pop()()
         set_verbatim(self.sync, self.db, verbatim=False)
@@ -298,7 +301,7 @@ class _Session(Session):
 
     def flush(self, objects: Sequence[Any] | None = None) -> None:
         owner: HandlerTransaction = self.info[_OWNER]
-        owner.flushes += 1  # the handler has to see its own error, not the refusal of the rollback that follows it
+        owner.flushes += 1  # allow a failed flush to roll back, so the handler sees the real error
         try:
             super().flush(objects)
         finally:

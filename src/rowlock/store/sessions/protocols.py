@@ -1,4 +1,4 @@
-"""The operations that a worker needs on a table's records. One class implements them for each way to hold a record."""
+"""The protocols through which a worker claims and settles records. Each claim strategy implements them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ class RecordSource(Protocol):
     """A table that a worker claims records from, and settles them in."""
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
-        """Return whether something is due, with one read and without a lock."""
+        """Return whether any record is due, with one read and without a lock."""
         ...
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
@@ -25,31 +25,31 @@ class RecordSource(Protocol):
         ...
 
     def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write settlements, and return an answer for each."""
+        """Write settlements, and return a result for each."""
         ...
 
 
 class PooledSource(RecordSource, Protocol):
-    """Any connection can settle the records. A lease holds them, or on SQLite this process does."""
+    """A source whose records can be settled on any connection, because no database session owns the claim."""
 
     def settle(
         self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False
     ) -> list[SettleResult]:
-        """Write settlements, and return an answer for each. Don't wait for locked rows.
+        """Write settlements, and return a result for each. Locked rows are skipped.
 
-        `repeated` says that an earlier try got no answer. If it took effect, this one must recognise it.
+        `repeated` marks a retry after a lost response. It must detect whether the earlier try was committed.
         """
         ...
 
     def settle_one(
         self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
     ) -> SettleResult:
-        """Write one settlement. If somebody has the row locked, wait for it."""
+        """Write one settlement, waiting for its row lock if necessary."""
         ...
 
 
 class LeaseSource(PooledSource, Protocol):
-    """Leases hold the records."""
+    """A source whose records are claimed with leases."""
 
     def renew(self, conn: Connection, db: SqlContext, holds: Sequence[LeaseRef]) -> Renewal:
         """Extend all leases that are still valid. Don't wait for locked rows."""
@@ -60,7 +60,7 @@ class LeaseSource(PooledSource, Protocol):
         ...
 
     def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
-        """Return the ids, of pairs of id and token, whose lease is lost."""
+        """Return the ids of the (id, token) pairs that have lost their lease."""
         ...
 
 
@@ -70,14 +70,14 @@ Values = tuple[Any, ...]
 
 @dataclass(slots=True)
 class Skip:
-    """The rows that a claim passes over: by their ids, and by their values in each lane of the table."""
+    """The rows that a claim must skip: by id, or by their values in each lane (the columns that group rows)."""
 
     ids: set[Any] = field(default_factory=set[Any])
     lanes: list[set[Values]] = field(default_factory=list[set[Values]])
     suspects: int | None = None
-    """How many rows may be taken whose last attempt never ended. None for any number."""
+    """Max rows to claim whose previous attempt crashed. None means no limit."""
     limited: bool = False
-    """Whether to look for records with a lock or a limit, too."""
+    """Whether to also claim jobs with a lock or a limit."""
 
     def copy(self, lanes: int) -> Skip:
         """Return a copy that one claim can add to."""

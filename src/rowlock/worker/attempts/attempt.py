@@ -86,7 +86,7 @@ class Attempt:
     check_at = math.inf
     """When the deadline timer calls `on_deadline` next."""
     end: End | None = None
-    """How the handler ended. None while it runs, and if its end doesn't count."""
+    """How the handler ended. None while it runs, or if its result is discarded."""
     stop: StopReason | None = None
     """Why the handler was asked to stop."""
     cancelled = False
@@ -97,9 +97,9 @@ class Attempt:
     settled: Sequence[Settlement] | None = None
     """The settlements that were committed together with the handler's work."""
     unsure = False
-    """A commit got no answer. The next settlement finds out whether it took effect."""
+    """Whether a commit's outcome is unknown. The next settlement checks whether it took effect."""
     _unreported: tuple[BaseException, End] | None = None
-    """The failure, until the rollback. Before that, a hook that writes could wait for the handler's locks."""
+    """A failure to report after the rollback. Earlier, a hook that writes could block on the handler's locks."""
 
     _arguments: tuple[Any, ...]
     _remote: Callable[[Attempt], Awaitable[Any]] | None = None
@@ -117,23 +117,23 @@ class Attempt:
         self.token = record.token
         self.series = owner.resources.tally.series(record.queue, record.job)
         self.lease_s = record.lease_ms / 1000
-        # The claim was sent then, so the lease lasts at least until `renewed_at + lease_s`.
+        # `claimed_at` is when the claim was sent, so the lease lasts at least until `renewed_at + lease_s`.
         self.renewed_at = claimed_at
-        # The lease is renewed until then at most. A handler that hasn't started yet gets one lease more.
+        # Lease renewal stops at this time. One extra lease period allows for a delayed start.
         self.limit = claimed_at + self.lease_s * 2 + record.timeout_ms / 1000
 
     @property
     def closed(self) -> bool:
-        """Whether the outcome is fixed."""
+        """Whether the outcome is final."""
         return self.state in CLOSED_STATES
 
     @property
     def lost(self) -> bool:
-        """Whether the record was found lost."""
+        """Whether this attempt has lost its lease or lock."""
         return self.state in LOST_STATES
 
     def transition(self, trigger: Trigger) -> AttemptState:
-        """Apply a trigger, and return the new state. From any thread."""
+        """Apply a trigger, and return the new state. Thread-safe."""
         with _state_lock:
             self.state = TRANSITIONS.get((self.state, trigger), self.state)
             return self.state
@@ -151,7 +151,7 @@ class Attempt:
 
     def start_task(self, run: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine that calls `arun`."""
-        # Not by the loop's task factory, which is for tasks that handlers start.
+        # Bypass the loop's task factory, which wraps the tasks that handlers start.
         self.task = asyncio.Task(run, loop=self.owner.resources.loop, name=self.spec.name)
 
     def start_thread(self, run: Work) -> None:
@@ -181,13 +181,13 @@ class Attempt:
                         value = await middleware.acall(self._handle, resources.middleware, self.context())
                     else:
                         value = await self._handle()
-                except BaseException as raised:  # noqa: BLE001 - none of them may reach the event loop
+                except BaseException as raised:  # noqa: BLE001 - no exception may reach the event loop
                     # A remote error brings its own traceback. The local one has none of the user's code.
                     error = raised if remote is None else raised.with_traceback(None)
                 self.end = self._outcome(value, error)
-        except BaseException:  # noqa: BLE001, S110 - a value that can't even be looked at: the attempt has no outcome
+        except BaseException:  # noqa: BLE001, S110 - inspecting the result raised, so there is no outcome
             pass
-        error = None  # its traceback has this frame: no cycle
+        error = None  # break the reference cycle through the traceback
         if self.transaction is None:
             self.on_loop()
 
@@ -213,25 +213,25 @@ class Attempt:
         return self.spec.handler(*self._arguments)
 
     def _begin(self) -> bool:
-        """Start the clock of the handler. Return False if the handler must not start any more."""
-        if self.closed:  # the record was lost while the attempt waited for its first step
+        """Start the handler's timeout. Return False if the handler must not run."""
+        if self.closed:  # the claim was lost before the handler started
             return False
         if self.cancelled:
             self.end = Cancelled(started=False)
             return False
-        if self.owner.resources.draining:  # the record goes back, and no attempt is spent
+        if self.owner.resources.draining:  # requeue without using up an attempt
             self.end = GivenBack()
             return False
         begun = monotonic()
         self.deadline = begun + self.record.timeout_ms / 1000
         self.limit = self.deadline + self.spec.overrun_s
-        self.begun = begun  # last: from then on the loop takes the deadline for the handler's own
+        self.begun = begun  # set last, because the event loop trusts `deadline` once this is set
         return True
 
     # --- 3. decide the outcome ------------------------------------------------------------------------------
 
     def _outcome(self, value: Any, error: BaseException | None) -> End | None:
-        """Return how the attempt ended. None if the outcome was fixed before, or the record is lost.
+        """Return how the attempt ended. None if the outcome was final before, or the record is lost.
 
         This runs on the handler's own thread or task, and calls the failure hooks there.
         """
@@ -266,7 +266,7 @@ class Attempt:
     # --- 4. settle, and free the slot -----------------------------------------------------------------------
 
     def on_loop(self) -> None:
-        """Hand over the outcome, if it still counts, and free the slot. The handler has ended."""
+        """Settle the outcome unless it is discarded, and free the slot. Called after the handler has ended."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -280,13 +280,13 @@ class Attempt:
             self.lose()
             self._report_dropped()
         self.end = None
-        # The task's context leads back here (`current`). Without this cycle, everything is freed now and not by the
-        # garbage collector, which took a third of a short handler's time. The handler's context leads here, too.
+        # The task and the context both refer to this attempt. Break those cycles, because garbage collection took a
+        # third of a short handler's time.
         self.task = self._context = None
         self.owner.leave(self)
 
     def close(self, end: End) -> None:
-        """Fix the outcome, and pass it to the settler."""
+        """Finalize the outcome, and pass it to the settler."""
         self.transition(Trigger.CLOSE)
         self.owner.end(self, end)
 
@@ -303,11 +303,11 @@ class Attempt:
     # --- timeout, cancellation and shutdown -----------------------------------------------------------------
 
     def on_deadline(self) -> None:
-        """Stop the handler if its deadline has passed. It then has its overrun to end."""
+        """Stop the handler if its deadline has passed. It then has a grace period (`overrun_s`) to exit."""
         self.check_at = math.inf
         if self.closed or self.ended is not None or self.state is AttemptState.TIMED_OUT:
             return
-        if self.begun is None:  # it still waits for a thread, and its time begins then
+        if self.begun is None:  # still waiting for a thread, so its timeout hasn't started
             self.check_at = monotonic() + self.record.timeout_ms / 1000
         elif self.deadline > monotonic() + CLOSE_S:  # it had to wait for a thread
             self.check_at = self.deadline
@@ -320,11 +320,11 @@ class Attempt:
             self._timer = self.owner.resources.loop.call_later(self.spec.overrun_s, self._on_overrun)
 
     def expire(self) -> None:
-        """Move the deadline to now. From any thread."""
+        """Move the deadline to now. Thread-safe."""
         self.deadline = monotonic()
 
     def _on_overrun(self) -> None:
-        """Settle now, while the lease is held. The slot stays taken until the handler ends."""
+        """Settle a handler that outlived its grace period. Its slot stays taken until it exits."""
         if self.closed or self.ended is not None:
             return
         self._report(self._timeout_error(), TimedOut(), still_runs=True)
@@ -332,7 +332,7 @@ class Attempt:
         self.owner.overran(self)
 
     def ask_to_stop(self, reason: StopReason) -> None:
-        """Tell the handler why, then cancel it if it is async. The first reason stays, unless the record is lost."""
+        """Set the stop reason, and cancel an async handler. Only `LOST` overrides an earlier reason."""
         if self.stop is None or reason is StopReason.LOST:
             self.stop = reason
         self.show_stop(self.stop)
@@ -340,7 +340,7 @@ class Attempt:
             self.task.cancel()
 
     def show_stop(self, reason: StopReason | None) -> None:
-        """Show in the handler's context that it should stop. From any thread."""
+        """Set `ctx.stopping` and `ctx.stop_reason`. Thread-safe."""
         if self._context is not None:
             self._context._stop(reason)  # noqa: SLF001
         if (on_stop := self._on_stop) is not None:
@@ -356,7 +356,7 @@ class Attempt:
             self._on_stop = None
 
     def cancel(self) -> None:
-        """Stop the handler because somebody cancelled the record. One that was stopped already can clean up."""
+        """Stop the handler after a cancel request. A handler that is already stopping isn't interrupted again."""
         self.cancelled = True
         if self.stop is None and not self.closed and self.ended is None:
             self.ask_to_stop(StopReason.CANCELLED)
@@ -364,19 +364,19 @@ class Attempt:
     def postpone(self) -> None:
         """Requeue the record after a pause, because the system has no thread or process for its handler.
 
-        The slot stays taken meanwhile. So it backs off, while slots that have a thread go on.
+        The slot stays taken during the pause, which acts as a backoff. Other slots keep working.
         """
         self.end = GivenBack()
         self._timer = self.owner.resources.loop.call_later(RETRY_S, self.on_loop)
 
     def abandon_unstarted(self) -> None:
-        """Give the record back if somebody cancelled the task before its first step."""
+        """Requeue the record if its task was cancelled before it started."""
         if self.begun is None and self.task is not None and self.task.done():
             self.end = GivenBack()
             self.on_loop()
 
     def blame(self, error: BaseException) -> None:
-        """Let the attempt fail with what one of the handler's tasks raised. It would have ended the event loop."""
+        """Fail the attempt with an exception, such as `SystemExit`, from a task that the handler started."""
         self._stray = error
 
     # --- the lease ------------------------------------------------------------------------------------------
@@ -386,7 +386,7 @@ class Attempt:
         self.renewed_at = max(self.renewed_at, sent)
 
     def is_held(self) -> bool:
-        """Return whether the record still belongs to this attempt. From any thread.
+        """Return whether the record still belongs to this attempt. Thread-safe.
 
         This checks the clock, because the process may have been suspended for longer than the lease.
         """
@@ -400,9 +400,9 @@ class Attempt:
         self.show_stop(StopReason.LOST)
 
     def lose(self) -> None:
-        """Cancel the handler because the record is lost. Nothing that it does afterwards counts."""
+        """Cancel the handler because its lease or lock is lost. Its result is discarded."""
         if self.transition(Trigger.LOSE) is AttemptState.COMMITTING_LOST:
-            if self.transaction is not None:  # the commit's answer decides, but it may never come
+            if self.transaction is not None:  # wait for the commit's result, but with a timeout
                 self.owner.resources.loop.call_later(outage.FIRST_PATIENCE_S, self.transaction.cut_off)
             return
         self.owner.lost(self)
@@ -419,7 +419,7 @@ class Attempt:
             self._context._join(transaction)  # noqa: SLF001
 
     def broke_off(self, error: BaseException) -> bool:
-        """Return whether the database ended the transaction, not the handler. If so, this attempt doesn't count."""
+        """Return whether an outage aborted the handler's transaction. If so, the attempt isn't counted."""
         if self.transaction is None or not self.transaction.broke_off(error):
             return False
         log.warning(
@@ -429,7 +429,7 @@ class Attempt:
         return True
 
     def begin_commit(self) -> bool:
-        """From now on, let the commit decide whether the record is still held. Return False if it is lost already."""
+        """Enter the COMMITTING state. Return False if the claim is already lost."""
         return self.transition(Trigger.BEGIN_COMMIT) is AttemptState.COMMITTING
 
     def commit(self, settlements: Sequence[Settlement]) -> None:
@@ -449,11 +449,11 @@ class Attempt:
         """Drop the outcome, because the record is lost and the handler's work was rolled back."""
         self.abort_commit(None)
 
-    # --- what is different in a batch -------------------------------------------------------------------------
+    # --- overridden for batch handlers ------------------------------------------------------------------------
 
     @property
     def parts(self) -> Sequence[Attempt]:
-        """The attempts of single records that end with this one: itself, or those of a batch."""
+        """The per-record attempts: this one, or the members of a batch."""
         return (self,)
 
     def understands(self, value: Any) -> bool:
@@ -461,20 +461,20 @@ class Attempt:
         return is_outcome(value)
 
     def ends(self, end: End) -> list[End]:
-        """Return what `end` means for each part."""
+        """Return the outcome of each of `parts`."""
         return [end]
 
     # --- for the handler and the hooks ------------------------------------------------------------------------
 
     def context(self) -> Context:
-        """Return the handler's context. It is made when somebody needs it."""
+        """Return the handler's context, creating it on first use."""
         if self._context is None:
             record, db = self.record, self.owner.db
             now, run_at = db.clock.host_now(), record.run_at
             if not (isinstance(run_at, datetime) and run_at.tzinfo is UTC):  # as the driver returned it
                 run_at = db.dialect.from_db(run_at)
             left_s = record.timeout_ms / 1000 if self.begun is None or db.clock.bound else self.deadline - monotonic()
-            # The test kit runs process jobs on threads, and they must miss `ctx.state` there, too.
+            # The test kit runs process jobs on threads. `ctx.state` must be unavailable there too.
             self._context = (ProcessContext if self.spec.in_process else Context)(
                 id=record.id,
                 job=self.spec.name,
@@ -502,8 +502,8 @@ class Attempt:
     def report_failure(self, error: BaseException, end: TimedOut | None = None) -> None:
         """Log the failure, then call the `on_failure` hooks with the live exception.
 
-        It is an error if the job dies of it, else a warning. If the handler has a transaction, this
-        happens after its end, in `report_undone`.
+        The level is ERROR if the job is now dead, otherwise WARNING. For a transactional handler, this is deferred to
+        `report_undone`.
         """
         failure = error, Raised(error) if end is None else end
         if self.transaction is None:
@@ -512,7 +512,7 @@ class Attempt:
             self._unreported = failure
 
     def report_undone(self) -> None:
-        """Report why the attempt failed, if it did. Its transaction has ended."""
+        """Report a deferred failure, if any, after the handler's transaction has ended."""
         if (failure := self._unreported) is not None:
             self._unreported = None
             self._report(*failure)
@@ -582,11 +582,11 @@ class Owner(Protocol):
 
     @property
     def hooks(self) -> JobHooks:
-        """What features have registered."""
+        """The callbacks that features have registered."""
         ...
 
     def settlement(self, attempt: Attempt, end: End) -> Settlement:
-        """Return what the attempt's end means for its record."""
+        """Return the settlement for an attempt that ended with `end`."""
         ...
 
     def is_final(self, attempt: Attempt, end: End) -> bool:
@@ -594,11 +594,11 @@ class Owner(Protocol):
         ...
 
     def end(self, attempt: Attempt, end: End) -> None:
-        """Write the outcome to the database. The attempt calls this once, as soon as the outcome is fixed."""
+        """Write the outcome to the database. The attempt calls this once, as soon as the outcome is final."""
         ...
 
     def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
-        """Take the database's answer to a settlement."""
+        """Handle the result of writing a settlement."""
         ...
 
     def lost(self, attempt: Attempt) -> None:

@@ -9,24 +9,24 @@ from typing import Protocol
 from rowlock.worker.clock import monotonic
 
 CLOSE_S = 0.0005
-"""Timers can fire a little early. A deadline that is so close has come."""
+"""Timers can fire early, so a deadline within this tolerance counts as reached."""
 
 
 class Timed(Protocol):
-    """An attempt, as far as its deadline is concerned."""
+    """The part of an attempt that the deadline timer uses."""
 
     check_at: float
     """When to call `on_deadline` (monotonic). Infinite if there is no deadline to watch."""
 
     def on_deadline(self) -> None:
-        """The deadline has come."""
+        """Handle a reached deadline."""
 
 
 class DeadlineTimer:
     """A timer that fires at the earliest deadline of the attempts that run. Use it only on the event loop.
 
-    A new attempt can make it fire earlier, but one that ends leaves it as it is. If it then fires for nobody, it is set
-    to the earliest deadline that is left.
+    A new attempt can move the timer earlier, but a finished one doesn't reset it. After firing, the timer is set to the
+    earliest remaining deadline.
     """
 
     __slots__ = ("_loop", "_running", "_timer", "at")

@@ -1,4 +1,4 @@
-"""Run a claimed record: find the handler, decode its input, and decide what its end means."""
+"""The interfaces for finding a record's handler, decoding its input, and choosing its settlement."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from rowlock.store.types import Claimed
 
 
-class Refused(Exception):  # noqa: N818 - it says what happens to the record
-    """The record isn't run. `end` says what becomes of it."""
+class Refused(Exception):  # noqa: N818 - control flow, not an error
+    """Raised when a record can't be run. `end` is the outcome to settle it with."""
 
     def __init__(self, end: Blocked | Raised) -> None:
         super().__init__()
@@ -24,7 +24,7 @@ class Refused(Exception):  # noqa: N818 - it says what happens to the record
 
 
 class HandlerSpec:
-    """Everything about a handler that is looked up once, and not for each record."""
+    """A handler and its settings, resolved once rather than per record."""
 
     __slots__ = (
         "decode",
@@ -49,7 +49,7 @@ class HandlerSpec:
     """Whether the handler takes a `Context`."""
     transactional: bool
     leased: bool
-    """Whether a lease holds the record, and not a connection or this process."""
+    """Whether records are claimed with a lease rather than a lock."""
     overrun_s: float
     decode: Callable[[Any], Any]
     """Returns the input for a stored payload. Raises `CorruptPayload`, and whatever the user's code does."""
@@ -67,7 +67,7 @@ def decode(spec: HandlerSpec, payload: bytes | str) -> Any:
         raise Refused(Blocked(ErrorCategory.SCHEMA_MISMATCH)) from None
     except (CorruptPayload, RecursionError):
         raise Refused(Blocked(ErrorCategory.CORRUPT_PAYLOAD)) from None
-    except BaseException as error:  # noqa: BLE001 - also a SystemExit only fails the attempt
+    except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
         raise Refused(Raised(error)) from None
 
 
@@ -81,13 +81,13 @@ class HandlerRegistry(Protocol):
 
     @property
     def batch(self) -> int | None:
-        """The most records of one call of the handler. None if it takes one."""
+        """Max records per handler call, or None if it isn't a batch handler."""
         ...
 
     def spec_of(self, record: Claimed) -> HandlerSpec:
-        """Return how to run the record. Raise `Refused`."""
+        """Return the record's handler. Raises `Refused`."""
         ...
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
-        """Return what `end` means for the record."""
+        """Return the settlement for an attempt that ended with `end`."""
         ...

@@ -1,4 +1,4 @@
-"""Every line that a handler logs carries its job and its record, whichever logger writes it."""
+"""Add the job's name and id to every log record that a handler emits, on any logger."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ class _WithFields:
     def __call__(self, *args: Any, **more: Any) -> logging.LogRecord:
         line: logging.LogRecord = self._make(*args, **more)
         attempt = current.get()
-        if attempt is not None and line.name != "rowlock":  # Rowlock's own lines name them by themselves
+        if attempt is not None and line.name != "rowlock":  # Rowlock's logger passes these in `extra`
             line.rowlock_job, line.rowlock_job_id = attempt.record.job, attempt.record.id
         return line
 
 
 def install() -> None:
-    """Add the fields from now on, in this process. Outside of handlers, lines stay as they are."""
+    """Install the log record factory for this process. Logging outside handlers is unaffected."""
     make = logging.getLogRecordFactory()
     if not isinstance(make, _WithFields):
         logging.setLogRecordFactory(_WithFields(make))

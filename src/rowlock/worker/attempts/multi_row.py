@@ -1,4 +1,4 @@
-"""Several records that one call of a handler works on.
+"""Attempts of batch handlers, which process several records in one call.
 
 Each record has an attempt of its own, which is renewed and settled by itself. The batch runs the handler.
 """
@@ -28,7 +28,7 @@ class RowAttempt(Attempt):
         self.begun, self.ended, self.limit, self.unsure = batch.begun, batch.ended, batch.limit, batch.unsure
 
     def ask_to_stop(self, reason: StopReason) -> None:
-        """Stop the handler if none of its records is left. Else it goes on with the others."""
+        """Stop the handler once all records of its batch are closed."""
         if self.stop is None or reason is StopReason.LOST:
             self.stop = reason
         batch = self.batch
@@ -38,7 +38,7 @@ class RowAttempt(Attempt):
 
 
 class MultiRowAttempt(Attempt):
-    """The run of the handler. Log lines and the context show its first record."""
+    """One call of a batch handler. Logs and the context show the first record."""
 
     def __init__(self, members: Sequence[RowAttempt], claimed_at: float) -> None:
         first = members[0]
@@ -55,21 +55,21 @@ class MultiRowAttempt(Attempt):
         return self.members
 
     def understands(self, value: object) -> bool:
-        """Whether this is one outcome for all, or a list with one for each."""
+        """Return whether the value is a single outcome, or a list with one outcome per record."""
         if not isinstance(value, list):
             return is_outcome(value)
         answers = cast("list[object]", value)
         return len(answers) == len(self.members) and all(each is None or is_outcome(each) for each in answers)
 
     def ends(self, end: End) -> list[End]:
-        """Return what `end` means for each record."""
+        """Return the outcome of each record."""
         value = end.value if isinstance(end, Returned) else None
         if isinstance(value, list) and self.understands(cast("object", value)):
             return [Returned(each) for each in cast("list[object]", value)]
         return [end] * len(self.members)
 
     def close(self, end: End) -> None:
-        """Fix the outcome of each record that isn't lost."""
+        """Finalize the outcome of each record that is still claimed."""
         self.transition(Trigger.CLOSE)
         for member, own in zip(self.members, self.ends(end), strict=True):
             if member.closed:
@@ -87,29 +87,29 @@ class MultiRowAttempt(Attempt):
 
     def is_held(self) -> bool:
         """Return whether any of its records still belongs to it."""
-        held = [member.is_held() for member in self.members]  # each of them notes what it finds
+        held = [member.is_held() for member in self.members]  # no short circuit: each call updates its member
         return not self.closed and any(held)
 
     def lose(self) -> None:
-        """Do nothing more. Each of its records has been told that it is lost."""
+        """Close the batch. Its members handle their own loss."""
         self.transition(Trigger.CLOSE)
 
     def _begin(self) -> bool:
         begins = super()._begin()
-        for member in self.members:  # until then their leases are renewed
+        for member in self.members:  # copy the new time limit for lease renewal
             member.follow(self)
         return begins
 
     # --- for a transactional handler ------------------------------------------------------------------------
 
     def join(self, transaction: HandlerTransaction) -> None:
-        """Give the handler its transaction. If a record is lost, its attempt has to end it, too."""
+        """Share the transaction with the handler and all members, so that a lost member can abort it."""
         super().join(transaction)
         for member in self.members:
             member.join(transaction)
 
     def begin_commit(self) -> bool:
-        """Let its own transaction decide whether all of its records are held. Return False if one is lost already."""
+        """Move all members to COMMITTING. Return False if any has already lost its claim."""
         held = [member.begin_commit() for member in self.members]
         if all(held):
             return super().begin_commit()
@@ -123,5 +123,5 @@ class MultiRowAttempt(Attempt):
         super().abort_commit(end)
 
     def undone(self) -> None:
-        """Give back the records that aren't lost. Their work was undone together with the others'."""
+        """Requeue the records that are still claimed, because the whole batch was rolled back."""
         self.abort_commit(GivenBack())

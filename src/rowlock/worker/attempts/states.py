@@ -6,20 +6,20 @@ from enum import StrEnum, auto
 
 
 class AttemptState(StrEnum):
-    """How far an attempt is from its outcome. Its handler can outlive that, because a thread can't be killed."""
+    """The state of an attempt. A handler can outlive a closed attempt, because threads can't be killed."""
 
     OPEN = auto()
     """The handler waits or runs, and its result will count."""
     TIMED_OUT = auto()
-    """The deadline has passed. The handler was asked to stop, and has its overrun to do so."""
+    """The deadline has passed. The handler was asked to stop, and is in its grace period (`overrun`)."""
     COMMITTING = auto()
     """A transactional handler has ended, and its transaction writes the settlement."""
     COMMITTING_LOST = auto()
-    """The record looked lost during the commit. The commit itself can cause that, so its result decides."""
+    """The claim appeared lost during the commit. The commit itself can cause that, so its result decides."""
     LOSING = auto()
     """A thread has found the record lost, and the event loop hasn't closed the attempt yet."""
     CLOSED = auto()
-    """The outcome is fixed. The settler has it, or it is written."""
+    """The outcome is final, and is queued in the settler or already written."""
     LOST = auto()
     """The attempt is closed, and another worker can have the record."""
 

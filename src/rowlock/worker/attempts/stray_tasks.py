@@ -1,4 +1,4 @@
-"""Keeps what a handler does to the event loop inside its attempt.
+"""Stop exceptions in a handler's background tasks from ending the worker's event loop.
 
 asyncio lets SystemExit and KeyboardInterrupt of any task end the loop. For tasks that a handler starts, a task
 factory puts a wrapper around the coroutine that turns them into a failure of the attempt. It does nothing for
@@ -17,7 +17,7 @@ from rowlock.model.context import Context
 
 
 class Blamed(Protocol):
-    """An attempt, as far as its tasks and its log lines are concerned."""
+    """The part of an attempt that its tasks and log records use."""
 
     @property
     def record(self) -> Any:
@@ -29,7 +29,7 @@ class Blamed(Protocol):
         ...
 
     def blame(self, error: BaseException) -> None:
-        """One of its tasks raised what would have ended the loop."""
+        """Fail the attempt with an exception from one of its tasks."""
 
 
 current: contextvars.ContextVar[Blamed | None] = contextvars.ContextVar("rowlock_attempt", default=None)
@@ -47,7 +47,7 @@ def current_context() -> Context | None:
     return None if attempt is None else attempt.context()
 
 
-class StrayExit(Exception):  # noqa: N818 - it tells what happened, not what is wrong
+class StrayExit(Exception):  # noqa: N818 - named after SystemExit
     """A task of a handler raised SystemExit or KeyboardInterrupt. That exception is the cause of this one."""
 
 
@@ -57,12 +57,11 @@ async def _contained(coro: Coroutine[Any, Any, Any], attempt: Blamed) -> Any:
     except (SystemExit, KeyboardInterrupt) as error:
         attempt.blame(error)
         if (task := asyncio.current_task()) is not None:
-            # The attempt reports it: asyncio need not say again that nobody looked at the task.
+            # The attempt reports the error, so silence asyncio's "exception was never retrieved".
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
         raise StrayExit(f"a task of the handler raised {type(error).__name__}") from error
     except GeneratorExit as error:
-        # The handler's code can raise this. But the garbage collector also does, for a forgotten task, and that is no
-        # fault.
+        # Fail the attempt only if its code raised this, not if an abandoned task is being garbage-collected.
         if _being_stepped(coro):
             attempt.blame(error)
         raise
@@ -95,7 +94,7 @@ class _Factory:
         return asyncio.Task(coro, loop=loop, **options)
 
     def restore(self, loop: asyncio.AbstractEventLoop) -> None:
-        # If the program has set another factory meanwhile, that one still calls ours, so both stay.
+        # If the application has set another factory meanwhile, that one still calls ours, so both stay.
         if loop.get_task_factory() is self:
             loop.set_task_factory(self._previous)
 

@@ -24,17 +24,17 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 FINISHING = frozenset({"succeeded", "drop", "dead"})
-"""With these outcomes, the handler's work is committed. If the record is tried again, it must not have happened."""
+"""The outcomes that commit the handler's work. All others roll it back, because the job may run again."""
 AGAIN_S = 0.1
 LATER_S = 1.0
 
 
 class Transactions(Protocol):
-    """Where the handlers of one queue get their transactions from."""
+    """The provider of handler transactions for one queue."""
 
     @property
     def health(self) -> ServiceHealth:
-        """The state of the database, as these transactions find it."""
+        """The tracker for these transactions' database failures."""
         ...
 
     def open(self, attempt: Attempt) -> AbstractContextManager[HandlerTransaction]:
@@ -46,7 +46,7 @@ class Transactions(Protocol):
         ...
 
     def within(self, seconds: float) -> asyncio.Timeout:
-        """Return a time limit for answers that may never come."""
+        """Return a timeout for database responses."""
         ...
 
 
@@ -74,13 +74,13 @@ class TransactionalRun:
                 if settlements := self._committed_with():
                     for _ in self._settle(transaction, settlements):
                         time.sleep(AGAIN_S)
-        except BaseException as error:  # noqa: BLE001 - the thread goes on, whatever a database does
+        except BaseException as error:  # noqa: BLE001 - the thread must survive any database error
             if pause_s := self._failed(error):
                 time.sleep(pause_s)
         self._attempt.report_undone()
 
     def on_loop(self) -> None:
-        """Hand over the outcome of a sync handler."""
+        """Settle a sync handler's outcome, on the event loop."""
         self._attempt.on_loop()
 
     async def arun(self) -> None:
@@ -99,14 +99,14 @@ class TransactionalRun:
                     transaction.mark_dropped()
                 settlements = self._committed_with()
                 if settlements and transaction.dropped:
-                    # The handler completed its work all the same. But the cancellation may have hit a statement.
+                    # The handler finished despite being cancelled, but a statement may have been interrupted.
                     attempt.abort_commit(Cancelled() if attempt.cancelled else GivenBack(started=True))
                 elif settlements:
-                    # Without a limit, an answer that the network has swallowed would hold the slot for ever.
+                    # Without a timeout, a lost response would block the slot forever.
                     left_s = max(0.0, attempt.limit - monotonic())
                     async with self._transactions.within(left_s + patience_s):
                         await self._asettle(transaction, settlements)
-        except BaseException as error:  # noqa: BLE001 - nothing of it may reach the event loop
+        except BaseException as error:  # noqa: BLE001 - no exception may reach the event loop
             if pause_s := self._failed(error):
                 await asyncio.sleep(pause_s)
         attempt.report_undone()
@@ -116,13 +116,13 @@ class TransactionalRun:
         conn = transaction.aconnection
         assert conn is not None
         waits = self._settle(transaction, settlements)
-        while await conn.run_sync(lambda _: next(waits, False)):  # noqa: ASYNC110 - a lock of another session's has no event
+        while await conn.run_sync(lambda _: next(waits, False)):  # noqa: ASYNC110 - a row lock can only be polled
             await asyncio.sleep(AGAIN_S)
 
     def _committed_with(self) -> list[Settlement]:
-        """Return the settlements that commit with the handler's work. Return none if its work is to be undone.
+        """Return the settlements to commit with the handler's work, or an empty list to roll it back.
 
-        If a batch handler answers for each record, its work is done, whatever it says of some of them.
+        If a batch handler returns one outcome per record, its work is committed whatever those outcomes are.
         """
         attempt, end = self._attempt, self._attempt.end
         if end is None or not (isinstance(end, Returned) or (isinstance(end, Raised) and is_outcome(end.error))):
@@ -143,7 +143,7 @@ class TransactionalRun:
         try:
             fault_points.hit("settling")
             transaction.finish()
-        except asyncio.CancelledError:  # its time limit: the connection must not be used again
+        except asyncio.CancelledError:  # timed out, so the connection must be discarded
             raise
         except BaseException as error:  # noqa: BLE001 - a flush or a constraint that fails is the handler's failure
             self._fail(error)
@@ -159,16 +159,16 @@ class TransactionalRun:
         attempt.commit(settlements)
 
     def _failed(self, error: BaseException) -> float:
-        """Report that the transaction failed. Return how many seconds to wait before the record is given back."""
+        """Report a failed transaction. Return the seconds to wait before requeueing the record."""
         attempt = self._attempt
         if attempt.settled is not None:  # it was committed, and only giving the connection back failed
             return 0.0
-        if attempt.begun is None and not isinstance(error, MissingDriver):  # without a driver it would go back for ever
+        if attempt.begun is None and not isinstance(error, MissingDriver):  # that would requeue forever
             attempt.abort_commit(GivenBack())
             health = self._transactions.health
             if isinstance(error, DATABASE_FAILURES):
                 return health.failed(error)
-            log_failure(error, "a handler's transaction could not begin; its job goes back")
+            log_failure(error, "a handler's transaction could not begin; its job is requeued")
             health.beat.failed(error)
             return LATER_S
         self._fail(error)

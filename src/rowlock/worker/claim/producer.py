@@ -1,4 +1,4 @@
-"""Looks for due records of one queue, and claims as many as there are free slots."""
+"""Poll one queue for due records, and claim as many as there are free slots."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
     from rowlock.worker.settler import Settler
 
 PEEK_S = 0.25
-"""How often a busy queue looks for records that its usual claims leave out."""
+"""How often a busy queue polls for jobs with a lock or a limit, which ordinary claims skip."""
 
 
 class Claimer(Protocol):
     """Takes records of one queue, and starts them. There is one for leases, and one for locks."""
 
     met_limited: bool
-    """The last claim was also for records with a lock or a limit."""
+    """Whether the last claim included jobs with a lock or a limit."""
     drained: bool
     """The last claim took all that was due, so another one would find nothing."""
 
     def peek(self) -> Coroutine[Any, Any, Peek]:
-        """Ask whether something is due, with one read."""
+        """Poll for due records with a single read."""
         ...
 
     async def claim(self, limit: int) -> int:
@@ -45,7 +45,8 @@ class Claimer(Protocol):
 class Producer(Service):
     """Keeps the slots of one queue busy, until it is stopped.
 
-    `excludes` says whether a record in work can keep others from being claimed. Then it is worth looking when one ends.
+    Set `excludes` if a running record can block others from being claimed. The producer then polls whenever one
+    finishes.
     """
 
     def __init__(
@@ -58,9 +59,9 @@ class Producer(Service):
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
         self._is_sure = True
-        """Something may be due, so claim without looking first."""
+        """Whether work is likely due, so that the next iteration claims without polling first."""
         self._called = False
-        """`call` came after the last claim began."""
+        """Whether `call` was invoked since the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
         slots.on_free_slot(self.on_capacity)
@@ -68,7 +69,7 @@ class Producer(Service):
             slots.writer.on_free(self.call)
 
     async def work(self) -> float:
-        """Claim what is due. An idle round is one read."""
+        """Claim due records. An idle iteration costs one read."""
         slots, sure = self.slots, self._is_sure
         free = slots.size - len(slots.running)
         self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
@@ -96,11 +97,11 @@ class Producer(Service):
             await slots.let_short_handlers_end(started)
             return 0.0
         if sure and self.claimer.met_limited:
-            return 0.0  # a look says when the next record can start, which may be before the next poll
+            return 0.0  # poll now, to learn when the next limited job can start
         return soon_after(self._worked_at, self._poll_s)
 
     def call(self) -> None:
-        """Look now, because something may be due."""
+        """Claim now, because work may be due."""
         self._is_sure = self._called = True
         self.wake()
 
@@ -110,7 +111,7 @@ class Producer(Service):
         self.call()
 
     def on_capacity(self) -> None:
-        """Go on, because a slot has become free, or settlements were written."""
+        """Resume claiming after a slot was freed or settlements were written."""
         if self._excludes:
             self.call()
         elif self._is_full:
@@ -118,9 +119,9 @@ class Producer(Service):
 
 
 class LeaseClaimer:
-    """Claims by statements on any connection. A lease holds the records, or on SQLite this process does.
+    """A claimer that uses pooled connections, for leases and for SQLite's in-process locks.
 
-    `skip` returns what a claim has to leave out.
+    `skip` returns the rows that a claim must exclude.
     """
 
     met_limited = False
@@ -136,7 +137,7 @@ class LeaseClaimer:
         self._skip = skip
 
     async def peek(self) -> Peek:
-        """Ask whether something is due."""
+        """Poll for due records."""
         return await self._db.aread(self._source.peek)
 
     async def claim(self, limit: int) -> int:
@@ -186,7 +187,7 @@ class JobClaimer(LeaseClaimer):
         self._jobs = jobs
         self._settler = settler
         self.limited = True
-        """Jobs with a lock or a limit may be able to start. Claims look for them only then."""
+        """Whether jobs with a lock or a limit may be able to start. Claims include them only then."""
         self._peek_at = monotonic() + PEEK_S
 
     def expect_limited(self) -> None:
@@ -194,7 +195,7 @@ class JobClaimer(LeaseClaimer):
         self.limited = True
 
     async def peek(self) -> Peek:
-        """Ask whether something is due."""
+        """Poll for due records."""
         self._peek_at = monotonic() + PEEK_S
         seen = await super().peek()
         self.limited |= seen.limited

@@ -1,4 +1,4 @@
-"""The slots of one queue or queue table: the attempts that are in work here, and how each of them ends."""
+"""The concurrency slots of one queue or queue table. They start attempts and process their outcomes."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ if TYPE_CHECKING:
 NOT_HERE_MS = 1_000
 """How long a record waits if it can't be started here, because its earlier handler still runs in this process."""
 SHORT_S = 0.001
-"""A handler that ends within this time takes less than a claim."""
+"""The threshold for a short handler, one that finishes faster than a claim query."""
 
 
 class SettlementWriter(Protocol):
-    """Writes how attempts ended. `Slots.settled` gets the answers."""
+    """A writer of settlements. It reports the results to `Slots.settled`."""
 
     def on_written(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever settlements were written."""
@@ -69,7 +69,7 @@ class SettlementWriter(Protocol):
         ...
 
     async def flush(self) -> None:
-        """Wait until every settlement has its answer."""
+        """Wait until all queued settlements are written."""
         ...
 
     async def close(self) -> None:
@@ -78,7 +78,7 @@ class SettlementWriter(Protocol):
 
 
 class Slots:
-    """The attempts of one queue in this process. `held` has the records in work of the queue's table, by token."""
+    """The attempts of one queue in this process. `held` has the running records of the queue's table, by token."""
 
     def __init__(
         self,
@@ -103,14 +103,14 @@ class Slots:
         self.queue = queue
         self.size = size
         self.batch = registry.batch
-        """The most records of one call of the handler. None if it takes one."""
+        """Max records per handler call, or None if it isn't a batch handler."""
         self.running: dict[str, Attempt] = {}
         """The attempts whose handlers haven't ended, by token."""
         self.open = 0
         """How many records have no outcome yet."""
         self.deadline_timer = DeadlineTimer(resources.loop, self.running)
         self.writer = writer
-        """On SQLite, the turn of one transactional handler at a time."""
+        """On SQLite, the lock that lets one transactional handler run at a time."""
         self.hooks = hooks or JobHooks()
         self._processes = processes
         """Runs handlers with `executor="process"`. With None, they run on threads."""
@@ -135,7 +135,7 @@ class Slots:
     def hand_over(self, records: Sequence[Claimed], sent: float) -> int:
         """Start claimed records, and return how many. `sent` is when the claim was sent.
 
-        If starting them fails, the rest goes back at once, and the result is 0.
+        If starting one fails, requeue the rest and return 0.
         """
         kind = Attempt if self.batch is None else RowAttempt
         attempts = [kind(self, record, sent) for record in records]
@@ -161,8 +161,8 @@ class Slots:
                     if members:
                         self._run(MultiRowAttempt(members, sent))
                     started += size
-        except BaseException as error:  # noqa: BLE001 - whatever it is, these records must not wait for their leases
-            log.error("queue %r: %d claimed jobs could not be started, and go back (%s)",
+        except BaseException as error:  # noqa: BLE001 - requeue now, instead of waiting for lease expiry
+            log.error("queue %r: %d claimed jobs could not be started, and are requeued (%s)",
                       self.queue, len(attempts) - started, brief(error))  # fmt: skip
             for attempt in attempts[started:]:
                 self._give_back(attempt)
@@ -182,18 +182,18 @@ class Slots:
                     await self.until(lambda: self.resources.draining or self.running.keys().isdisjoint(newest))
 
     def _prepare(self, attempt: Attempt, unseen_s: float) -> bool:
-        """Read the record's input. Return False if the record isn't run: then it is settled, or goes back."""
+        """Decode the record's input. Return False if it was settled or requeued instead of being run."""
         record, series = attempt.record, attempt.series
-        if record.cancelled:  # somebody cancelled it before it came back to the queue
+        if record.cancelled:  # a cancel request arrived before this claim
             self._settle_unstarted(attempt, self.settlement(attempt, Cancelled(started=False)))
             return False
         if self.resources.draining:
             self._give_back(attempt)
             return False
         if (earlier := self.here.get(attempt.id)) is not None:
-            if not earlier.closed:  # this claim is the first to say so
+            if not earlier.closed:  # claiming it again proves that the earlier claim was lost
                 earlier.lose()
-            if earlier.lost:  # a handler that is past its overrun doesn't count: the next attempt may overlap with it
+            if earlier.lost:  # a timed-out handler past its grace period may overlap with the retry
                 self._give_back(attempt, NOT_HERE_MS)
                 return False
         self.here[attempt.id] = attempt
@@ -239,10 +239,10 @@ class Slots:
             self.settler.add(attempt, settlement)
             self.leave(attempt)
 
-    # --- what attempts call -----------------------------------------------------------------------------------
+    # --- callbacks from attempts ------------------------------------------------------------------------------
 
     def settlement(self, attempt: Attempt, end: End) -> Settlement:
-        """Return what the attempt's end means for its record."""
+        """Return the settlement for an attempt that ended with `end`."""
         return self.registry.decide(end, attempt.record, self.resources.jitter())
 
     def is_final(self, attempt: Attempt, end: End) -> bool:
@@ -250,9 +250,9 @@ class Slots:
         return self.registry.decide(end, attempt.record, 0.0).state is State.DEAD
 
     def end(self, attempt: Attempt, end: End) -> None:
-        """Pass the outcome on to be written. It is fixed now."""
+        """Pass the attempt's final outcome to the settler."""
         self.open -= 1
-        if isinstance(end, Returned) and end.value is None:  # nearly all
+        if isinstance(end, Returned) and end.value is None:  # the common case
             self.settler.add(attempt, success(attempt.id, attempt.token))
         else:
             self.settler.add(attempt, self.settlement(attempt, end))
@@ -260,7 +260,7 @@ class Slots:
             self._notify_change()
 
     def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
-        """Count the settlement, and tell listeners. The database has answered."""
+        """Update metrics and emit events for a settlement's result."""
         if not attempt.closed:  # it was committed together with the handler's work
             self.settler.drop(attempt)
             attempt.transition(Trigger.CLOSE)
@@ -293,7 +293,7 @@ class Slots:
             self.resources.events.gave_up(event, settlement.summary, logged=cause.logged)
 
     def lost(self, attempt: Attempt) -> None:
-        """Forget a record that another worker can have. Its handler may still run."""
+        """Stop tracking a record whose claim was lost. Its handler may still be running."""
         self.settler.drop(attempt)
         if not attempt.closed:
             self.held.pop(attempt.token, None)
@@ -302,7 +302,7 @@ class Slots:
             self._notify_change()
 
     def overran(self, attempt: Attempt) -> None:
-        """Count a handler that keeps its slot beyond its overrun. If all slots are like that, the worker is stuck."""
+        """Track a handler that outlived its grace period. If these fill every slot, report the worker as stuck."""
         self._overran.add(attempt)
         if len(self._overran) >= self.size:
             self.resources.on_stuck(
@@ -331,10 +331,10 @@ class Slots:
         record = attempt.record
         why = "somebody else has changed the job"
         if attempt.begun is not None and attempt.spec.leased and monotonic() - attempt.renewed_at >= attempt.lease_s:
-            why = f"this process stood still, or couldn't renew the lease, for the lease's {attempt.lease_s:g} s"
+            why = f"this process was suspended, or couldn't renew the lease, for the lease's {attempt.lease_s:g} s"
         log.warning(
-            "job %s (%r): attempt %d lost its hold, since %s; another worker can have the job, and what this "
-            "attempt does changes it no more",
+            "job %s (%r): attempt %d lost its claim, since %s; another worker can have the job, and this "
+            "attempt's result is discarded",
             record.id, record.job, record.attempt, why,
         )  # fmt: skip
         attempt.series.lost += 1
@@ -354,19 +354,19 @@ class Slots:
     # --- shutting down ------------------------------------------------------------------------------------------
 
     def drain(self) -> None:
-        """Let handlers see that the worker shuts down."""
+        """Set `ctx.stopping` for all running handlers."""
         for attempt in list(self.running.values()):
             attempt.show_stop(None)
 
     def cut_off(self) -> None:
-        """Cancel what still runs. The time for finishing is over."""
+        """Cancel the remaining handlers when the shutdown's grace period ends."""
         for attempt in list(self.running.values()):
             attempt.abandon_unstarted()
             if not attempt.closed:
                 attempt.ask_to_stop(StopReason.SHUTDOWN)
 
     async def until(self, fact: Callable[[], bool]) -> None:
-        """Wait until `fact` holds. It is checked whenever an outcome is fixed, or a handler ends."""
+        """Wait until `fact()` is true. It is checked whenever an attempt closes or a handler exits."""
         while not fact():
             changed = self._changed = self.resources.loop.create_future()
             try:

@@ -1,4 +1,4 @@
-"""Where transactional handlers get their connections from, and on SQLite their turn to write."""
+"""Connections for transactional handlers, and the writer slot that serializes them on SQLite."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LONGEST_GAP_S = 0.11
 """The longest gap between two handlers, in which others can write. A waiting writer tries again within 0.1 s."""
 SHORTEST_GAP_S = 0.002
 FIRST_EVERY_S = 0.1
-"""How long other jobs can keep transactional ones from being claimed."""
+"""Max time that a backlog of other jobs can delay the claim of transactional ones."""
 MAX_SKIP_S = 0.25
 
 
@@ -42,11 +42,11 @@ class TransactionSlots:
         return self._place is not None and self._place.is_taken()
 
     def alone(self, source: PooledSource, others: PooledSource | None) -> WriterSlot | None:
-        """Return the turns of the handlers of `source`. None if the database lets several write at once."""
+        """Return the writer slot for the handlers of `source`, or None if the database allows concurrent writers."""
         return None if self._place is None else WriterSlot(self._place, source, others)
 
     async def aclose(self) -> None:
-        """Close the connections, but for those of handlers that still run."""
+        """Close the connections, except those that running handlers use."""
         if self._place is not None:
             self._place.give_back()
         await self.handlers.aclose()
@@ -69,18 +69,21 @@ class PooledTransactions:
         return self._handlers.aopen(self._source, patience_s)
 
     def within(self, seconds: float) -> asyncio.Timeout:
-        """Return a time limit for answers that may never come."""
+        """Return a timeout for database responses."""
         return self._handlers.within(seconds)
 
 
 class WriterSlot:
-    """The turn to write on SQLite. One handler of `source` has it at a time, and `others` don't need it."""
+    """A lock that lets one transactional handler run at a time on SQLite.
+
+    `source` has the transactional jobs. `others` has the rest, which don't need the lock.
+    """
 
     def __init__(self, place: FileLock, source: PooledSource, others: PooledSource | None) -> None:
         self.source = source
         self.others = others
         self.token: str | None = None
-        """The token of the record whose handler has the turn."""
+        """The token of the record whose handler holds the slot."""
         self._on_free: Callable[[], None] = lambda: None
         self.skip_others_until = 0.0
         """Claims leave out `others` until then (monotonic)."""
@@ -96,7 +99,7 @@ class WriterSlot:
         self._on_free = callback
 
     def take(self) -> bool:
-        """Take the turn, if no handler of any process has it. This never waits."""
+        """Try to acquire the slot without blocking. All processes share it."""
         if not self._place.take():
             return False
         self._since = monotonic()
@@ -111,24 +114,24 @@ class WriterSlot:
         self.goes_first_at = min(self.goes_first_at, monotonic() + self._first_every_s)
 
     def went_first(self, took_s: float) -> None:
-        """Let `others` go first again, and for longer if it was slow to read past their backlog."""
+        """Claim `others` first again. The slower this claim was, the longer they keep that priority."""
         self.goes_first_at, self._first_every_s = math.inf, max(FIRST_EVERY_S, 20 * took_s)
 
     def hold(self, token: str | None) -> None:
-        """Keep the turn for this record until `leave`. Without one, give it back."""
+        """Keep the slot for this record until `leave`. If `token` is None, release it."""
         self.token = token
         if token is None:
             self.skip_others_until = 0.0  # there is no backlog to read past
             self._place.give_back()
 
     def leave(self, loop: asyncio.AbstractEventLoop) -> None:
-        """End the turn after a gap, in which others can write. The handler has ended."""
+        """Release the slot after a short delay, in which other connections can write."""
         self.token = None
         gap = min(max(monotonic() - self._since, SHORTEST_GAP_S), LONGEST_GAP_S)
         self._gap = loop.call_later(gap, self._free)
 
     def skip_gap(self) -> None:
-        """End the turn now. In a drain by hand, nobody else writes."""
+        """Release the slot without the delay. The test kit's drain has no other writers."""
         self.skip_others_until, self.goes_first_at = 0.0, math.inf
         if self._gap is not None:
             self._gap.cancel()

@@ -1,4 +1,4 @@
-"""The process in which handlers run. It ends with its worker, and takes with it whatever a handler has started."""
+"""The main loop of a handler process. It exits with its worker, and its subprocesses are killed too."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged
 from rowlock.worker.memory import memory_mb
 
 GUARD_S = 2.0
-"""How long the guard has to kill this process after the worker's end."""
+"""How long to wait for the guard process after the worker exits, before killing this process group."""
 PLAIN = (str, int, float, bool, type(None))
-"""Values in a log line that the worker can read without importing anything."""
+"""Types in log records that the worker can unpickle without imports."""
 
 
 def main(number: int) -> None:
@@ -49,9 +49,9 @@ def main(number: int) -> None:
     worker = socket.socket(fileno=number)
     process_name.is_of_handler = True
     printed: Any = sys.stdout
-    with suppress(AttributeError):  # what a handler prints must not be lost when it is killed
+    with suppress(AttributeError):  # don't lose buffered output if the process is killed
         printed.reconfigure(line_buffering=True)
-    # What a handler starts must not keep the socket open, or the worker wouldn't hear that this process has died.
+    # Subprocesses must not inherit the socket, or the worker wouldn't notice this process dying.
     worker.set_inheritable(False)
     forbid(number)
     # systemd signals every process of a service. The worker decides how long the handler may go on.
@@ -71,8 +71,8 @@ class Handlers:
         self._context: ProcessContext | None = None
 
     def serve(self) -> None:
-        """Import the program, and run what the worker sends."""
-        setup: Setup = pickle.load(self._from_worker)  # noqa: S301 - the worker's
+        """Import the application, then run the calls that the worker sends."""
+        setup: Setup = pickle.load(self._from_worker)  # noqa: S301 - sent by our own worker
         self._send(_end_of(lambda: self._set_up(setup)))
         while isinstance(call := self._calls.get(), Call):
             ended = _end_of(lambda call=call: self._run(call))
@@ -91,7 +91,7 @@ class Handlers:
                 reference.resolve(module)
         log_fields.install()
         root = logging.getLogger()
-        if not root.handlers:  # otherwise the program has said what to do with its log
+        if not root.handlers:  # otherwise the application configures logging itself
             root.addHandler(_ToWorker(self._send))
             root.setLevel(setup.log_level)
 
@@ -104,7 +104,7 @@ class Handlers:
         record = SimpleNamespace(job=call.record_job, id=context.id)
         here: Any = SimpleNamespace(record=record, transaction=None, ended=None, context=lambda: context)
         current.set(here)
-        job._knows(call.fingerprint, call.schemas)  # compares the schema, as the worker has
+        job._knows(call.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
         value = job._decode(call.fingerprint, call.payload)
 
         def run() -> object:
@@ -112,17 +112,17 @@ class Handlers:
             return context.answer
 
         answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
-        if answer is not None:  # to return an outcome and to raise it mean the same
+        if answer is not None:  # outcomes travel to the worker as exceptions
             raise answer if is_outcome(answer) else not_an_outcome(answer)
 
     def _forward(self, context: Context, attachment: Attachment) -> None:
-        if context is self._context:  # a thread that a handler has left behind says nothing of the next record
+        if context is self._context:  # ignore threads left over from an earlier handler
             self._send(attachment)
 
     def _listen(self) -> None:
         with suppress(Exception):
             while True:
-                match pickle.load(self._from_worker):  # noqa: S301 - the worker's
+                match pickle.load(self._from_worker):  # noqa: S301 - sent by our own worker
                     case Stop(reason):
                         if self._context is not None:
                             self._context._stop(reason)  # noqa: SLF001
@@ -131,27 +131,27 @@ class Handlers:
                     case Flush() as flush:
                         self._calls.put(flush)
                     case call:
-                        self._context = ProcessContext(**call.context)  # here, or it could miss a `Stop`
+                        self._context = ProcessContext(**call.context)  # before a `Stop` can arrive
                         self._calls.put(call)
-        time.sleep(GUARD_S)  # by then the guard has killed this process, if nobody has killed the guard
+        time.sleep(GUARD_S)  # normally the guard kills this process first
         os.killpg(0, signal.SIGKILL)
 
     def _send(self, message: object) -> None:
-        # Before the lock is taken: pickling can run the code of objects, which can log, and then comes here again.
+        # Pickle outside the lock, because user code can log while being pickled, which re-enters this method.
         pickled = pickle.dumps(message)
         with suppress(OSError), self._sending:  # without a worker, this process is about to end
             self._worker.sendall(pickled)
 
 
 class _ToWorker(QueueHandler):
-    """Lets the worker write what is logged here."""
+    """A logging handler that forwards records to the worker."""
 
     def __init__(self, send: Callable[[Logged], None]) -> None:
         super().__init__(queue.Queue())
         self._send = send
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        """Send a line that has its final text. Other values than texts and numbers may mean nothing to the worker."""
+        """Send a formatted record. Convert non-primitive attributes to strings, so the worker can unpickle them."""
         vars(record).update({name: str(value) for name, value in vars(record).items() if type(value) not in PLAIN})
         self._send(Logged(record))
 
@@ -191,12 +191,12 @@ def _end_of(function: Callable[[], None]) -> Ended:
     pid = os.getpid()
     try:
         function()
-    except BaseException as error:  # noqa: BLE001 - also a SystemExit only fails the attempt
+    except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
         exit_if_forked(pid, error)
         cls, pickled = type(error), b""
-        with suppress(Exception):  # one with arguments of its own can often not be read again
+        with suppress(Exception):  # exceptions with a custom __init__ often fail to unpickle
             sent = pickle.dumps(error)
-            pickle.loads(sent)  # noqa: S301 - made here
+            pickle.loads(sent)  # noqa: S301 - our own data
             pickled = sent
         said = cls.__module__, cls.__qualname__, full_summary(error) or ""
         if is_outcome(error):

@@ -1,4 +1,4 @@
-"""Kills the handler processes of a worker that was killed itself, even if a handler there lets no other thread run.
+"""A watchdog that kills handler processes when their worker dies, even if a handler holds the GIL.
 
 The guard runs this file alone, so that it stays small. It imports nothing of Rowlock.
 """
@@ -15,7 +15,7 @@ from pathlib import Path
 
 
 def kill_with_all(pid: int) -> None:
-    """Kill a process, its group, and the processes below it that lead groups of their own."""
+    """Kill a process, its process group, and all its descendants."""
     with suppress(OSError):  # no file descriptor is free to read /proc
         for each in _below(pid):
             with suppress(OSError):
@@ -25,7 +25,7 @@ def kill_with_all(pid: int) -> None:
 
 
 def _below(pid: int) -> list[int]:
-    """Return all processes below this one. Nothing where /proc is missing."""
+    """Return the PIDs of all descendants, or an empty list without /proc."""
     parents: dict[int, list[int]] = {}
     for each in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError, ValueError):
@@ -38,7 +38,7 @@ def _below(pid: int) -> list[int]:
 
 
 class Guard:
-    """A small process that waits for the worker's end."""
+    """A watchdog process that waits for the worker to exit."""
 
     def __init__(self) -> None:
         self._process = subprocess.Popen(  # noqa: S603 - the same Python, by the same user
@@ -49,17 +49,17 @@ class Guard:
         self.socket = self._stdin.fileno()
 
     def has_ended(self) -> bool:
-        """Return whether somebody has killed it."""
+        """Return whether the guard process has exited."""
         return self._process.poll() is not None
 
     def watch(self, pids: Iterable[int]) -> None:
-        """Say which handler processes there are now."""
+        """Send the guard the current PIDs of the handler processes."""
         with suppress(OSError):
             self._stdin.write(" ".join(map(str, pids)) + "\n")
             self._stdin.flush()
 
     def close(self) -> None:
-        """End it."""
+        """Stop the guard without killing any handler process."""
         self.watch(())
         with suppress(OSError):
             self._process.communicate()
@@ -69,7 +69,7 @@ def _wait() -> None:
     for number in (signal.SIGTERM, signal.SIGINT):  # systemd signals every process of a service
         signal.signal(number, signal.SIG_IGN)
     last = ""
-    for last in sys.stdin:  # noqa: B007 - the last line counts; after it, the worker is gone
+    for last in sys.stdin:  # noqa: B007 - keep the last line; EOF means the worker is gone
         pass
     for pid in last.split():
         kill_with_all(int(pid))

@@ -10,7 +10,7 @@ from rowlock.model.context import StopReason
 
 
 class Setup(NamedTuple):
-    """Where the process finds the jobs. It answers with an `Ended` when it has imported them."""
+    """The modules to import. The process replies with `Ended` once they are loaded."""
 
     path: list[str]
     """`sys.path`."""
@@ -23,7 +23,7 @@ class Call(NamedTuple):
 
     job: str
     record_job: str
-    """The name that the record has, which can be an earlier one of the job."""
+    """The stored job name, which may be an alias."""
     fingerprint: str
     schemas: dict[str, str]
     """The stored schema of this fingerprint, if the worker has read it."""
@@ -34,7 +34,7 @@ class Call(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """The handler should end soon."""
+    """A request to stop the running handler."""
 
     reason: StopReason | None
 
@@ -48,16 +48,16 @@ class Flush(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A line that was logged there, by a program that doesn't configure its log itself."""
+    """A log record from a handler process that has no logging configuration."""
 
     line: logging.LogRecord
 
 
 class Ended(NamedTuple):
-    """The end of a handler, or of the import."""
+    """The reply to any request, with the exception if one was raised."""
 
     error: tuple[str, str, str] | None = None
-    """The module, the name and the text of what was raised. None if all went well."""
+    """The exception's module, class name and message. None on success."""
     pickled: bytes = b""
     """The exception itself. Empty if it can't be sent."""
     place: str | None = None
@@ -65,4 +65,4 @@ class Ended(NamedTuple):
     classes: frozenset[str] = frozenset()
     """The classes of the exception, for `retry_on`."""
     memory_mb: float = 0.0
-    """The size of the process afterwards."""
+    """The process's resident memory after the call."""

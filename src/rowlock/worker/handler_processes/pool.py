@@ -1,4 +1,4 @@
-"""The handler processes of a worker. They are kept, because to start one takes as long as to import the program."""
+"""A pool of handler processes. They are reused, because each new one has to import the application."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
     from rowlock.worker.resources import WorkerResources
 
 IDLE_S = 300.0
-"""How long a process without work is kept."""
+"""The idle timeout of a handler process."""
 
 
 class ProcessPool:
-    """The processes that run, and those that wait for work. `modules` declare the jobs."""
+    """A worker's busy and idle handler processes. `modules` declare the jobs."""
 
     def __init__(self, resources: WorkerResources, modules: Sequence[str]) -> None:
         self._resources = resources
@@ -34,7 +34,7 @@ class ProcessPool:
         self._guard: Guard | None = None
 
     async def run(self, attempt: Attempt) -> None:
-        """Run an attempt, as its task. The handler's time begins when a process is ready. This doesn't raise."""
+        """Run an attempt in a process. Its timeout starts once the process is ready. This doesn't raise."""
         process: HandlerProcess | None = None
         try:
             process = await self._take(attempt)
@@ -47,7 +47,7 @@ class ProcessPool:
         else:
             remote = process.run
         await attempt.arun(remote)
-        if process is not None:  # before anybody else can take the free slot
+        if process is not None:  # return it before the next attempt takes the slot
             self._give_back(process)
 
     async def aclose(self) -> None:
@@ -103,7 +103,7 @@ class ProcessPool:
             self._retire(process)
             return
         self._idle.append(process)
-        # In an empty context: that of this task leads to the record's input.
+        # Use an empty context, because this task's context would keep the job's input in memory.
         asyncio.get_running_loop().call_later(IDLE_S, self._expire, process, process.runs, context=Context())
 
     def _expire(self, process: HandlerProcess, runs: int) -> None:

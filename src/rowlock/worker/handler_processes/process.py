@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rowlock.worker.attempts.attempt import Attempt
 
 START_S = 60.0
-"""How long a process may take to import the program."""
+"""How long a process may take to import the application."""
 ANSWER_S = 3.0
 """How long an idle process may take for a ping, or for its `atexit` functions."""
 _COMMAND = "from rowlock.worker.handler_processes.child import main; main({})"
@@ -55,15 +55,15 @@ class HandlerProcess:
         forbid(self._socket.fileno())
         self._from_process = self._socket.makefile("rb")
         self.memory_mb = 0.0
-        """Its size after the last handler."""
+        """Its resident memory after the last handler."""
         self.pid = self._process.pid
-        """The process leads a group with this number."""
+        """Also the id of its process group."""
         self.is_alive = True
         self.runs = 0
         self._why = ""
 
     async def import_(self, modules: Sequence[str]) -> None:
-        """Wait until it has imported the modules. Raise what the import raises there, or `HandlerKilled`."""
+        """Wait for the process to import the modules. Raises the import's exception, or `HandlerKilled`."""
         setup = Setup(sys.path, list(modules), logging.getLogger().level)
         patience = asyncio.get_running_loop().call_later(
             START_S, self.kill, f"it didn't import the program within {START_S:g} s"
@@ -102,12 +102,12 @@ class HandlerProcess:
                 await self._ask(message, None)
 
     def kill(self, why: str = "the worker ended it") -> None:
-        """End the process at once, with all that its handler has started."""
+        """Kill the process and its descendants."""
         if self.is_alive:
             self.is_alive, self._why = False, why
             kill_with_all(self.pid)
             with suppress(OSError):
-                self._socket.shutdown(socket.SHUT_RDWR)  # the thread that waits for an answer goes on
+                self._socket.shutdown(socket.SHUT_RDWR)  # unblocks the thread that waits for a reply
 
     def close(self) -> None:
         """Kill the process, and release its socket and thread in the background. Call this once, on the loop."""
@@ -134,14 +134,14 @@ class HandlerProcess:
             raise error
 
     def _answer(self, message: Setup | Call | Flush | Ping, attempt: Attempt | None) -> Ended:
-        """Send a message, and return the answer. This can take as long as the handler, or for ever."""
+        """Send a message, and return the answer. This can take as long as the handler, or forever."""
         try:
             with self._sending:
                 self._socket.sendall(pickle.dumps(message))
             if attempt is not None and (context := attempt.context()).stopping:
                 self._send_stop(context.stop_reason)
             while True:
-                match pickle.load(self._from_process):  # noqa: S301 - the process has this program's rights
+                match pickle.load(self._from_process):  # noqa: S301 - sent by our own child process
                     case Ended() as ended:
                         return ended
                     case Attachment() as attachment if attempt is not None:
@@ -157,7 +157,7 @@ class HandlerProcess:
             raise HandlerKilled(f"the handler's process is gone: {self._why or how}") from None
 
     def _send_stop(self, reason: StopReason | None) -> None:
-        """Tell the handler, from any thread. If a call is being sent at this moment, its thread does so afterwards."""
+        """Send a stop request, from any thread. If a call is being sent, the sending thread forwards it afterwards."""
         if self._sending.acquire(blocking=False):
             try:
                 with suppress(OSError):
@@ -167,9 +167,9 @@ class HandlerProcess:
 
 
 def _error_of(ended: Ended) -> BaseException | None:
-    """Return what was raised. If its class isn't known here, return an exception with the same name and text.
+    """Rebuild the process's exception. If its module isn't imported here, use a stand-in with its name and message.
 
-    To read it would import its module, which can take seconds and much memory.
+    Unpickling would import the module, which can cost seconds and a lot of memory.
     """
     if ended.error is None:
         return None
@@ -177,7 +177,7 @@ def _error_of(ended: Ended) -> BaseException | None:
     error: BaseException | None = None
     if ended.pickled and module in sys.modules:
         with suppress(Exception):
-            error = pickle.loads(ended.pickled)  # noqa: S301 - the process has this program's rights
+            error = pickle.loads(ended.pickled)  # noqa: S301 - sent by our own child process
     if error is None:
         error = type(name, (Exception,), {"__module__": module})(text)
     if ended.traceback:

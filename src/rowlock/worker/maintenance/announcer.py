@@ -1,6 +1,6 @@
-"""Announces which jobs this program knows, learns the earlier inputs that wait, and tells of records that it can't run.
+"""Announce the job versions that this worker can run, and check pending jobs of other versions.
 
-It blocks those that no running program has known for long.
+Compatible versions are added to the registry. The others get a warning, and are blocked if no worker announces them.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ if TYPE_CHECKING:
 ANNOUNCE_S = 60.0
 POLL_S = 5.0
 DEPLOY_S = 600.0
-"""How long after its start the announcer looks every 5 s, since processes of the earlier version may still enqueue."""
+"""For this long after startup, poll every 5 s, because old processes may still enqueue during a deploy."""
 MAX_WARNED = 1_000
-"""The worker warns once about each unknown job, and of at most this many."""
+"""Max number of unknown job names to warn about, once each."""
 
 
 class Announcer(Service):
-    """One for each database of a worker. It announces at the start and each minute.
+    """A service that announces this worker's job versions at startup and every minute.
 
-    If `unknown_ms` is shorter than three minutes, it announces three times in that time. Otherwise another program
-    would think that this one is gone. `on_learned` is called when the registry knows more than before.
+    It announces at least three times per `unknown_ms`, so that other workers don't block its jobs. `on_learned` is
+    called when the registry gains a compatible version.
     """
 
     def __init__(
@@ -57,20 +57,20 @@ class Announcer(Service):
         self._known_limits = {limit.name for limit in registry.limits}
 
     async def work(self) -> float:
-        """Announce if it is time. Then look at the pending records that this program doesn't know."""
+        """Announce if that is due, then check the pending jobs of unknown versions."""
         fault_points.hit("announcer")
         db, registry = self.db, self._registry
         if monotonic() - self._announced_at >= self._announce_s:
             await self.ask(db.arun(announce, registry.pairs))
-            if registry.limits:  # each time, because a process of the version before may have written its own
+            if registry.limits:  # every time, because an older deployment may have overwritten them
                 others = await self.ask(db.arun(declare, registry.limits))
                 if others and self._listed:
                     log.warning(
-                        "database %r: another running program declares other numbers for %s; the last one to say so "
-                        "counts, once a minute", db.name, ", ".join(f"limit {name!r}" for name in others),
+                        "database %r: another running program declares other numbers for %s; each overwrites them "
+                        "once a minute", db.name, ", ".join(f"limit {name!r}" for name in others),
                     )  # fmt: skip
             await self._warn_of_removed_limits()
-            self._announced_at = monotonic() - 0.001  # the next round may come early by the timer's resolution
+            self._announced_at = monotonic() - 0.001  # the timer may fire slightly early
             await self.ask(db.arun_if_due(delete_abandoned, registry.pairs))
         if not self._listed:
             await self._first_round()
@@ -94,7 +94,7 @@ class Announcer(Service):
     async def _first_round(self) -> None:
         db, registry = self.db, self._registry
         blocked = await self.ask(db.aread(runnable_blocked, registry.names))
-        # A program with `declare(input=…)` goes on enqueueing, so its jobs shouldn't wait for a later round.
+        # Producers that use `declare(input=…)` enqueue this version, so register it right away.
         unnamed = {JobVersion(name, job._parameters.unnamed_fingerprint) for name, job in registry.names.items()}
         await self._load_schemas({*registry.pairs, *unnamed, *(pair for pair, _ in blocked)})
         own = {job._parameters.fingerprint: job._parameters.schema for job in registry.jobs}

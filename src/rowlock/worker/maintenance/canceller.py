@@ -1,4 +1,4 @@
-"""Tells running attempts that somebody asked to cancel their records."""
+"""Deliver cancel requests to running attempts."""
 
 from __future__ import annotations
 
@@ -15,10 +15,7 @@ if TYPE_CHECKING:
 
 
 class Canceller(Service):
-    """One for each database of a worker. It reads once a poll, and not at all while nothing is in work.
-
-    It goes on during a shutdown, because the last attempts can still be cancelled then.
-    """
+    """A service that polls for cancel requests while jobs are running, including during a shutdown."""
 
     def __init__(self, db: Database, health: ServiceHealth, held: dict[str, Attempt], *, poll_s: float) -> None:
         super().__init__(db, health)
@@ -26,9 +23,8 @@ class Canceller(Service):
         self._poll_s = poll_s
 
     async def work(self) -> float:
-        """Ask about all records in work."""
-        # Remember attempts, not ids. When the answer comes, the same record may be in work again, and nobody has asked
-        # to cancel that attempt.
+        """Cancel the running attempts that have a cancel request."""
+        # Capture the attempts before the query. Afterwards, the id may belong to a new attempt that wasn't cancelled.
         attempts = {
             attempt.id: attempt
             for attempt in snapshot(self._held)

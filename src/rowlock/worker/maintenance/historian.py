@@ -1,4 +1,4 @@
-"""Writes down how many attempts succeeded and failed, for the dashboard's history."""
+"""Store the counts of succeeded and failed attempts, for the dashboard's chart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
 
 
 class Historian(Service):
-    """One for each database of a worker. It writes once a minute, and nothing if no attempt has ended."""
+    """A service that writes attempt counts once a minute, if they have changed."""
 
     def __init__(self, db: Database, health: ServiceHealth, tally: Tally, jobs: Container[str]) -> None:
         super().__init__(db, health)
@@ -30,13 +30,13 @@ class Historian(Service):
         self._place: Place | None = None
 
     async def work(self) -> float:
-        """Add what has ended since the last round."""
+        """Add the attempts that finished since the last write."""
         ended = Counter[str]()
         for series in self._tally.every():
             if series.labels["job_name"] in self._jobs:
                 ended.update(series.settled)
         now = sum(ended[each] for each in SUCCEEDED), sum(ended[each] for each in FAILED)
-        before, self._written = self._written, now  # first, so that a round that fails is never counted twice
+        before, self._written = self._written, now  # before the write, so a failure can't count twice
         if now != before:
             new = now[0] - before[0], now[1] - before[1]
             self._place = await self.ask(self.db.arun(add, *new, self._place))

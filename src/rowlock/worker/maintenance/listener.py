@@ -1,4 +1,4 @@
-"""Wakes the claims of a database when somebody has enqueued, in this process or in another."""
+"""Wake a database's producers when any process enqueues a job."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ if TYPE_CHECKING:
     from rowlock.worker.resources import WorkerResources
 
 AGAIN_S = 0.05
-"""From the loss of a connection to the next one."""
+"""The delay before reconnecting."""
 CONNECT_S = 20.0
 STOP_S = 1.0
 """How long to wait for a connection that is being opened."""
 RENEW_S = 300.0
-"""A connection is replaced after this time. It may have fallen silent, or the SQLite file may be another one."""
+"""Max age of the connection. It may have died silently, or the SQLite file may have been replaced."""
 
 
 class Listener(Service):
-    """One for each database of a worker. `wake` gets the names of queues, or None if it may be any.
+    """A service that listens for enqueue notifications. `wake` gets the queue names, or None for any queue.
 
-    The claims go on looking by themselves. So if this can't listen, that isn't an outage. `app.health()` has the error.
+    Producers also poll, so a failure here isn't an outage. It only appears in `app.health()`.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class Listener(Service):
         self._signals: Signals | None = None
         self._heard_at = self._opened_at = monotonic()
         self._trusted_from = db.trusted_from
-        """If another connection has fallen silent since, this one may have, too."""
+        """`db.trusted_from` at connect time. It changes when another connection fails, which triggers a reconnect."""
 
     async def run(self) -> None:
         """Listen until cancelled."""
@@ -57,14 +57,14 @@ class Listener(Service):
             self._close()
 
     async def aclose(self) -> None:
-        """End the thread. If it is opening a connection, wait until that is there and closed again."""
+        """Stop the thread. If it is connecting, wait briefly so that the connection gets closed."""
         with suppress(TimeoutError):
             async with asyncio.timeout(STOP_S):
                 await ThreadCall(self._thread, lambda: None)
         self._thread.close(0.0)
 
     async def work(self) -> float:
-        """Wake what other processes have named. With a new connection, wake all once, for what was said before."""
+        """Wake the notified queues. After connecting, wake all queues, because notifications may have been missed."""
         if monotonic() - self._opened_at > RENEW_S or self._trusted_from != self.db.trusted_from:
             self._close()
         signals = self._signals
@@ -75,7 +75,7 @@ class Listener(Service):
                 heard = None
             else:
                 return REST_S
-        except Exception as error:  # noqa: BLE001 - a driver's own, too; whatever it is, a new connection may work
+        except Exception as error:  # noqa: BLE001 - reconnect after any error, including raw driver errors
             self._close()
             self.health.beat.failed(error)
             return REST_S if signals is None else AGAIN_S
@@ -102,11 +102,11 @@ class Listener(Service):
         with ExitStack() as stack:
             pooled = self.db.engine().raw_connection()
             stack.callback(pooled.close)
-            if not self.db.has_signals:  # it has led to a transaction pooler
+            if not self.db.has_signals:  # connecting detected a transaction pooler
                 return None
             signals = self.db.dialect.signals(pooled.dbapi_connection, self.db)
             stack.pop_all()
-            pooled.detach()  # the pool makes another one
+            pooled.detach()  # don't occupy a pool slot
             return signals
 
     def _close(self) -> None:

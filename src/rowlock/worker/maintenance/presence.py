@@ -1,4 +1,4 @@
-"""Says that this worker is alive, for `rowlock workers` and the dashboard."""
+"""Write this worker's heartbeat, for `rowlock workers` and the dashboard."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PAUSE_S, AGAIN_S = 60.0, 15.0
 def _version() -> str:
     try:
         return version("rowlock")
-    except PackageNotFoundError:  # it was copied into a program, without its metadata
+    except PackageNotFoundError:  # vendored without package metadata
         return "unknown"
 
 
@@ -30,17 +30,17 @@ VERSION = _version()
 
 
 class Presence(Service):
-    """One for each database of a worker. `queues` has the slots of each queue and subscription."""
+    """A service that writes a heartbeat every minute. `queues` has the slots of each queue and subscription."""
 
     def __init__(self, db: Database, health: ServiceHealth, queues: Mapping[str, int]) -> None:
         super().__init__(db, health)
         self._queues = queues
 
     async def work(self) -> float:
-        """Write that the worker is alive. Free the records of killed workers on this machine."""
+        """Write the heartbeat, and expire the leases of dead workers on this machine."""
         try:
             await self._write()
-        except DATABASE_FAILURES:  # the other loops say so, and look when it is back
+        except DATABASE_FAILURES:  # the other services report the outage
             return AGAIN_S
         return PAUSE_S
 
@@ -53,5 +53,5 @@ class Presence(Service):
             await self.ask(self.db.arun(free, gone))
 
     async def leave(self) -> None:
-        """Say that the worker ends."""
+        """Record this worker's exit."""
         await self.db.arun(write_end, [process_name.name()])

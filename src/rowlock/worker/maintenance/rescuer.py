@@ -1,4 +1,4 @@
-"""Requeues the records of workers that are gone, and ends those that can't run any more."""
+"""Requeue the jobs of dead workers, and finish jobs that were cancelled or have no attempts left."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
     from rowlock.worker.resources import WorkerResources
 
 MAX_BATCH = 200
-"""Records of one step."""
+"""Max jobs per step."""
 LONGEST_PAUSE_S = 5.0
 
 
 class Rescuer(Service):
-    """One for each database of a worker. It looks every quarter of the shortest lease, and at least every 5 s.
+    """A service that polls for expired leases, four times per shortest lease and at least every 5 s.
 
     `on_found` gets the queues of requeued records, so that this worker can claim them at once.
     """
@@ -41,9 +41,9 @@ class Rescuer(Service):
         self._cancelled_up_to = 0
 
     async def work(self) -> float:
-        """Take one bounded step of each kind. Return 0 if there may be more to do."""
+        """Process one batch each of cancel requests, expired leases and exhausted jobs. Return 0 if more remain."""
         fault_points.hit("rescuer")
-        # First, because the next steps would requeue cancelled records, or report them as dead.
+        # Cancel first, or the next steps would requeue cancelled jobs or mark them dead.
         more = await self._cancel()
         crashed = not self.health.outage.is_recent
         rescued = await self.ask(self.db.arun_if_due(partial(rescue, crashed=crashed), MAX_BATCH))
@@ -52,7 +52,7 @@ class Rescuer(Service):
                         self.db.name, counted(len(rescued), "job"))  # fmt: skip
             self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
-        # Only now: if this step fails, the jobs that the rescue found dead must have been reported.
+        # The events above are emitted first, so that a failure here can't lose them.
         buried = await self.ask(self.db.arun_if_due(bury, MAX_BATCH))
         if buried:
             log.warning("database %r: gave up %s with no attempts left or with invalid limits",
@@ -61,7 +61,7 @@ class Rescuer(Service):
         return 0.0 if more or MAX_BATCH in (len(rescued), len(buried)) else self._pause_s
 
     async def _cancel(self) -> bool:
-        """Settle a page of records that somebody cancelled and no worker holds. Return whether there are more."""
+        """Apply one page of cancel requests for jobs without a worker. Return whether there are more."""
         page = await self.ask(self.db.arun_if_due(apply_cancels, self._cancelled_up_to))
         self._cancelled_up_to = page.next or 0
         if page.records:

@@ -1,4 +1,4 @@
-"""Rowlock's logger, and what it says about an exception."""
+"""Rowlock's logger, and helpers that log exceptions safely."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def log_failure(
     """Log an error with its traceback. This doesn't raise, whatever the exception's own methods do."""
     try:
         log.log(level, message, *args, exc_info=error, extra=extra, stacklevel=2)
-    except BaseException:  # noqa: BLE001 - a handler of the program's own, or a class that can't even be named
+    except BaseException:  # noqa: BLE001 - a custom log handler or a broken exception class
         log.log(level, f"{message}; its traceback can't be shown", *args, extra=extra)  # noqa: G004
 
 

@@ -1,4 +1,4 @@
-"""Tells hooks and listeners what happens. A hook that fails never fails the job."""
+"""Emit events and call hooks. A failing hook never fails the job."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Event:
     outcome: str | None = None
     """settled: how the attempt ended. dead, blocked: the category. outage: begun or over. swept: the table."""
     seconds: float | None = None
-    """settled, lost: how long the handler ran. claimed: how long the job was due, or visible if that is less."""
+    """settled, lost: the handler's run time. claimed: the time since the job was both due and committed."""
     state: str | None = None
     """The job's state now: pending, running, succeeded, dead, blocked or cancelled."""
     database: str | None = None
@@ -79,7 +79,7 @@ class Events:
         self._logged: set[int] = set()
 
     def wanted(self, name: str) -> bool:
-        """Return whether anybody listens. Ask this before you make an event, because events have a price."""
+        """Return whether the event has listeners, so that callers can skip building it."""
         return bool(self.hooks.events.get(name))
 
     def emit(self, event: Event) -> None:
@@ -128,7 +128,7 @@ class Events:
         self.emit(event)
 
     def enqueuing(self, call: Call) -> EnqueueRequest:
-        """Return the request of a call with the headers that hooks add. The call itself stays as it is."""
+        """Run the `before_enqueue` hooks, and return the request with their headers. `call` isn't modified."""
         request = call.request
         for hook in self.hooks.before_enqueue:
             headers = dict(headers_of(request.headers))
@@ -142,7 +142,7 @@ class Events:
     def enqueued(
         self, meter: Meter, job: str, database: str, requests: Sequence[EnqueueRequest], answers: list[Enqueued]
     ) -> list[Enqueued]:
-        """Count what was enqueued, and call the listeners. Return `answers`."""
+        """Update the enqueue metrics, and emit `enqueued` events. Return `answers`."""
         by_queue: dict[str, list[bool]] = {}
         for request, each in zip(requests, answers, strict=True):
             by_queue.setdefault(request.queue, []).append(each.created)

@@ -1,4 +1,4 @@
-"""The beats of the background loops, for `app.health()`."""
+"""The heartbeats of the background loops, for `app.health()`."""
 
 from __future__ import annotations
 
@@ -10,26 +10,26 @@ from typing import Literal, TypedDict
 from rowlock.worker.monitoring.error_log import brief
 
 GRACE_S = 10.0
-"""A loop that is this much later than it said isn't working, even if its task is alive."""
+"""A loop whose heartbeat is overdue by this much is unhealthy, even if its task is alive."""
 REST_S = 5.0
-"""A loop with nothing to do still beats this often. Otherwise it would look like one that hangs."""
+"""The heartbeat interval of an idle loop."""
 
 Status = Literal["starting", "ok", "failing", "draining", "stopped"]
 
 
 class LoopReport(TypedDict):
-    """One background loop. Times are ISO texts in UTC."""
+    """One background loop. Times are ISO strings in UTC."""
 
     beat: str | None
-    """When it last did its work, or found that there was none."""
+    """The time of its last successful iteration."""
     error: str | None
     """Its last failure, in one sentence without secrets. None if it never failed."""
     error_at: str | None
-    """When that was."""
+    """The time of its last failure."""
     failures: int
-    """How often its work failed since the start."""
+    """The number of failures since startup."""
     working: bool
-    """Whether its last work went well, and the next isn't overdue."""
+    """Whether its last iteration succeeded and the next isn't overdue."""
 
 
 class CountersReport(TypedDict):
@@ -49,12 +49,12 @@ class HealthReport(TypedDict):
 
 
 class Beat:
-    """One loop's sign of life. The loop writes it, and any thread can read it."""
+    """One loop's heartbeat. The loop writes it, and any thread can read it."""
 
     __slots__ = ("at", "error", "error_at", "failing", "failures", "late_after", "name", "within")
 
     def __init__(self, name: str, within: float = REST_S) -> None:
-        """`within` says when the next beat is due if `ok` doesn't. It may be infinite."""
+        """`within` is the default time until the next heartbeat, in seconds. It may be infinite."""
         self.name = name
         self.within = within
         self.at: float | None = None
@@ -62,24 +62,24 @@ class Beat:
         self.error_at: float | None = None
         self.failing = False
         self.failures = 0
-        # The first beat can be late, too: the loop may hang in its first statement.
+        # The first heartbeat can be late, too: the loop may hang in its first statement.
         self.late_after = time.monotonic() + within + GRACE_S
 
     def ok(self, within: float | None = None) -> None:
-        """Report that the loop did its work, or had none. The next beat is due `within` seconds."""
+        """Record a successful iteration. The next heartbeat is due in `within` seconds."""
         self.at = time.time()
         self.failing = False
         self.late_after = time.monotonic() + (self.within if within is None else within) + GRACE_S
 
     def failed(self, error: BaseException | str) -> None:
-        """Report that the loop's work failed, and that it goes on trying. A text must not contain secrets."""
+        """Record a failed iteration. If `error` is a string, it must not contain secrets."""
         self.failures += 1
         self.failing = True
         self.error_at = time.time()
         self.error = error if isinstance(error, str) else brief(error)
 
     def report(self) -> LoopReport:
-        """Return the beat as a value."""
+        """Return this loop's entry for `app.health()`."""
         return {
             "beat": _iso(self.at),
             "error": self.error,
@@ -90,14 +90,14 @@ class Beat:
 
 
 class Health:
-    """The status of one worker, and the beats of its loops."""
+    """The status of one worker, and the heartbeats of its loops."""
 
     def __init__(self) -> None:
         self.beats: dict[str, Beat] = {}
         self.status: Status = "starting"
 
     def beat(self, name: str, within: float = REST_S) -> Beat:
-        """Return the beat of the loop `name`. It is made when it is first asked for."""
+        """Return the heartbeat of the loop `name`, creating it on first use."""
         found = self.beats.get(name)
         return found if found is not None else self.beats.setdefault(name, Beat(name, within))
 

@@ -22,10 +22,10 @@ PAUSE_S = 0.5
 
 
 class LoopMonitor:
-    """Asks the worker's loop to answer. A loop that needs longer than half the shortest lease (1 s to 10 s) is blocked.
+    """A watchdog that pings the worker's event loop. The timeout is half the shortest lease, between 1 and 10 s.
 
-    The log says so once each time, and the health report for as long as it lasts. `thread` is the id of the loop's
-    thread, and `job_of` names the job that a task works on.
+    A blocked loop is logged once, and stays in the health report until it recovers. `thread` is the id of the loop's
+    thread, and `job_of` names the job that a task runs.
     """
 
     def __init__(
@@ -41,13 +41,13 @@ class LoopMonitor:
         self._said = False
 
     async def run(self) -> None:
-        """Look twice a second until cancelled."""
+        """Poll twice a second until cancelled."""
         while True:
             self.poll()
             await asyncio.sleep(PAUSE_S)
 
     def poll(self) -> None:
-        """Ask the loop to answer, or check how long its answer is overdue."""
+        """Ping the loop, or check whether the last ping is overdue."""
         now = monotonic()
         if self._asked is None:
             self._said = False
@@ -74,7 +74,7 @@ class LoopMonitor:
         if task is not None:
             job = self._job_of(task)
             what = f"task {task.get_name()!r}" if job is None else f"task of {job}"
-        # The documented way to another thread's stack.
+        # A documented function, despite the underscore.
         frame = sys._current_frames().get(self._thread)  # noqa: SLF001
         if frame is not None:
             what += f" at {frame.f_code.co_filename}:{frame.f_lineno}:{frame.f_code.co_name}"

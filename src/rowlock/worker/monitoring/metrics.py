@@ -17,7 +17,7 @@ from rowlock.store.process_lock import ProcessLock
 BOUNDS_S = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0)
 """The upper bounds of the histograms' buckets, in seconds."""
 MAX_SERIES = 1_000
-"""The most pairs of queue and job that are counted separately. Further ones are counted together as `OTHERS`."""
+"""Max (queue, job) label pairs. Further pairs are counted together as `OTHERS`."""
 OTHERS = ("(other)", "(other)")
 
 
@@ -42,7 +42,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A metric with all its samples. Each sample has a value for every name in `labels`."""
+    """A metric with all its samples. Each sample has a value forevery name in `labels`."""
 
     name: str
     kind: Literal["counter", "gauge", "histogram"]
@@ -76,7 +76,7 @@ class Histogram:
         self.sum += other.sum
 
     def sample(self, labels: Mapping[str, str]) -> Sample:
-        """Return the present counts."""
+        """Return the current counts as a sample."""
         total, buckets = 0, list[Bucket]()
         for le, count in zip((*BOUNDS_S, float("inf")), list(self.counts), strict=True):
             total += count
@@ -92,7 +92,7 @@ class Series:
     )  # fmt: skip
 
     def __init__(self, queue: str, job: str) -> None:
-        self.labels = {"queue": queue, "job_name": job}  # `job` is a label of Prometheus's own
+        self.labels = {"queue": queue, "job_name": job}  # Prometheus reserves the label `job`
         self.enqueued = self.duplicates = self.claimed = self.lost = self.rescued = 0
         self.settled: Counter[str] = Counter()
         """By outcome."""
@@ -150,14 +150,14 @@ class Meter:
         return tally
 
     def end(self, tally: Tally) -> None:
-        """Keep the counts of a worker that has stopped, together with earlier ones."""
+        """Merge a stopped worker's counts into the totals."""
         with self._lock:
             if tally in self._live:
                 self._live.remove(tally)
                 self._own.add(tally)
 
     def enqueued(self, queue: str, job: str, created: int, duplicates: int) -> None:
-        """Count new records, and enqueues that met a record with their key. From any thread."""
+        """Count new jobs and duplicates. Thread-safe."""
         with self._lock:
             self._after_fork()
             series = self._own.series(queue, job)
@@ -165,7 +165,7 @@ class Meter:
             series.duplicates += duplicates
 
     def outage(self, database: str) -> None:
-        """Count that a database began to fail. From any thread."""
+        """Count the start of a database outage. Thread-safe."""
         with self._lock:
             self._outages[database] += 1
 
@@ -198,17 +198,17 @@ class Meter:
 
         found = [
             counter("rowlock_enqueued", "Jobs written", lambda s: s.enqueued),
-            counter("rowlock_duplicates", "Enqueues that met a job with their key", lambda s: s.duplicates),
+            counter("rowlock_duplicates", "Enqueues skipped because a job has the same key", lambda s: s.duplicates),
             counter("rowlock_claimed", "Attempts started", lambda s: s.claimed),
-            counters("rowlock_settled", "Attempts whose end was written", "outcome", lambda s: s.settled),
-            counter("rowlock_lost", "Attempts that lost their hold on the job", lambda s: s.lost),
+            counters("rowlock_settled", "Attempts whose outcome was saved", "outcome", lambda s: s.settled),
+            counter("rowlock_lost", "Attempts that lost their lease or lock", lambda s: s.lost),
             counter("rowlock_rescued", "Jobs taken over from workers that are gone", lambda s: s.rescued),
             counters("rowlock_blocked", "Jobs blocked", "category", lambda s: s.blocked),
-            metric("rowlock_outages", "counter", "Times that a database began to fail", ("database",),
+            metric("rowlock_outages", "counter", "Database outages", ("database",),
                     (({"database": name}, count) for name, count in outages.items())),
-            histogram("rowlock_queue_latency_seconds", "From due, or visible if that was later, to claimed",
+            histogram("rowlock_queue_latency_seconds", "Time from due and committed to claimed",
                       lambda s: s.latency),
-            histogram("rowlock_handler_seconds", "From a handler's start to its end", lambda s: s.seconds),
+            histogram("rowlock_handler_seconds", "Handler run time", lambda s: s.seconds),
         ]  # fmt: skip
         return {metric.name: metric for metric in found}
 
@@ -232,7 +232,7 @@ class Meter:
 
 
 def gauge(name: str, help: str, label: str, values: Mapping[str, float]) -> Metric:
-    """Make a metric of values at this moment, by the values of one label."""
+    """Create a gauge with one label. `values` maps each label value to its reading."""
     return metric(name, "gauge", help, (label,), (({label: each}, value) for each, value in values.items()))
 
 
@@ -240,5 +240,5 @@ def metric(
     name: str, kind: Literal["counter", "gauge"], help: str, labels: tuple[str, ...],
     values: Iterable[tuple[Mapping[str, str], float]],
 ) -> Metric:  # fmt: skip
-    """Make a metric of pairs of labels and values."""
+    """Create a metric from (labels, value) pairs."""
     return Metric(name, kind, help, labels, tuple(Sample(each, value) for each, value in values))

@@ -1,4 +1,4 @@
-"""Recognises a database outage, logs its begin and its end once each, and tells loops how long to pause meanwhile."""
+"""Detect database outages, log their start and end once, and compute the services' backoff."""
 
 from __future__ import annotations
 
@@ -23,32 +23,32 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DATABASE_FAILURES = (SQLAlchemyError, DatabaseError, OSError, TimeoutError)
-"""The errors of a database, its driver or the network. Any other error in a loop is a defect."""
+"""Errors from the database, its driver or the network. Any other error in a service is a bug."""
 
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 5.0
 PASSING = 3
-"""The number of deadlocks or lock timeouts, one after the other, that counts as an outage."""
+"""This many consecutive deadlocks or lock timeouts count as an outage."""
 FIRST_PATIENCE_S = 10.0
-"""The first time limit for a statement. Without a limit, a server that never answers would stop the loop for ever."""
+"""The initial query timeout. Without one, an unresponsive server would block a service forever."""
 LONGEST_PATIENCE_S = 60.0
 
 
 class Pauses:
-    """Growing pauses. Each is shortened by a random share, so that many workers don't come back in step."""
+    """Exponential backoff with jitter, so that workers don't all retry at the same moment."""
 
     def __init__(self) -> None:
         self._tries = 0
 
     def reset(self) -> None:
-        """Begin again with the shortest pause."""
+        """Reset the backoff to its minimum."""
         self._tries = 0
 
     def next(self) -> float:
         """Return the seconds to wait before the next try."""
         pause = min(LONGEST_PAUSE_S, FIRST_PAUSE_S * 2 ** min(self._tries, 16))
         self._tries += 1
-        return pause * (1 - 0.2 * random.random())  # noqa: S311 - spread, not a secret
+        return pause * (1 - 0.2 * random.random())  # noqa: S311 - jitter
 
 
 RECENT_S = 10.0
@@ -56,7 +56,7 @@ RECENT_S = 10.0
 
 
 class Outage:
-    """The state of one database, as all loops of a worker see it together.
+    """The outage state of one database, shared by all services of a worker.
 
     It is called from the worker's loop and from the thread that renews leases.
     """
@@ -68,12 +68,12 @@ class Outage:
         self._failing: set[str] = set()
         self._lock = threading.Lock()
         self.said = False
-        """Whether the log has the outage's begin, and not yet its end."""
+        """Whether an outage has been logged and isn't over yet."""
         self.over_since = float("-inf")
         self.writes_wait: Callable[[], bool] = lambda: False
-        """Whether the transaction of a handler keeps all other writes waiting at this moment. On SQLite it may."""
+        """Returns whether a handler's transaction is blocking all other writes (SQLite only)."""
         self.on_sign: Callable[[], None] = lambda: None
-        """Called when one loop works again while others still pause. It can run on the renewal thread, too."""
+        """Called when one service recovers while others are still backing off. It may run on the renewal thread."""
 
     def connect(self, *, writes_wait: Callable[[], bool], on_sign: Callable[[], None]) -> None:
         """Set the callbacks. The worker's parts that they call are created after this object."""
@@ -81,18 +81,18 @@ class Outage:
 
     @property
     def is_recent(self) -> bool:
-        """Whether the database fails, or did a moment ago. What a worker loses now isn't the fault of a record."""
+        """Whether an outage is ongoing or just ended. Leases lost in that time don't count as crashes."""
         return self.said or monotonic() < self.over_since + RECENT_S
 
     def is_passing(self, error: BaseException) -> bool:
-        """Whether this is a deadlock or an ended lock wait. They aren't worth a log line if the next try works."""
+        """Return whether the error is transient: a deadlock or a lock timeout."""
         dialect = self.db.dialect
         return isinstance(error, DBAPIError) and (
             dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error)
         )
 
     def begun(self, loop: str, error: BaseException) -> None:
-        """Report that this loop can't work."""
+        """Record that a service is failing. The first one starts the outage."""
         with self._lock:
             self._failing.add(loop)
             first, self.said = not self.said, True
@@ -113,7 +113,7 @@ class Outage:
             over = self.said and not self._failing
             if over:
                 self.said = False
-                # Sessions that were opened while the server took no writes would go on like that, so they are closed.
+                # Discard existing connections, because those opened during a failover may stay read-only.
                 self.db.trusted_from = self.over_since = monotonic()
         if over:
             log.warning("database %r works again", self.db.name)
@@ -122,7 +122,7 @@ class Outage:
             self.on_sign()
 
     def withdraw(self, loop: str) -> None:
-        """Forget this loop: it needs nothing from the database any more."""
+        """Stop tracking a service that no longer uses the database."""
         with self._lock:
             self._failing.discard(loop)
 
@@ -132,15 +132,15 @@ class Outage:
 
 
 class ServiceHealth:
-    """One loop's dealings with its database: its beat for `app.health()`, its pauses and its time limits."""
+    """One service's heartbeat, backoff and query timeout."""
 
     def __init__(self, outage: Outage, beat: Beat) -> None:
         self.outage = outage
         self.beat = beat
         self.patience_s = FIRST_PATIENCE_S
-        """How long a statement may take. It doubles after a time-out, because a slow server isn't a dead one."""
+        """The query timeout. It doubles after each timeout, in case the server is only slow."""
         self.answered = False
-        """Whether the database has answered since the loop's present round began."""
+        """Whether a query has succeeded in the current iteration."""
         self._pauses = Pauses()
         self._failing = False
         self._in_a_row = 0
@@ -154,9 +154,9 @@ class ServiceHealth:
         self.answered = True
 
     async def ask(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Return the result of a statement. Raise TimeoutError after `seconds`, or when the patience is over.
+        """Await a query. Raise `TimeoutError` after `seconds`, by default `patience_s`.
 
-        A SQLite file has no network that could swallow the answer, and its thread can't be stopped. So there it waits.
+        There is no timeout on SQLite, which has no network and whose thread can't be interrupted.
         """
         if self.outage.db.dialect.one_writer:
             result = await statement
@@ -167,7 +167,7 @@ class ServiceHealth:
         return result
 
     def worked(self, within: float | None = None) -> None:
-        """Report that the database did what the loop asked. The next round is due `within` seconds."""
+        """Record a successful query, and reset the backoff. The next heartbeat is due in `within` seconds."""
         self.beat.ok(within)
         self._in_a_row = 0
         if self._failing or self.outage.said:
@@ -177,13 +177,13 @@ class ServiceHealth:
             self.outage.worked(self.beat.name)
 
     def rests(self, within: float | None = None) -> None:
-        """Report that the loop is alive, but had nothing to ask."""
+        """Record a heartbeat for an iteration that sent no query."""
         self.beat.ok(within)
         if self._failing:
             self.ended()
 
     def failed(self, error: BaseException) -> float:
-        """Report that the loop's work failed. Return how many seconds to pause."""
+        """Record a failed iteration. Return the backoff in seconds."""
         self._failing = True
         self.beat.failed(error)
         self._in_a_row += 1
@@ -197,6 +197,6 @@ class ServiceHealth:
         return self._pauses.next()
 
     def ended(self) -> None:
-        """Report that the loop has stopped, so that an outage doesn't wait for it."""
+        """Record that the service has stopped, so that it doesn't keep an outage open."""
         self._failing = False
         self.outage.withdraw(self.beat.name)

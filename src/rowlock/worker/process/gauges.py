@@ -1,4 +1,4 @@
-"""What the workers of this process are doing at this moment, as metrics."""
+"""Gauges for the current state of this process's workers."""
 
 from __future__ import annotations
 
@@ -33,6 +33,6 @@ def gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
         gauge("rowlock_running", "Attempts whose handler has not ended", "queue", running),
         gauge("rowlock_settling", "Ended attempts that are not written yet", "database", waiting),
         metric("rowlock_loop_failures", "counter", "Failures of each loop", ("loop",), lasting),
-        gauge("rowlock_loop_silent_seconds", "Time since each loop's last beat", "loop", silent),
+        gauge("rowlock_loop_silent_seconds", "Time since each loop's last heartbeat", "loop", silent),
     )
     return {metric.name: metric for metric in found}

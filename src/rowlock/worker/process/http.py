@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rowlock.model.settings.settings import HttpSettings
 
 LIFESPAN_S = 5.0
-"""For the application's own shutdown, after its last request and the last attempt."""
+"""The timeout for the ASGI lifespan shutdown, which follows the last request and attempt."""
 
 
 def application(http: HttpSettings, origin: str) -> Any:
@@ -44,7 +44,7 @@ def application(http: HttpSettings, origin: str) -> Any:
 class Http:
     """An ASGI application on its socket. Use it only on the loop.
 
-    `on_end` is called if it ends by itself. If the port is `shared`, other processes can listen there, too.
+    `on_end` is called if the server stops unexpectedly. `shared` sets SO_REUSEPORT.
     """
 
     def __init__(self, app: Any, http: HttpSettings, on_end: Callable[[], object], *, shared: bool = False) -> None:
@@ -68,7 +68,7 @@ class Http:
         up = self._up = asyncio.Event()
         served = self._served = asyncio.Event()
         jobs_ended = self._jobs_ended = asyncio.Event()
-        # The program decides how it logs, and whether it logs requests.
+        # The application decides how it logs, and whether it logs requests.
         config = uvicorn.Config(app, lifespan="auto", log_config=None, access_log=False, loop="none")
         self._server = Server(config)
         self._http = http
@@ -113,15 +113,15 @@ class Http:
             try:
                 await self._server.serve(sockets=[listening])
             except SystemExit:
-                pass  # uvicorn's way to say that the application didn't start, which it has logged
-            except Exception as error:  # noqa: BLE001 - whatever it is, the process shuts down and exits with 1
+                pass  # uvicorn exits after logging a failed startup
+            except Exception as error:  # noqa: BLE001 - any error shuts the process down with exit code 1
                 log.error("serving HTTP failed (%s)", brief(error))
         if not self._stopping and self._server.started:  # otherwise `listen` reports it
             self._failed = True
             self._on_end()
 
     def close(self) -> None:
-        """Accept no more connections. Open ones go on."""
+        """Stop accepting connections. Open connections continue."""
         self._stopping = True
         self._server.should_exit = True
         for server in getattr(self._server, "servers", ()):
@@ -143,7 +143,7 @@ class Http:
         return in_time and not self._failed
 
     async def end(self) -> bool:
-        """Let the application close what it has opened. Return True if it did so in time."""
+        """Run the ASGI lifespan shutdown. Return True if it finished in time."""
         self._jobs_ended.set()
         if self._task is None:
             return True

@@ -1,4 +1,4 @@
-"""Runs a program: as the command, inside an application's own event loop, or on a thread."""
+"""Run a worker: as `rowlock run`, inside an application's event loop, or on a thread."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ def main(
 async def run(
     app: AppView, *, mode: str | None = None, queues: Collection[str] | None = None, wait: bool = True
 ) -> int:
-    """Serve until a signal or `app.stop()`. Return the exit code: 0 if everything had ended, else 1.
+    """Serve until a signal or `app.stop()`. Return the exit code: 0 after a clean shutdown, otherwise 1.
 
-    `mode` narrows the mode of the settings. `queues` are served, None for all. With `wait`, a database that is down is
-    waited for. Otherwise this raises `DatabaseUnavailable` within 5 s. Call it on the main thread. Raises what
-    `start.prepare` raises.
+    `mode` narrows the configured mode. `queues` selects the queues, None for all. With `wait`, wait for a database that
+    is down; otherwise raise `DatabaseUnavailable` within 5 s. Call this on the main thread. Raises the errors of
+    `startup.prepare`.
     """
     startup.refuse_green_threads()
     SIGNALS.install()
@@ -90,7 +90,7 @@ async def run(
 
 
 async def _serve(app: AppView, live: _Live, worker: Worker | None) -> bool:
-    """Listen and claim until told to stop. Return whether everything came to its end."""
+    """Serve HTTP and run jobs until stopped. Return whether the shutdown was clean."""
     ready: list[str] = []
     if worker is not None:
         worker.acquire_locks()
@@ -111,7 +111,7 @@ async def _serve(app: AppView, live: _Live, worker: Worker | None) -> bool:
     finally:
         stopping = [part.stop(_grace_s(app)) for part in (live.http, worker) if part is not None]
         ended = await asyncio.gather(*stopping)
-        if live.http is not None:  # jobs may have used what the application opened
+        if live.http is not None:  # last, because jobs may use the ASGI app's resources
             ended.append(await live.http.end())
     return all(ended) and (worker is None or worker.failed_by is None)
 
@@ -122,9 +122,8 @@ async def embedded(
 ) -> AsyncGenerator[Worker]:
     """Run a worker on the running event loop while the block lasts. It handles no signals.
 
-    If a database is down, this fails at once. The end of the block waits for running attempts, for `shutdown_ms` and a
-    little more. In the mode api, and inside the command, which has its own worker, the worker of this block never
-    starts.
+    This fails immediately if a database is down. On exit, it waits about `shutdown_ms` for running attempts. The worker
+    isn't started in `api` mode, or under `rowlock run`, which has its own.
     """
     live = _Live(asyncio.get_running_loop())
     idle = app.settings.runtime.mode == "api" or any(other.http for other in _live.get(app, ()))
@@ -197,7 +196,7 @@ def stop(app: AppView) -> None:
 
 
 def health(app: AppView) -> HealthReport:
-    """Return the worst status of the application's workers in this process, and all their loops. From any thread."""
+    """Return the worst status of the application's workers in this process, and all their loops. Thread-safe."""
     status: Status = "stopped"
     loops: dict[str, LoopReport] = {}
     for number, worker in enumerate(workers(app)):
@@ -214,7 +213,7 @@ def health(app: AppView) -> HealthReport:
 
 
 def metrics(app: AppView) -> dict[str, Metric]:
-    """Return the application's metrics in this process by name. From any thread."""
+    """Return the application's metrics in this process by name. Thread-safe."""
     return app._meter.read() | gauges(workers(app))
 
 
@@ -240,7 +239,7 @@ class _Live:
 
     @contextmanager
     def known(self, app: AppView) -> Generator[None]:
-        """Let `stop(app)` and `health(app)` find it inside the block."""
+        """Register this worker for `stop(app)` and `health(app)` during the block."""
         _live.setdefault(app, []).append(self)
         try:
             yield
@@ -256,7 +255,7 @@ class _Live:
 
     @contextmanager
     def health_served(self, app: AppView) -> Generator[None]:
-        """Serve health and metrics, if the settings say where. Under a supervisor, that does it for all processes."""
+        """Serve health and metrics if `health.port` is set. Under a supervisor, send it reports instead."""
         host, port = app.settings.health.host, app.settings.health.port
         if port is None:
             yield
@@ -286,12 +285,12 @@ class _Live:
         sys.stderr.flush()
 
     def retire(self) -> None:
-        """Finish the running jobs, however long they take, and then stop. From any thread."""
+        """Finish the running jobs, however long they take, and then stop. Thread-safe."""
         with suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(self.retired.set)
 
     def close_gate(self) -> None:
-        """Claim nothing from here on. This is safe in a signal handler."""
+        """Stop claiming. This is safe in a signal handler."""
         if self.worker is not None:
             self.worker.close_gate()
 

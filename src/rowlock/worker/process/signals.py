@@ -1,4 +1,4 @@
-"""SIGTERM and SIGINT of the command, from its first instruction on."""
+"""Handle SIGTERM and SIGINT for `rowlock run`, starting before the application is imported."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ if TYPE_CHECKING:
 HANDLED = (signal.SIGTERM, signal.SIGINT)
 SECOND_SIGNAL = "a second signal: the process ends at once; its jobs run again when their leases end"
 ECHO_S = 0.2
-"""GNU timeout and some shells send a signal twice. Within so short a time, nobody means it as a second one."""
+"""GNU timeout and some shells send a signal twice. A repeat within this time is ignored."""
 EXIT_S = 5.0
-"""How long the exit waits for the program's threads, and then for its `atexit` functions."""
+"""How long the exit waits for the application's threads, and then for its `atexit` functions."""
 
 
 class Signals:
-    """The first signal shuts the process down in order. The second ends it at once.
+    """The signal handlers. The first signal starts a graceful shutdown, and the second exits immediately.
 
     The same signal again within 0.2 s is an echo of the first, and is ignored.
     """
@@ -36,7 +36,7 @@ class Signals:
     def __init__(self) -> None:
         self.installed = False
         self.is_supervised = False
-        """If so, a second signal does nothing. It can come from both systemd and the supervisor."""
+        """Under a supervisor, a second signal is ignored, because both it and systemd may send one."""
         self._count = 0
         self._first: tuple[int, float] = (0, 0.0)
         self._finished = False
@@ -83,7 +83,7 @@ class Signals:
         if self._finished:
             return
         if self._loop is None:
-            raise SystemExit(0)  # nothing is claimed yet, so the imports can simply be broken off
+            raise SystemExit(0)  # nothing is claimed yet, so just abort the imports
         # The loop may be blocked by a handler, so `at_once` doesn't wait for it.
         self._at_once()
         try:
@@ -93,7 +93,7 @@ class Signals:
 
 
 def limit_exit(code: int) -> None:
-    """Make sure that the process exits soon. Python would wait for ever for a thread that isn't a daemon."""
+    """Make sure that the process exits soon. Python would wait forever for a thread that isn't a daemon."""
 
     def skip_threads() -> None:
         if left := [
@@ -107,7 +107,7 @@ def limit_exit(code: int) -> None:
         threading.Timer(2 * EXIT_S, leave_now, ["the process exits without waiting longer for atexit functions", code]),
     ):
         timer.daemon = True
-        with suppress(RuntimeError):  # the system has no thread
+        with suppress(RuntimeError):  # can't start a thread
             timer.start()
 
 

@@ -1,4 +1,4 @@
-"""What a start does before the worker may claim: validate, migrate, and check the databases."""
+"""Worker startup: validate the application, migrate, and check the databases."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
 from rowlock.worker.worker import Worker
 
-FAIL_FAST_S = 4.0  # a start without `wait` fails within 5 s, and needs a moment to get here
+FAIL_FAST_S = 4.0  # leaves margin to fail within 5 s without `wait`
 TRY_S = 30.0
-"""For a single try of a start that waits. Another process may be migrating the database meanwhile."""
+"""The timeout of one startup step with `wait`. It allows for another process's migration."""
 MAX_NAMED = 10
 T = TypeVar("T")
 
@@ -39,9 +39,9 @@ async def prepare(
 ) -> Worker:
     """Validate, migrate and check everything. Return a worker that can be started.
 
-    With `wait`, a database that is down is waited for. Otherwise this raises `DatabaseUnavailable` within 5 s. The
-    records of `dead` workers are freed, so that nobody waits for the end of their leases. Raises `StartRefused`,
-    `NotMigrated`, `SchemaTooNew`, and what the application's own validation raises.
+    With `wait`, wait for a database that is down; otherwise raise `DatabaseUnavailable` within 5 s. The leases of the
+    `dead` workers are expired immediately. Raises `StartRefused`, `NotMigrated`, `SchemaTooNew`, and the application's
+    validation errors.
     """
     refuse_green_threads()
     worker = planned(app, queues=queues)
@@ -65,7 +65,7 @@ async def prepare(
 
 
 async def _check_database(app: AppView, db: Database, worker: Worker, dead: Collection[str] = ()) -> Collection[str]:
-    """Refuse what can't work with the tables of this database. Free records of `dead` workers. Return paused queues."""
+    """Run the features' startup checks, and expire the leases of `dead` workers. Return the paused queues."""
     if refusals := await bounded(db, db.aread(start_refusals, app), TRY_S):
         raise StartRefused("\n".join(refusals))
     for consumer in worker.consumers[db.name]:
@@ -85,7 +85,7 @@ def refuse_green_threads() -> None:
 
 
 def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
-    """Log what is allowed, but may surprise."""
+    """Log startup warnings, such as short leases and paused queues."""
     short = [job.name for job in worker.jobs[db.name].jobs if outlives_lease(job.timeout, job.lease, db)]
     for consumer in worker.consumers[db.name]:
         short += consumer.short_leases
@@ -97,7 +97,7 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
             "timeouts, so a write transaction that is open for longer than such a lease makes the job run again",
             db.name, ", ".join(map(repr, short)),
         )  # fmt: skip
-    if paused_queues:  # perhaps last month, and the worker would look broken
+    if paused_queues:  # a forgotten pause makes the worker look broken
         log.warning(
             "database %r has %s (%s); no worker claims from there until `rowlock queues resume`",
             db.name, counted(len(paused_queues), "paused queue"), ", ".join(map(repr, paused_queues[:MAX_NAMED])),
@@ -105,7 +105,7 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
 
 
 def planned(app: AppView, *, queues: Collection[str] | None = None) -> Worker:
-    """Return the worker, after everything that can be checked without a database. Raises `StartRefused`."""
+    """Run the checks that need no database, and return an unstarted worker. Raises `StartRefused`."""
     if process_name.is_of_handler:
         raise StartRefused(
             'a process for executor="process" has imported this program, and that started a worker; start the worker '
@@ -141,7 +141,7 @@ async def _refuse_two_places(db: Database, installation: str) -> None:
 
 
 def mode_of(app: AppView, mode: str | None) -> str:
-    """Return what runs: api, worker or all. Raises `StartRefused` for a mode that this program can't fulfil."""
+    """Return the mode: api, worker or all. Raises `StartRefused` if the application can't run in it."""
     of_file, origin = app.settings.runtime.mode, app.settings.origin
     if mode is not None and of_file not in (None, "all", mode):
         raise StartRefused(
@@ -195,7 +195,7 @@ async def _until_it_can(step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
                 raise
             if not said:
                 said = True
-                log.warning("%s; waiting until it can", error)
+                log.warning("%s; waiting until it is available", error)
         await asyncio.sleep(pauses.next())
 
 

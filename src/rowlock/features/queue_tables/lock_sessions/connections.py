@@ -1,4 +1,4 @@
-"""The connections that hold rows of one queue table: opened, used again, and closed."""
+"""Open, reuse and close the connections that hold locks on a queue table's rows."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ HAND_OVER_S = 2.0
 
 
 class LockConnections:
-    """One connection for each record in work, or for each batch. It also writes how they ended.
+    """A pool with one connection per running record or batch. It also writes their settlements.
 
     `is_async` says whether the connections are used on the event loop, or on threads.
     """
@@ -74,12 +74,12 @@ class LockConnections:
     # --- a connection for a claim -----------------------------------------------------------------------------
 
     async def take(self) -> Session:
-        """Return a connection that holds nothing."""
+        """Return an idle connection, or open a new one."""
         while self._idle:
             session = self._idle.pop()
             if session.since > self.db.trusted_from:
                 return session.renew()
-            self.drop_later(session)  # another connection of its time got no answer
+            self.drop_later(session)  # it predates a connection failure
         return await self._opened()
 
     async def _opened(self) -> Session:
@@ -87,11 +87,11 @@ class LockConnections:
         return await opened(self._resources.threads, self._handlers, self._form, patience_s, is_async=self._is_async)
 
     def give_back(self, session: Session) -> None:
-        """Keep a connection for the next claim. It holds nothing."""
+        """Keep a connection without locks for the next claim."""
         self._idle.append(session)
 
     def hold(self, session: Session, records: Sequence[Claimed]) -> None:
-        """Keep in mind which records the connection holds."""
+        """Register the records that the connection has locked."""
         session.records = records
         session.open = {record.token for record in records}
         self._by_token |= dict.fromkeys(session.open, session)
@@ -107,7 +107,7 @@ class LockConnections:
             raise
 
     async def room(self) -> None:
-        """Wait until a connection has ended what it writes, if one does."""
+        """Wait until one of the pending settlement writes finishes, if there are any."""
         if self._ending:
             await asyncio.wait(tuple(self._ending), return_when=asyncio.FIRST_COMPLETED)
 
@@ -130,14 +130,14 @@ class LockConnections:
         return session.held
 
     def within(self, seconds: float) -> asyncio.Timeout:
-        """Return a time limit for answers that may never come."""
+        """Return a timeout for database responses."""
         return self._handlers.within(seconds)
 
-    # --- how the records ended ------------------------------------------------------------------------------------
+    # --- settlements ----------------------------------------------------------------------------------------------
 
     @property
     def backlog(self) -> int:
-        """How many connections still write how their records ended."""
+        """The number of connections that are still settling or closing."""
         return len(self._ending)
 
     def add(self, attempt: Attempt, settlement: Settlement) -> None:
@@ -159,7 +159,7 @@ class LockConnections:
             self.spawn(self._end(session))
 
     async def _end(self, session: Session) -> None:
-        """Write how the records ended. Then keep the connection, or close it if anything is wrong with it."""
+        """Write the settlements. Then reuse the connection, or close it if it is broken."""
         held = session.held
         settlements = [settlement for _, settlement in session.ends]
         verdicts = [SettleResult.LOST] * len(settlements)
@@ -169,8 +169,8 @@ class LockConnections:
                 verdicts = await self.finish(session, settlements)
                 fit = not held.broken
             elif settlements and not lost:
-                # A handler still uses the connection, or left it in the middle of a statement. So it is closed, and
-                # another one writes how the record ended, if nobody was faster.
+                # The handler is still using the connection, or was interrupted mid-statement. Close it and settle on a
+                # new one, unless another worker claims the rows first.
                 verdicts = await self._end_anew(session, settlements)
         except DATABASE_FAILURES as error:  # the next claim will see whether it was written
             lost, failure = True, error
@@ -192,7 +192,7 @@ class LockConnections:
                 self._idle.append(session)
 
     async def finish(self, session: Session, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write settlements and let go of the records. Wait for rows that somebody else has locked."""
+        """Write settlements and release the locks. Retry rows that another transaction has locked."""
         held = session.held
         verdicts: dict[Any, SettleResult] = {}
         if not settlements:
@@ -209,14 +209,14 @@ class LockConnections:
         return [verdicts[each.id] for each in settlements]
 
     async def _end_anew(self, session: Session, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write settlements on another connection. It waits for the records before the first one lets them go."""
+        """Settle on a new connection, which starts waiting for the row locks before the old one is closed."""
         other = await self._opened()
         other.held.inherit(session.held)
         writing = asyncio.create_task(self.run(other, lambda: other.held.finish_anew(settlements, wait=True)))
         try:
             await asyncio.wait([writing], timeout=IN_LINE_S)
             await self._drop(session)
-            async with asyncio.timeout(HAND_OVER_S):  # somebody else was faster, and keeps them
+            async with asyncio.timeout(HAND_OVER_S):  # another worker may have claimed the rows first
                 return await writing
         finally:
             await end_all([writing])
@@ -225,9 +225,9 @@ class LockConnections:
     # --- closing --------------------------------------------------------------------------------------------------
 
     async def _drop(self, session: Session) -> bool:
-        """Close the connection, and have the server end its session. A statement under way would keep the records.
+        """Close the connection and kill its server session, because a running statement would keep its locks.
 
-        Return False if the server doesn't answer others either.
+        Return False if the server is unreachable.
         """
         number, session.held.number = session.held.number, None
         if session.held.is_cut:  # the server has ended it already
@@ -237,7 +237,7 @@ class LockConnections:
             try:
                 await self._claiming.ask(self.db.arun(_end_session, number))
             except DATABASE_FAILURES:
-                return False  # it ends by itself, when the server notices that nobody is there
+                return False  # the server ends it once it notices the disconnect
         return True
 
     def drop_later(self, session: Session) -> None:
@@ -254,7 +254,7 @@ class LockConnections:
         self._ending.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error(
-                "database %r: a connection that held a row could not be closed in order (%s)",
+                "database %r: a connection that held a row could not be closed cleanly (%s)",
                 self.db.name,
                 brief(error),
             )
@@ -267,12 +267,12 @@ class LockConnections:
         return RECENT_S if outage.said else max(0.0, outage.over_since + RECENT_S - monotonic())
 
     async def flush(self) -> None:
-        """Wait until everything that has ended is written."""
+        """Wait until all pending settlements are written."""
         while self._ending:
             await asyncio.wait(tuple(self._ending))
 
     async def close(self) -> None:
-        """Close all connections, also those that still hold something."""
+        """Close all connections, including those that hold locks."""
         await end_all(self._ending)
         while self._idle:
             await self._idle.pop().close()

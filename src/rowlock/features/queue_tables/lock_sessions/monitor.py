@@ -32,7 +32,7 @@ class Monitored(NamedTuple):
 
 
 class SessionMonitor(Service):
-    """Checks all connections of one database that hold something."""
+    """A service that checks that the database sessions holding locks are still alive."""
 
     pace_s = longest_backoff_s = PACE_S
 
@@ -46,7 +46,7 @@ class SessionMonitor(Service):
         return {token: attempt for table in self._tables for token, attempt in table.held.items()}
 
     async def work(self) -> float:
-        """Ask about all connections, in one read."""
+        """Check all sessions with one query."""
         sessions: dict[Any, tuple[Monitored, Session]] = {}
         for table in self._tables:
             for session in tuple(table.connections.in_use):

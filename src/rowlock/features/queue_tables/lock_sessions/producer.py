@@ -1,6 +1,6 @@
 """Claims rows of a queue table on connections that hold them: by row locks, or by locks on a key.
 
-There is one connection for each row in work, or for each batch. It claims the row, serves a transactional handler, and
+There is one connection for each running row, or for each batch. It claims the row, serves a transactional handler, and
 writes the settlement. One free slot polls for all.
 """
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 class LockClaimer:
     """Claims rows for the free slots of one queue table.
 
-    With `one_by_one`, a claim has to know what the one before it took, because rows exclude each other.
+    Set `one_by_one` if rows exclude each other, so that each claim sees the result of the previous one.
     """
 
     met_limited = False  # limits are for jobs
@@ -41,18 +41,18 @@ class LockClaimer:
         """The number of slots that the next claim tries to fill."""
 
     def peek(self) -> Coroutine[Any, Any, Peek]:
-        """Ask whether something is due."""
+        """Poll for due rows."""
         return self._slots.db.aread(self._source.peek)
 
     async def claim(self, limit: int) -> int:
         """Claim due rows for at most `limit` slots.
 
-        Each connection needs a round trip and a commit for its row. So as long as all find something, they work side by
-        side, twice as many each time.
+        Each connection needs its own round trips, so claims run concurrently. Their number doubles while all of them
+        find rows.
         """
         await self._suspects.take_back()
         limit = min(limit, self._slots.size - len(self._connections.in_use))
-        if limit < 1:  # the slots are free, but their connections still write how the last records ended
+        if limit < 1:  # the free slots' connections are still settling
             await self._connections.room()
             limit = 1
         width = 1 if self._one_by_one else min(limit, self._width)
@@ -67,7 +67,7 @@ class LockClaimer:
         return sum(started)
 
     async def _claim_one(self) -> int:
-        """Start what one connection can claim. Return how many rows that are."""
+        """Claim and start rows on one connection. Return their number."""
         sent, connections, suspects = monotonic(), self._connections, self._suspects
         session = await connections.take()
         records: list[Claimed] = []

@@ -1,4 +1,4 @@
-"""A connection that holds rows of a queue table, as the worker's event loop deals with it."""
+"""The async interface to a connection that holds locks on queue table rows."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ class Session:
         self.open: set[str] = set()
         """Tokens of the records that have no outcome yet."""
         self.ends: list[tuple[Attempt, Settlement]] = []
-        """What is to be written when all have one."""
+        """The settlements to write once every record has an outcome."""
         self.lost = False
         self.apart = False
-        """Whether it has reserved the place for a suspect. See `suspects.py`."""
+        """Whether it has reserved the worker's slot for a crash suspect. See `suspects.py`."""
         self.since = monotonic()
-        """When it was taken. It answered then."""
+        """When the connection was checked out, and so last known to work."""
 
     def renew(self) -> Session:
-        """Return the same connection for other records."""
+        """Return a new `Session` on the same connection."""
         self.held.before, self.held.source = {}, None
         return Session(self._threads, self.held)
 
@@ -59,7 +59,7 @@ class Session:
             return function()
 
     async def drop(self) -> None:
-        """Close the connection, which lets go of all that it holds. A handler that still uses it gets an error."""
+        """Close the connection, which releases its locks. A handler that still uses it gets an error."""
         if self.held.give_up():
             await _discard(self.held)
 
@@ -75,7 +75,7 @@ class Session:
 async def opened(
     threads: Threads, handlers: Handlers, form: LockSource, patience_s: float, *, is_async: bool
 ) -> Session:
-    """Return a connection that holds nothing yet. Raise TimeoutError after `patience_s`, or what databases raise."""
+    """Open a new session. Raises database errors, and `TimeoutError` after `patience_s` if it is async."""
     if is_async:
         return Session(threads, await aopen_lock_session(handlers, form, patience_s))
     return Session(
@@ -106,7 +106,7 @@ async def aworking(held: LockSession, handlers: Handlers, patience_s: float) -> 
                 try:
                     async with handlers.within(patience_s):
                         await conn.run_sync(lambda _: context.__exit__(None, None, None))
-                except TimeoutError:  # the outcome of the handler stands, whatever becomes of the connection
+                except TimeoutError:  # keep the handler's outcome, and discard the connection
                     held.broken = True
     finally:
         if held.is_left:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Suspects:
-    """Counts starts of rows, and lets a process run one suspect at a time. With `noted` False, it counts nothing."""
+    """Crash detection for locked rows, which runs one suspect at a time. `noted=False` disables it."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class Suspects:
         self._skip = skip
         self._noted = noted
         self._owed: set[Any] = set()
-        """Records that were lost without a crash. The database still has to learn that."""
+        """The ids of rows lost to an outage, which `start_log` still counts as crashes."""
         connections.on_outage = self.owe
 
     async def take(self, session: Session) -> list[Claimed]:
@@ -66,7 +66,7 @@ class Suspects:
                 session.apart = True
                 return records
             await connections.run(session, held.undo)
-            if used_up:  # others may be about to say that it was lost with the database, and not by a crash
+            if used_up:  # give other workers time to record that it was an outage, not a crash
                 await asyncio.sleep(unrest_s)
             elif not singly:
                 held.form.refuse(suspects[0], APART_S)
@@ -74,20 +74,20 @@ class Suspects:
     async def _crashes(self, session: Session, records: Sequence[Claimed]) -> Mapping[Any, int]:
         held, db, source = session.held, self._slots.db, self._slots.queue
         ids = [record.id for record in records]
-        if held.form.counted:  # nothing to ask for a first attempt
+        if held.form.counted:  # a first attempt needs no query
             held.source = source
             if all(each.attempt <= 1 for each in records):
                 return {}
             return await self._connections.run(session, held.crashes)
         held.source, held.before = source, dict.fromkeys(ids, 0)
         before = await self._health.ask(db.arun(start_log.record_starts, source, ids))
-        # This process lives. So what it had until now was lost in another way.
+        # This process is alive, so its own unfinished starts weren't crashes.
         here = self._slots.here
         held.before = {id_: max(0, n - (id_ in here or id_ in self._owed)) for id_, n in before.items()}
         return held.before
 
     async def _give_up(self, session: Session, records: list[Claimed]) -> None:
-        """End records whose every attempt was cut off, most likely by a crash of its process."""
+        """Mark records as dead after all their attempts were interrupted, most likely by crashes."""
         dead = [
             Settlement(
                 each.id, each.token, State.DEAD, "exhausted", category=ErrorCategory.ATTEMPTS_EXHAUSTED, refund=True
@@ -108,7 +108,7 @@ class Suspects:
         resources = self._slots.resources
         resources.events.emit_moved(buried, self._slots.db.name, resources.tally)
 
-    # --- starts that were no crashes ------------------------------------------------------------------------------
+    # --- starts that an outage interrupted ------------------------------------------------------------------------
 
     def owe(self, session: Session) -> None:
         """Remember that the records were lost in an outage, so that the next worker doesn't take it for a crash."""
@@ -120,10 +120,10 @@ class Suspects:
         try:
             await self.take_back()
         except DATABASE_FAILURES:
-            return  # before the next claim
+            return  # retried before the next claim
 
     async def take_back(self) -> None:
-        """Tell the database which starts weren't crashes."""
+        """Correct `start_log` for starts that weren't crashes."""
         while self._owed:
             ids = list(self._owed)
             self._owed.clear()
@@ -137,7 +137,7 @@ class Suspects:
 
 
 def _note_no_crash(conn: Any, db: Any, source: str, ids: Sequence[Any], counted: int) -> None:
-    if counted:  # the attempt is spent, and has ended
+    if counted:  # with advisory locks, the log counts finished attempts
         start_log.record_starts(conn, db, source, ids)
     else:
         start_log.undo_starts(conn, source, ids)

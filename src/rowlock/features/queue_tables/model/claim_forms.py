@@ -1,4 +1,4 @@
-"""The three forms in which a worker holds a row that it works on: a lease, a row lock, or a lock on a key."""
+"""The three strategies for claiming a row: a lease, a row lock, or an advisory lock."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ TEMPLATE_BYTES = 1024
 
 @dataclass(frozen=True, slots=True, init=False)
 class Lease:
-    """Holds a row by a deadline in its row, and by a token if there is a column for one.
+    """Claims a row by writing an expiry time to it, and a token if the table has a token column.
 
-    `seconds` is the length of the lease, a duration, 100 ms..7,200 s. If it isn't given, `job.lease_ms`
-    in the settings decides, and on SQLite the lease covers the timeout. Raises `DeclarationError`.
+    `seconds` is the lease duration, 100 ms..2 days. The default is the setting `job.lease_ms`, extended on SQLite to
+    cover the timeout. Raises `DeclarationError`.
     """
 
     seconds: float | None
@@ -39,12 +39,12 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class RowLock:
-    """Holds a row by the open transaction that claimed it. Works on PostgreSQL, MySQL and MariaDB."""
+    """Claims a row with a row lock in an open transaction. Works on PostgreSQL, MySQL and MariaDB."""
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class AdvisoryLock:
-    """Holds a row by a lock on a key. Rows with the same key run one at a time.
+    """Claims a row with an advisory lock on a key. Rows with the same key run one at a time.
 
     `template` is the key with columns in braces, for example "accounts-{account}". Write a brace itself as `{{` or
     `}}`. Without a column, all rows have the same key. 1..1,024 bytes, without formats, conversions and attributes.
@@ -80,18 +80,18 @@ class AdvisoryLock:
 
 
 Form: TypeAlias = RowLock | Lease | AdvisoryLock
-"""How a worker holds the rows of a queue."""
+"""A claim strategy."""
 
 
 def _parse(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the template's literal texts, and between each two of them the name of a column."""
+    """Split the template into its literal strings and the column names between them."""
     text = check_text(template, what="AdvisoryLock: the template", high=TEMPLATE_BYTES)
     what = f"AdvisoryLock: the template {shown(text)}"
     try:
         pieces = list(Formatter().parse(text))
     except ValueError:
         raise DeclarationError(
-            f"{what} has a brace without its other half; write a column as {{name}}, and a brace itself as {{{{ or }}}}"
+            f"{what} has an unmatched brace; write a column as {{name}}, and a brace itself as {{{{ or }}}}"
         ) from None
     literals, names = [""], list[str]()
     for literal, name, spec, conversion in pieces:
@@ -113,9 +113,9 @@ def _parse(template: object) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 
 def _text(value: object) -> str:
-    """Return a value as it stands in a key: the same text in every process, session and version of Python."""
+    """Format a value for a lock key, identically in every process, session and Python version."""
     match value:
-        case Enum():  # before str, because it may be both, and its own text changes with the class's name
+        case Enum():  # before str, because an Enum can also be a str
             return _text(value.value)
         case str():
             return str.__str__(value)
@@ -131,10 +131,10 @@ def _text(value: object) -> str:
 
 
 def is_held(claim: Form | None) -> bool:
-    """Return whether a database session holds the rows that are claimed in this form."""
+    """Return whether this claim strategy uses locks rather than leases."""
     return isinstance(claim, RowLock | AdvisoryLock)
 
 
 def declared_lease(claim: Form) -> timedelta | None:
-    """Return the length of the lease, if the claim form states one."""
+    """Return the length of the lease, if the claim strategy states one."""
     return timedelta(seconds=claim.seconds) if isinstance(claim, Lease) and claim.seconds is not None else None

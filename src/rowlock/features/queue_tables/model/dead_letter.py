@@ -1,4 +1,4 @@
-"""The place for rows that are given up."""
+"""The destination for rows that have failed permanently."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ from rowlock.model.validation import NAME_BYTES, check_text, shown
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DeadLetter:
-    """The place for rows that are given up: another group of their table, or another table. One of them is None."""
+    """A dead-letter destination: either another group of the same table, or another table."""
 
     group: object | None = None
     table: Table[Any] | None = None
 
 
 def read_dead_letter(given: object, table: QueueTable, group: object | None, *, where: str) -> DeadLetter | None:
-    """Return the place that `dead_letter=` names, for a subscription to `group` (None for all).
+    """Return the destination that `dead_letter=` names, for a subscription to `group` (None for all).
 
-    A text is a group if the table has groups, else the name of a table in the same schema. Raises `DeclarationError`.
+    A string is a group if the table has groups, else the name of a table in the same schema. Raises `DeclarationError`.
     """
     what = f"{where}: dead_letter"
     if given is None:
@@ -60,10 +60,10 @@ def read_dead_letter(given: object, table: QueueTable, group: object | None, *, 
 
 
 def _like(table: Table[Any], name: str) -> Table[Any]:
-    """Return a table of that name with the same columns and schema, which no MetaData of the user's knows."""
+    """Return a table with this name and the same columns and schema, in a separate `MetaData`."""
     columns: list[Column[Any]] = []
     for column in table.c:
-        # Some types belong to one column, and listen to its table.
+        # A `SchemaType` such as `Enum` attaches to its table, so it can't be shared.
         kind: Any = column.type
         if isinstance(column.type, SchemaType):
             kind = kind.copy()

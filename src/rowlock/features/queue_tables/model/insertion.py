@@ -1,4 +1,4 @@
-"""New rows of a queue table, written as the handler of a subscription will read them."""
+"""Insert rows into a queue table, in the format that the subscription's handler reads."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def insertion(
 
 
 def execute(connection: Any, statement: sa.Insert, *, is_async: bool, what: str) -> Any:
-    """Run the statement on the caller's connection. Return what that returns, for a coroutine to await."""
+    """Execute the statement on the caller's connection. Return the result, or an awaitable if `is_async`."""
     run = getattr(connection, "execute", None)
     if run is None or iscoroutinefunction(run) is not is_async:
         raise ConnectionTypeError(
@@ -65,7 +65,7 @@ def execute(connection: Any, statement: sa.Insert, *, is_async: bool, what: str)
 
 
 def new_id(table: QueueTable, result: Any) -> Any:
-    """Return the id of the inserted row. None if the database made it, and the description has no primary key."""
+    """Return the id of the inserted row, or None if the `Table` doesn't declare it as a primary key."""
     return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table.roles["id"])
 
 

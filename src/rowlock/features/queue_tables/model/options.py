@@ -24,7 +24,7 @@ OnDecodeError: TypeAlias = Literal["dead_letter", "retry"]
 class SubscribeOptions(TypedDict, total=False):
     """The options of a subscription, except `batch_size`. None is the same as not given.
 
-    Durations are a duration.
+    A duration is a number of seconds, a `timedelta`, or a string such as "5m".
     """
 
     group: ColumnValue | None
@@ -32,16 +32,19 @@ class SubscribeOptions(TypedDict, total=False):
     workers: int | None
     """1..256 slots in one process. If not given, the settings decide."""
     max_attempts: int | None
-    """1..100. The first execution counts. Without it, a row is tried forever. Goes with `dead_letter`,
-    unless the table has the role `status`: then rows that are given up stay, marked as dead."""
+    """1..100, including the first attempt.
+
+    Without it, a row is retried forever. It requires `dead_letter`, unless the table has a `status` column, in which
+    case exhausted rows are marked as dead.
+    """
     dead_letter: ColumnValue | Table[Any] | type[Any] | None
-    """Where given-up rows go: to another group if the table has groups, else to a table with the same columns."""
+    """Where dead rows go: another group if the table has groups, otherwise a table with the same columns."""
     timeout: Duration | None
-    """1 ms..3,600 s, counted from the handler's start; 3,600 s if not given."""
+    """1 ms..1 day, counted from the handler's start. The default is 1 hour."""
     backoff: Backoff | Duration | None
     """How long a row waits after a failed attempt. If not given, the settings decide."""
     poll: Duration | None
-    """1 ms..60 s between two searches for due rows. If not given, the settings decide."""
+    """The poll interval, 1 ms..60 s. The default is `job.poll_ms`."""
     on_decode_error: OnDecodeError | None
     """What to do with rows that can't be decoded: "dead_letter" (the default if there is one) or "retry"."""
     transactional: bool
@@ -49,9 +52,9 @@ class SubscribeOptions(TypedDict, total=False):
     fifo: bool
     """Run one row of a group at a time, over all processes, in the order of (priority, id)."""
     overrun: Duration | None
-    """1 ms..7,200 s: how long to wait for a handler after its deadline. If not given, one lease."""
+    """1 ms..2 days: how long to wait for a handler after its deadline. The default is one lease."""
     database: str | None
-    """The configured database that has the table. If not given, the group's."""
+    """The configured database that has the table. The default is the `JobGroup`'s."""
 
 
 OPTIONS = frozenset({*SubscribeOptions.__annotations__, "batch_size"})
@@ -71,7 +74,7 @@ def read_group(options: Options, table: QueueTable) -> object | None:
 
 
 def refuse_half(max_attempts: int | None, dead: DeadLetter | None, table: QueueTable, *, where: str) -> None:
-    """Refuse `max_attempts` and `dead_letter` without each other. With a status, a row can stay where it is."""
+    """Require `max_attempts` and `dead_letter` together. With a status column, `dead_letter` is optional."""
     if max_attempts is not None and dead is None and table.status is None:
         raise DeclarationError(
             f"{where}: max_attempts={max_attempts} is given without dead_letter, but a row that is given up must go "

@@ -25,7 +25,7 @@ _OWN = "rowlock_"
 
 
 class QueueTable:
-    """Describes a table of your own that Rowlock works off. The table, its DDL and its rows stay yours.
+    """A table of your own that Rowlock consumes as a queue. The table, its DDL and its rows stay yours.
 
     `table` is a SQLAlchemy Table or a mapped class. Name the column of each role, or give the Column or the mapped
     attribute. Only `id` is required. Without a role, its behaviour is switched off.
@@ -38,7 +38,7 @@ class QueueTable:
     - `processed_at` is set when a row is done. Without it and `status`, the row is deleted.
     - `status` says whether a row is waiting, running, done or dead. If the column has other words for that, give them,
       as `status_words={"waiting": "new", "done": "sent"}`. Rows with any other status are left alone.
-    - `lease` and `token` are for the claim form `Lease`. `headers` go to the handler's Context.
+    - `lease` and `token` are for the claim strategy `Lease`. `headers` go to the handler's Context.
 
     `claim` is RowLock() (the default; PostgreSQL, MySQL, MariaDB), Lease(…) or AdvisoryLock("accounts-{account}").
     Raises `DeclarationError`.
@@ -81,7 +81,7 @@ class QueueTable:
                 f'{what}: claim is {shown(claim)}; give RowLock(), Lease(…) or AdvisoryLock("accounts-{{account}}")'
             )
         self.claim: Form = RowLock() if claim is None else claim
-        """How a worker holds a row that it works on."""
+        """The claim strategy."""
         self.attempt_from: int = check_int(attempt_from, what=f"{what}: attempt_from", low=0, high=1)
         """The `attempt` of a row that was never tried: 1 or 0."""
         roles = read_roles(
@@ -105,9 +105,9 @@ class QueueTable:
         )
         refuse_misfit(self.claim, roles, what=what)
         self.roles: Mapping[str, Column[Any]] = MappingProxyType(roles)
-        """The columns by role, without the roles that no column plays."""
+        """The columns by role. Unused roles are absent."""
         self.status: Status | None = read_status(status_words, roles.get("status"), self.claim, what=what)
-        """The words in the column that plays the role `status`."""
+        """The values of the `status` column, or None without one."""
         fields = self.claim.fields if isinstance(self.claim, AdvisoryLock) else ()
         self.key_columns: tuple[Column[Any], ...] = tuple(
             column_of(table, self.table, name, what=f"{what}: {self.claim!r}") for name in fields
@@ -127,7 +127,7 @@ class QueueTable:
 
     @property
     def done(self) -> ColumnElement[bool] | None:
-        """The condition for rows that are done, for any description of this table. None if Rowlock deletes them."""
+        """The condition for finished rows, not bound to a `Table` object. None if Rowlock deletes them."""
         column = self.roles.get("processed_at") if self.status is None else self.roles["status"]
         if column is None:
             return None

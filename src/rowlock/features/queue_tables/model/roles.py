@@ -66,7 +66,7 @@ def read_roles(
 
 
 def refuse_misfit(claim: Form, roles: Mapping[str, Column[Any]], *, what: str) -> None:
-    """Refuse a claim form without its role, and roles that it doesn't use. Raises `DeclarationError`."""
+    """Require a `lease` column for `Lease`, and reject `lease` and `token` otherwise. Raises `DeclarationError`."""
     if isinstance(claim, Lease):
         if "lease" not in roles:
             raise DeclarationError(
@@ -95,9 +95,9 @@ def _check_type(role: Role, column: Column[Any], *, what: str) -> None:
 
 
 def _refuse_ambiguous(column: Column[Any], described: object, table: Table[Any], *, what: str) -> None:
-    """Refuse an id that several rows may share, because a settlement would take the others, too.
+    """Reject an id column that isn't unique, because a settlement would then change other rows too.
 
-    A table that is declared without a primary key may be described only for these roles. The database knows its keys.
+    A `Table` without a primary key is accepted, because it may be a partial description of the real table.
     """
     keys = list(_keys(described, table))
     if keys and [column.name] not in keys:

@@ -18,7 +18,7 @@ from rowlock.model.validation import shown
 
 
 class Codec(NamedTuple):
-    """How one row is read, and how a program can write one."""
+    """The functions that decode and encode a row's input."""
 
     decode: Callable[[Any], Any]
     """Turns the stored value into the handler's input. Raises `CorruptPayload`."""
@@ -106,7 +106,7 @@ def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
 
 
 def _model_reader(model: type, table: QueueTable, *, where: str) -> Callable[[Any], Any]:
-    """Return rows as instances, as a query would, but without a session. Add or merge them to use relationships."""
+    """Return a function that builds detached ORM instances. Add them to a session to use relationships."""
     own = table_of(model, what=where)
     if own is not table.table and own.fullname != table.name:
         raise DeclarationError(
@@ -126,7 +126,7 @@ def _model_reader(model: type, table: QueueTable, *, where: str) -> Callable[[An
 
     def read(raw: Mapping[str, object]) -> object:
         mapper = base if kind is None else base.polymorphic_map.get(raw.get(kind), base)
-        if mapper not in attributes:  # not earlier: a mapper knows its attributes when all classes exist
+        if mapper not in attributes:  # lazily, because mappers are complete only once all classes exist
             attributes[mapper] = [
                 (attribute.key, column.name)
                 for attribute in mapper.column_attrs
@@ -146,6 +146,6 @@ def _instance(mapper: Any, values: Mapping[str, object]) -> object:
     for key, value in values.items():
         set_committed_value(row, key, value)
     make_transient_to_detached(row)
-    # Tell those who listen to loading: reconstructors, and types that track changes inside a value.
+    # Emit the ORM's `load` event, for reconstructors and mutable types.
     mapper.class_manager.dispatch.load(sa.inspect(row), None)
     return row

@@ -1,4 +1,4 @@
-"""Decide what the end of an attempt means for a row."""
+"""Choose a row's settlement from the outcome of its attempt."""
 
 from __future__ import annotations
 

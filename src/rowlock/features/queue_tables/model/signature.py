@@ -99,7 +99,7 @@ def _require_plain(parameter: inspect.Parameter, *, job: str) -> None:
 
 
 def _require_outcome(annotation: Any, *, job: str, many: bool = False) -> None:
-    """Check the return annotation. Without one nothing is promised, and the attempt checks the returned value."""
+    """Check the return annotation, if any. The attempt also checks the returned value at run time."""
     for member in members_of(annotation):
         plain = plain_type(member)
         if plain is None or plain is type(None) or is_outcome_type(plain):

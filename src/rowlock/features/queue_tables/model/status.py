@@ -1,4 +1,4 @@
-"""The words that a table's `status` column has for the states of a row."""
+"""The values that a table's `status` column uses for each state."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from rowlock.model.validation import Options
 
 
 class StatusWords(TypedDict, total=False):
-    """The words of a `status` column. Without a word, the column has the name of the state, for example "done"."""
+    """The values of a `status` column. Each defaults to the state's name, for example "done"."""
 
     waiting: ColumnValue
     running: ColumnValue
-    """Never written with `RowLock`. It can be the word for waiting."""
+    """Never written with `RowLock`. It may equal `waiting`."""
     done: ColumnValue
     dead: ColumnValue
 
 
 class Status(NamedTuple):
-    """The word for each state, as the column takes it."""
+    """The column value for each state."""
 
     waiting: object
     running: object
@@ -35,7 +35,7 @@ class Status(NamedTuple):
 def read_status(
     given: Mapping[str, object] | None, column: Column[Any] | None, claim: Form, *, what: str
 ) -> Status | None:
-    """Return the words of the column that plays the role `status`. Raises `DeclarationError`."""
+    """Return the validated values of the `status` column. Raises `DeclarationError`."""
     if column is None:
         if given is not None:
             raise DeclarationError(f"{what}: status_words is given, but no column plays the role status; name it, too")
@@ -47,7 +47,7 @@ def read_status(
     status = Status(**{state: value_of(word, column, what=f"{what}: {state}") for state, word in words.items()})
     if {status.waiting, status.running} & {status.done, status.dead}:
         raise DeclarationError(
-            f"{what}: status_words has one word for rows that are done or dead and for others, so that Rowlock would "
+            f"{what}: status_words uses the same value for finished and unfinished rows, so that Rowlock would "
             f"run them again; give each its own"
         )
     return status

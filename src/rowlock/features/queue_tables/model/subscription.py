@@ -46,8 +46,8 @@ H = TypeVar("H")
 class Subscription(Generic[H]):
     """A handler that takes the rows of a queue table. Made by `@jobs.subscribe(table, …)`, never directly.
 
-    Like a job, it isn't a function. Rows of its table call it, or `.handler` in a unit test does. The attributes are
-    its checked options. Where one is None, the settings decide, or the feature isn't used.
+    It isn't callable. Insert a row to run it, or call `.handler` in a unit test. The attributes are its validated
+    options. None means that the settings decide, or that the feature is off.
     """
 
     table: QueueTable
@@ -92,7 +92,7 @@ class Subscription(Generic[H]):
 
     @property
     def where(self) -> str:
-        """The subscription and its place in the source, as messages begin."""
+        """The subscription's name and source location, as a prefix for messages."""
         return f"subscription {self.name!r} ({self.file}:{self.line})"
 
     @property
@@ -101,7 +101,7 @@ class Subscription(Generic[H]):
         return self.dead_letter is not None or self.table.status is not None
 
     def doubts(self) -> Iterator[str]:
-        """Yield a sentence for the log at the start if a missing role lets rows fail forever."""
+        """Yield startup warnings if missing columns let rows be retried forever."""
         counts, waits = "attempt" in self.table.roles, "run_at" in self.table.roles
         if self.max_attempts is not None and self.max_attempts > 1 and not counts:
             yield (
@@ -161,7 +161,7 @@ class Subscription(Generic[H]):
 def subscription(
     frame: FrameType, handler: Callable[..., Any], table: QueueTable, options: Mapping[str, object], *, database: str
 ) -> Subscription[Any]:
-    """Declare `handler` at the place that `frame` runs. `database` is the group's.
+    """Create the subscription for `handler`, declared in `frame`. `database` is the `JobGroup`'s default.
 
     Raises `DeclarationError`.
     """

@@ -1,4 +1,4 @@
-"""Groups and statuses: values of the user's own columns, as declarations name them."""
+"""Validate and convert the declared values of `group` and `status` columns."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def value_of(value: object, column: Column[Any], *, what: str) -> object:
     kind = column.type
     if isinstance(value, str):
         check_text(value, what=what, high=NAME_BYTES)
-    if isinstance(kind, TypeDecorator):  # it may take anything
+    if isinstance(kind, TypeDecorator):  # a custom type may accept any value
         return value
     if isinstance(kind, sa.Enum):
         texts = _texts(kind)
@@ -45,12 +45,12 @@ def value_of(value: object, column: Column[Any], *, what: str) -> object:
 
 
 def text_of(value: object, column: Column[Any]) -> str:
-    """Return a group as the rows show it."""
+    """Return a group value as the string that is stored."""
     if isinstance(column.type, sa.Enum):
         return _texts(column.type)[value]
     return f"{value.value if isinstance(value, Enum) else value}"
 
 
 def _texts(kind: sa.Enum) -> dict[object, str]:
-    """Return the members of an enumeration with their stored texts. Without members, the texts stand for themselves."""
+    """Map enum members to their stored strings. Without an enum class, each string maps to itself."""
     return dict(zip(kind.enum_class or kind.enums, kind.enums, strict=False))

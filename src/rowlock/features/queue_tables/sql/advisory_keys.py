@@ -11,7 +11,7 @@ from rowlock.store.db import SqlContext
 
 
 def try_key(conn: Connection, db: SqlContext, key: str) -> bool:
-    """Lock a key for the session. Return False if anybody has it, or the session itself."""
+    """Try to take an advisory lock. Return False if any session holds it, including this one."""
     name = table_dialect(db).key_name(conn, key)
     names: list[Any] = conn.info.setdefault(KEYS, [])
     # The server would grant a lock twice to one session, which could then claim two records of one key (C6).
@@ -44,4 +44,4 @@ KEYS = "rowlock_keys"
 
 
 UNSURE = "rowlock_unsure"
-"""The entry there if the server didn't confirm the release of a lock. The connection must then be closed."""
+"""The `info` key that is set if the server didn't confirm a lock release. The connection must then be closed."""

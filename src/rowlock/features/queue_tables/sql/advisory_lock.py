@@ -90,7 +90,7 @@ class AdvisoryLockedRows(LockedTable):
         return True
 
     def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write how attempts ended. This connection holds the keys, but rows may be gone or locked by others."""
+        """Write the attempts' outcomes. This connection holds the keys, but rows may be gone or locked by others."""
         queue = self.queue
         ids = [settlement.id for settlement in settlements]
         statement = sa.select(queue.id).where(candidates.still(db, queue, ids, queue.open))
@@ -98,7 +98,7 @@ class AdvisoryLockedRows(LockedTable):
         mine = [settlement for settlement in settlements if settlement.id in locked]
         if mine:
             settle.write(conn, db, queue, mine, counted=True)
-        # Others can have a row locked without its key, for example the user's own program.
+        # Another transaction, such as the application's, can lock a row without holding its advisory lock.
         busy = set(conn.scalars(statement)) - locked if len(mine) < len(ids) else set[Any]()
         return [
             SettleResult.SETTLED if each.id in locked else SettleResult.BUSY if each.id in busy else SettleResult.LOST
@@ -133,9 +133,9 @@ class AdvisoryLockedRows(LockedTable):
 
 
 def keys_of(queue: TableQueue, candidate: Candidate) -> list[str]:
-    """Return the keys that hold a row: its own ones, and in a FIFO also the group's guard.
+    """Return the lock keys for a row: its template key, its id, and in a FIFO its group.
 
-    The row's id is always locked as well. If the user changes the columns of the key while the row is in work, nobody
+    The row's id is always locked as well. If the user changes the columns of the key while the row is running, nobody
     else can take it by its new key. A NULL in the key's columns means that the row has no key.
     """
     claim = queue.claim

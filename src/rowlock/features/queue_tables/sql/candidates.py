@@ -24,13 +24,13 @@ from rowlock.store.sessions.protocols import NO_CAP, Skip, Values
 from rowlock.store.types import Claimed, Peek
 
 MAX_SKIPPED = 512
-"""The most rows in work that the compiled claim can exclude."""
+"""Max running rows that the precompiled claim can exclude."""
 MAX_CANDIDATES = 8_192
-"""The most candidates that one read returns. If others hold all of them, the claim gives up."""
+"""Max candidates per read. If all of them are locked, the claim gives up."""
 
 
 class Candidate(NamedTuple):
-    """A due row that was seen without a lock, and its values in each lane. None excludes no other row."""
+    """A due row, read without a lock, with its values for each of `TableQueue.lanes` (None if one is NULL)."""
 
     id: Any
     lanes: tuple[Values | None, ...]
@@ -49,7 +49,7 @@ class Unreadable(NamedTuple):
 
 
 def peek(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip | None = None) -> Peek:
-    """Return whether something is due that isn't in `skip`, with one read and without a lock."""
+    """Return whether any record is due that isn't in `skip`, with one read and without a lock."""
     others = [] if skip is None else list(_not_skipped(db, queue, skip))
     spans = queue.walk.due(conn, db, [*due(db, queue), *others])
     if spans is not None:
@@ -115,7 +115,7 @@ def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip
 
 
 def lock(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> list[Any]:
-    """Lock those of these rows that are still due and that nobody has locked. Return them in any order."""
+    """Lock the given rows that are still due, skipping locked ones. Return them in any order."""
     return _lock(conn, db, queue, ids, due(db, queue))
 
 
@@ -142,7 +142,7 @@ def _lock(
 def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, *, more: int) -> Iterator[Candidate]:
     """Yield due rows in claim order without locking them. Of rows that exclude each other, yield the first.
 
-    Values of a lane that were seen are left out of the next read, so a thousand rows of one held key hide no others.
+    Each read excludes the lane values already seen, so many rows with one locked key can't hide other rows.
     """
     seen = skip.copy(len(queue.lanes))
     for span in queue.walk.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
@@ -185,7 +185,7 @@ def due(db: SqlContext, queue: TableQueue) -> list[ColumnElement[bool]]:
 
 def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
     yield from _skip_suspects(queue, skip)
-    exactly = table_dialect(db).exactly  # "a" in work must not hide "A" (C6)
+    exactly = table_dialect(db).exactly  # a running "a" must not exclude "A" (C6)
     if skip.ids:
         ids = list(skip.ids)
         kind: Any = sa.BigInteger() if _are_numbers(queue, ids) else queue.id.type
@@ -196,7 +196,7 @@ def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[Colu
         nothing = [column.is_(None) for column in lane if column.nullable]
         if len(lane) == 1:
             yield sa.or_(*nothing, exactly(lane[0]).not_in([value[0] for value in values]))
-        elif not lane:  # one key for all
+        elif not lane:  # all rows share one key
             yield sa.false()
         else:
             held = (sa.and_(*(exactly(c) == v for c, v in zip(lane, value, strict=True))) for value in values)
@@ -289,14 +289,14 @@ def attempt_of(queue: TableQueue, row: Any) -> int:
 
 
 def now_of(conn: Connection, db: SqlContext, rows: Sequence[Any]) -> datetime:
-    """Return the time at which these rows were locked. It was read with them, as the statement waited for nobody."""
+    """Return the time at which these rows were locked. The time read with them is valid, as SKIP LOCKED never waits."""
     read = (getattr(row, "rl_now", None) for row in rows)
     found = db.dialect.from_db(next((value for value in read if value is not None), None))
     return database_now(conn, db) if found is None else found
 
 
 UNREADABLE = Unreadable(None)
-"""The payload of a row that has a value its type can't read."""
+"""The placeholder payload of a row that can't be decoded."""
 
 
 def claimed_of(conn: Connection, queue: TableQueue, row: Any, token: str, now: Any, key: str | None = None) -> Claimed:

@@ -33,7 +33,7 @@ class Statements:
         self._made: dict[tuple[object, ...], CompiledStatement | None] = {}
 
     def get(self, conn: Connection, key: tuple[object, ...], make: Callable[[], Any]) -> CompiledStatement | None:
-        """Return the compiled statement for `key`, or None if it can't be compiled. `make` builds it once a driver."""
+        """Return the cached statement for `key`, or None if it can't be precompiled. `make` runs once per driver."""
         key = (conn.dialect.driver, *key)
         if key not in self._made:
             self._made[key] = _written(conn, make())

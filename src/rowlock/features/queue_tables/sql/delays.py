@@ -1,4 +1,4 @@
-"""Rows that this process leaves alone for a while, because their table has no `run_at`, or refuses to be changed."""
+"""In-memory retry delays, for tables that have no `run_at` or that reject an update."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from rowlock.model.settlement import Settlement, State
 from rowlock.store.types import Clock
 
 MAX_DELAYED = 1_000
-"""The most rows that wait here. If there are more, the first ones are tried again earlier."""
+"""Max delayed rows. Beyond this, the oldest entries are retried early."""
 SHORTEST_STEP_S = 1e-6
-"""A test's clock moves by at least this."""
+"""The smallest step of a test clock."""
 FAILURES = frozenset({"failed", "timed_out", "blocked"})
 DELAYED = FAILURES | {"snooze", "interrupted"}
-"""A handler's `Retry` isn't delayed: it spends an attempt each time, so it can't go on for ever."""
+"""A handler's `Retry` isn't delayed: it spends an attempt each time, so it can't go on forever."""
 log = logging.getLogger("rowlock")
 
 
 class MemoryDelays:
-    """Which rows wait, and until when.
+    """The delayed rows of one table, and when each becomes due.
 
-    `has_run_at` says whether the table can delay rows itself, and `for_ever` whether its rows can be tried without end.
-    With a test's clock, such a row runs again when the clock has moved, or in the next drain.
+    `has_run_at` means that the table can store delays. `for_ever` means that retries are unlimited. With a test clock,
+    such a row is retried only after the clock moves, or in the next drain.
     """
 
     def __init__(self, name: str, clock: Clock, poll_s: float, *, has_run_at: bool, for_ever: bool) -> None:
@@ -40,14 +40,14 @@ class MemoryDelays:
         self._warned = False
 
     def add(self, id_: Any, seconds: float) -> None:
-        """Leave a row alone for this many seconds."""
+        """Skip a row for this many seconds."""
         with self._lock:
             while len(self._until) >= MAX_DELAYED and not self._stands:
                 del self._until[next(iter(self._until))]
             self._until[id_] = self._now() + seconds
 
     def ids(self) -> set[Any]:
-        """Return the rows that still wait."""
+        """Return the ids that are still delayed."""
         if not self._until:
             return set()
         with self._lock:
@@ -61,7 +61,7 @@ class MemoryDelays:
             return
         if self._stands and self._for_ever:
             self.add(settlement.id, SHORTEST_STEP_S)
-        if self._has_run_at and settlement.outcome != "blocked":  # its run_at itself can be what nobody can read
+        if self._has_run_at and settlement.outcome != "blocked":  # a blocked row's run_at may be unreadable
             return
         delay_ms, outcome = settlement.delay_ms or 0, settlement.outcome
         if outcome in DELAYED and (delay_ms or outcome in FAILURES):

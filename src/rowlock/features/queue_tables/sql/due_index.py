@@ -20,7 +20,7 @@ from rowlock.store.db import SqlContext
 MAX_LEVELS = 24
 """A table with more priorities is read in claim order."""
 SLOW_S = 0.02
-"""A claim that took longer may have read many rows that aren't due. The next ones look for due rows first."""
+"""After a claim slower than this, the next claims probe the index per priority to skip rows that aren't due."""
 FOR_S = 60.0
 FRESH_S = 0.1
 
@@ -35,7 +35,7 @@ class Span(NamedTuple):
 
 
 class DueIndex:
-    """The priorities and the index that lead to the due rows of one table queue.
+    """A finder of due rows that probes the table's index once per priority.
 
     `open` has the conditions for rows that aren't done, `order` is the claim order, and `equal` names the columns that
     a claim compares for equality.
@@ -58,11 +58,11 @@ class DueIndex:
         """The columns of an index that finds due rows. Empty if there is none, and None until it is first needed."""
         self._index: str | None = None
         self._levels: tuple[Any, ...] = ()
-        """The priorities at the last look. A new one costs another query."""
+        """The priorities seen in the last poll. A new one costs another query."""
         self._seen: tuple[float, list[Span]] = (float("-inf"), [])
         self._walks_until = float("-inf")
         self._elsewhere_from = float("-inf")
-        """Until then, don't look for times in other forms: there are too many rows to read."""
+        """Until then, skip the index ranges for other timestamp formats, because scanning them was slow."""
         self._asked = 0
 
     def due(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
@@ -96,7 +96,7 @@ class DueIndex:
             began = monotonic()
             row = conn.execute(sa.select(*(each.label(f"rl_{n}") for n, each in enumerate(asked)))).one()
             took, before, self._asked = monotonic() - began, self._asked, len(asked)
-            if took > SLOW_S and before == len(asked):  # the first time, most of it is SQLAlchemy's
+            if took > SLOW_S and before == len(asked):  # the first run is mostly SQLAlchemy compile time
                 self._elsewhere_from = monotonic() + 50 * took
             there = tuple(sorted({level for level in row[len(spans) :] if level is not None}))
             known, self._levels = set(self._levels), there
@@ -127,7 +127,7 @@ class DueIndex:
 
     @property
     def is_plain(self) -> bool:
-        """Whether a claim should read the whole order now."""
+        """Whether a claim should use one query in claim order, instead of probing each priority."""
         if self._run_at is None:
             return True
         now = monotonic()

@@ -13,7 +13,7 @@ from rowlock.store.db import SqlContext
 
 
 def first_of_group(db: SqlContext, queue: TableQueue) -> Iterator[ColumnElement[bool]]:
-    """Yield the conditions for the first open row of each group, if no other row of its group is in work."""
+    """Yield the conditions for the first open row of each group, if no other row of its group is running."""
     group, priority = queue.column("group"), queue.column("priority")
     assert group is not None
     other = queue.table.alias("rl_other")

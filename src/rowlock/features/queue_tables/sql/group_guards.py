@@ -1,7 +1,6 @@
-"""Guards for the groups of a FIFO. Only one claim at a time looks for a group's first row.
+"""Advisory locks ("guards") that let only one claim at a time pick a FIFO group's first row.
 
-Without them, two claims can take two rows of one group: one looks before a row is inserted at the front, and the other
-one after it.
+Without them, two claims could take different rows of one group, if a row is inserted at its front between their reads.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from rowlock.store.sessions.protocols import Skip
 def lock_rows(
     conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip: Skip, guards: list[Any]
 ) -> list[Any]:
-    """Lock at most `limit` due rows, and of a FIFO's group only the first. Add the guards taken to `guards`."""
+    """Lock at most `limit` due rows, one per FIFO group. Append the group locks taken to `guards`."""
     if not queue.fifo or db.dialect.one_writer:
         return candidates.lock_due(conn, db, queue, limit, skip)
     taken: list[Any] = []
@@ -33,7 +32,7 @@ def lock_rows(
             if not table_dialect(db).try_guard(conn, name):
                 continue
             guards.append(name)
-        # Now that the guard is ours, check again that this row is the first, and that nobody has the group.
+        # With the group locked, recheck that this row is first and that no other row is running.
         taken += candidates.lock(conn, db, queue, [candidate.id])
         if len(taken) >= limit:
             break
@@ -41,13 +40,13 @@ def lock_rows(
 
 
 def group_key(queue: TableQueue, group: tuple[Any, ...]) -> str:
-    """Return the name of a group's guard."""
+    """Return the advisory lock key of a FIFO group."""
     return f"rowlock fifo {queue.description.name} {group[0]}"
 
 
 @contextmanager
 def guarded(conn: Connection, db: SqlContext) -> Generator[list[Any]]:
-    """Yield a list for the guards of a claim, and release them after its transaction has ended."""
+    """Yield a list for a claim's group locks, and release them after its transaction."""
     guards: list[Any] = []
     try:
         yield guards

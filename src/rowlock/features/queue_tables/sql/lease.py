@@ -28,7 +28,7 @@ from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, Rescued, Settl
 
 
 class _Own(NamedTuple):
-    """The values by which a lease without a token is recognised."""
+    """The values that identify our lease if the table has no token column."""
 
     deadlines: tuple[datetime, ...]
     attempt: int | None
@@ -45,7 +45,7 @@ class LeasedRows:
         self._token = queue.column("token")
         self._attempt = queue.column("attempt")
         self._deadlines: dict[str, _Own] = {}
-        """Only without a token column: the values by which each lease is recognised, by its token here."""
+        """The identifying values of each lease, by in-memory token. Used only without a token column."""
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
         """Return whether there is something to claim, with one read."""
@@ -53,7 +53,7 @@ class LeasedRows:
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Claim at most `limit` due rows and count their attempts, in one transaction."""
-        # Look first, so that an idle poll doesn't need SQLite's write lock (C7).
+        # Poll first, so that an idle worker doesn't take SQLite's write lock (C7).
         if db.dialect.one_writer and not db.in_transaction(conn) and not self.peek(conn, db).due:
             return []
         return claimed(db, self.queue, limit, skip, lambda limit, skip: self._claim(conn, db, limit, skip))
@@ -141,7 +141,7 @@ class LeasedRows:
         return hold.id in self.renew(conn, db, [hold], wait=True).renewed
 
     def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
-        """Return the ids, of pairs of id and token, whose lease is lost."""
+        """Return the ids of the (id, token) pairs that have lost their lease."""
         return {id_ for id_, _ in pairs} - self._standing(conn, db, pairs)
 
     def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
@@ -156,7 +156,7 @@ class LeasedRows:
         return rounded_up(now + timedelta(milliseconds=lease_ms), self.queue.unit(conn, db, self._lease))
 
     def _expect(self, holds: Sequence[LeaseRef], deadline: datetime) -> None:
-        """Remember a deadline before it is written, because a settlement may come before the database answers."""
+        """Remember a new expiry before writing it, because a settlement may run before the write returns."""
         if self._token is None:
             for hold in holds:
                 if (own := self._deadlines.get(hold.token)) is not None:

@@ -1,4 +1,4 @@
-"""Keys of rows in work, in the memory of the one process that serves their SQLite file.
+"""In-memory advisory locks for SQLite, kept by the only process that serves the file's keyed tables.
 
 As on the servers, a key is the same one for all queue tables of the database.
 """
@@ -9,23 +9,23 @@ from collections.abc import Container
 
 
 class LocalKeys:
-    """All keys of one worker in one database. Each queue table has a part of its own."""
+    """One worker's locked keys in one database, grouped by queue table."""
 
     def __init__(self) -> None:
         self._parts: list[KeysInWork] = []
 
     def part(self, held: Container[str]) -> KeysInWork:
-        """Return the part of a queue table. `held` has its records in work, by token."""
+        """Create the key set for a queue table. `held` has the tokens of its running records."""
         self._parts.append(part := KeysInWork(self, held))
         return part
 
     def is_free(self, key: str) -> bool:
-        """Whether no record in work has this key."""
+        """Whether no running record has this key."""
         return not any(part.has(key) for part in self._parts)
 
 
 class KeysInWork:
-    """The keys of one queue table's records. A key is taken for as long as its record is in work."""
+    """The keys of one queue table's records. A key is taken for as long as its record is running."""
 
     def __init__(self, keys: LocalKeys, held: Container[str]) -> None:
         self._keys = keys

@@ -1,4 +1,4 @@
-"""A database session that holds records while they are in work, and a handler's transaction in it."""
+"""A database session that holds records while they are running, and a handler's transaction in it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from rowlock.store.types import Claimed, Rescued, SettleResult
 NUMBER = "rowlock_session"
 """The entry in a connection's `info` for the server's id of its session."""
 TRIES = 5
-"""How often a settlement is tried if there are deadlocks."""
+"""Max tries of a settlement after deadlocks."""
 log = logging.getLogger("rowlock")
 
 
@@ -49,9 +49,9 @@ class LockSession(HandlerTransaction):
         self.records: Mapping[Any, Claimed] = {}
         """The records that it holds, by id."""
         self.source: str | None = None
-        """The name under which `start_log` notes its records, or None if it doesn't."""
+        """The source name in `start_log`, or None if starts aren't logged."""
         self.before: Mapping[Any, int] = {}
-        """How often each of its records was started before without an end."""
+        """The number of earlier unfinished starts of each record."""
         self.committed = self.broken = False
         """A broken session can't be used again, and its records may be free already."""
         self.was_shown = False
@@ -61,7 +61,7 @@ class LockSession(HandlerTransaction):
         self._given_up = False
 
     def greet(self) -> None:
-        """Read the number that the server gives the session, once for each connection."""
+        """Read the server's session id, once per connection."""
         self._raw = self.sync.connection.driver_connection
         if NUMBER not in self.sync.info:
             self.sync.info[NUMBER] = self._asked()
@@ -83,12 +83,12 @@ class LockSession(HandlerTransaction):
         self.records = {record.id: record for record in records}
         return records
 
-    # --- how its records ended --------------------------------------------------------------------------------
+    # --- settlements ------------------------------------------------------------------------------------------
 
     def finish_with(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write how its records ended, commit, and release them. After `BUSY`, ask again: somebody has a row locked.
+        """Write the settlements, commit, and release the locks. `BUSY` means a row is locked, so retry.
 
-        If one of them is refused, each is written by itself, so that it doesn't undo the others.
+        If the table rejects one settlement, they are written one by one, so that the others still succeed.
         """
         self._require_same()
         try:
@@ -103,11 +103,11 @@ class LockSession(HandlerTransaction):
         return verdicts
 
     def inherit(self, other: LockSession) -> None:
-        """Take over the records of another session, to write how they ended."""
+        """Take over another session's records, in order to settle them."""
         self.records, self.source, self.before = other.records, other.source, other.before
 
     def finish_anew(self, settlements: Sequence[Settlement], *, wait: bool = False) -> list[SettleResult]:
-        """Write how released records ended, one by one, unless somebody has had them since.
+        """Lock and settle released records one by one, unless another worker has claimed them since.
 
         `wait` is for the last try, and waits for locked rows.
         """
@@ -129,7 +129,7 @@ class LockSession(HandlerTransaction):
                 self.sync.rollback()
                 if not refused and not self._is_passing(error):
                     log.warning(
-                        "job %s (%r): the database refuses it to end as %s (%s). Rowlock tries again in %g s",
+                        "job %s (%r): the database refuses to settle it as %s (%s). Rowlock tries again in %g s",
                         settlement.id,
                         self.records[settlement.id].job,
                         settlement.outcome,
@@ -160,7 +160,7 @@ class LockSession(HandlerTransaction):
         return self.sync.closed or self.sync.invalidated or is_outage(self.db, error)
 
     def let_go(self) -> None:
-        """Release its locks. If the server doesn't confirm one, nobody else may use the connection."""
+        """Release the advisory locks. If the server doesn't confirm one, mark the connection as broken."""
         with self._joined():
             if not let_go(self.sync, self.db):
                 self.broken = True
@@ -176,7 +176,7 @@ class LockSession(HandlerTransaction):
     # --- records that may crash their process --------------------------------------------------------------
 
     def crashes(self) -> Mapping[Any, int]:
-        """Return how often each of its records was started without an end, if claims count attempts."""
+        """Return each record's number of unfinished earlier attempts. Only for advisory locks."""
         self._require_same()
         with self._joined():
             found: Mapping[Any, int] = self.form.crashes(self.sync, self.db, list(self.records.values()))
@@ -197,7 +197,7 @@ class LockSession(HandlerTransaction):
             self.sync.commit()
         self.let_go()
 
-    # --- the handler's transaction, within the hold -----------------------------------------------------------
+    # --- the handler's transaction ----------------------------------------------------------------------------
 
     @contextmanager
     def working(self) -> Generator[LockSession]:
@@ -222,7 +222,7 @@ class LockSession(HandlerTransaction):
             return
         try:
             self.sync.exec_driver_sql(f"ROLLBACK TO SAVEPOINT {self._mark}")
-            # A late reply to an earlier statement would be taken for the reply to this one.
+            # Check that the connection is in sync, with no unread reply from an interrupted statement.
             if self.sync.execute(text(f"SELECT '{self._mark}'")).scalar_one() != self._mark:
                 self.broken = True
             else:
@@ -241,7 +241,7 @@ class LockSession(HandlerTransaction):
         self._note_ends(settlements)
         return verdicts
 
-    # --- who has the connection ---------------------------------------------------------------------------------
+    # --- concurrent use of the connection -----------------------------------------------------------------------
 
     @contextmanager
     def using(self) -> Generator[None]:
@@ -255,9 +255,9 @@ class LockSession(HandlerTransaction):
                 self._users -= 1
 
     def give_up(self) -> bool:
-        """Let nobody use the session again. Return True if nobody uses it now, so that the caller closes it.
+        """Mark the session as unusable. Return True if it is idle, in which case the caller must close it.
 
-        Otherwise, its user's wait for an answer ends with an error, and the user closes the session.
+        Otherwise shut down its socket. The thread or task that is using it gets an error, and closes it.
         """
         with self._gate:
             self.broken = self._given_up = True
@@ -280,14 +280,14 @@ class LockSession(HandlerTransaction):
 
     @property
     def is_cut(self) -> bool:
-        """Whether the server has closed the connection. Any thread can ask."""
+        """Whether the server has closed the connection. Thread-safe."""
         return is_cut(self._raw)
 
     def cut_off(self) -> None:
         """Shut down the connection's socket, from any thread."""
         shut(self._raw)
 
-    # --- inside -------------------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------------------
 
     def _require_same(self) -> None:
         """Raise if SQLAlchemy has reconnected, because the new session holds nothing."""
@@ -300,7 +300,7 @@ class LockSession(HandlerTransaction):
 
     @contextmanager
     def _joined(self) -> Generator[None]:
-        """Leave the end of the transaction to this class, and not to the functions inside."""
+        """Make store functions in the block join the open transaction, instead of committing their own."""
         self.sync.info[JOINED] = True
         try:
             yield
@@ -309,10 +309,10 @@ class LockSession(HandlerTransaction):
                 self.sync.info.pop(JOINED, None)
 
     def _note_ends(self, settlements: Sequence[Settlement]) -> None:
-        """Write which attempts ended, so that earlier crashes of a record still count when it is tried again.
+        """Update `start_log` for finished attempts, keeping earlier crashes counted.
 
-        With row locks, each start was noted before, and is taken back here. An advisory lock's claim has counted the
-        attempt. There, ends are noted instead, but only for the few records that are tried again.
+        With row locks, each start was logged and is removed here. With advisory locks, the claim increments `attempt`,
+        so the log counts finished attempts instead, and only for records that will be retried.
         """
         if self.source is None:
             return

@@ -17,19 +17,19 @@ class LockSource(RecordSource, Protocol):
 
     @property
     def counted(self) -> int:
-        """By how much a claim raises the row's attempt. It is 0 with row locks, because there the settlement counts."""
+        """How much a claim increments `attempt`. It is 0 with row locks, where the settlement increments it."""
         ...
 
     def regain(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
-        """Lock records again that this worker let go. Return the ids of those that nobody has had since."""
+        """Lock released records again. Return the ids that no other worker has claimed since."""
         ...
 
     def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> Mapping[Any, int]:
-        """Return how many earlier attempts of each had no end, if claims count them."""
+        """Return each record's number of unfinished earlier attempts. Only for advisory locks."""
         ...
 
     def refuse(self, id_: Any, seconds: float) -> None:
-        """Skip a row for a while, because its table refuses to have it changed."""
+        """Skip a row for a while, for example because the table rejected its update."""
         ...
 
     def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:

@@ -88,7 +88,7 @@ def ended(
 def claimed(
     db: SqlContext, queue: TableQueue, limit: int, skip: Skip, take: Callable[[int, Skip], list[Claimed]]
 ) -> list[Claimed]:
-    """Return what `take` claims. From then on, skip a row that can't be written to."""
+    """Return the records that `take` claims. If the table rejects an update, find that row and skip it."""
     while True:
         queue.trying = ()
         try:
@@ -106,7 +106,7 @@ def one_by_one(
 ) -> list[T]:
     """Apply `do` to rows, and return those that the table accepted.
 
-    All go at once. If one is refused, each goes by itself.
+    Try all rows together first. If that is rejected, retry them one by one.
     """
     try:
         with unit(conn, db):
@@ -126,7 +126,7 @@ def log_skipped_row(queue: TableQueue, id_: Any, what: str, error: DBAPIError, s
     """Skip a row for a while in this process, and log why."""
     queue.delays.add(id_, seconds)
     log.warning(
-        "%s: the database refuses row %s %s (%s). Rowlock tries again in %g s; look at the constraints and triggers of "
+        "%s: the database refuses row %s %s (%s). Rowlock tries again in %g s; check the constraints and triggers of "
         "the row's table, and of the dead letter",
         *(queue.name, id_, what, type(error.orig).__name__, seconds),
     )

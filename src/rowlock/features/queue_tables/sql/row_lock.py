@@ -33,12 +33,12 @@ class LockedTable:
         return candidates.peek(conn, db, self.queue)
 
     counted = 0
-    """By how much a claim raises a row's attempt."""
+    """How much a claim increments a row's `attempt`."""
 
     def regain(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
-        """Lock rows again that Rowlock released, to write how they ended. Return the ids that nobody has had since.
+        """Lock released rows again to settle them. Return the ids that no other worker has claimed since.
 
-        The attempt tells. If the table doesn't count attempts, all rows count that exist and are free.
+        That is detected from `attempt`. Without that column, every unfinished row that can be locked is returned.
         """
         queue, attempt = self.queue, self.queue.column("attempt")
         number = (sa.null() if attempt is None else attempt).label("rl_attempt")
@@ -53,7 +53,7 @@ class LockedTable:
         }
 
     def refuse(self, id_: Any, seconds: float) -> None:
-        """Skip a row for a while, because its table refuses to have it changed."""
+        """Skip a row for a while, for example because the table rejected its update."""
         self.queue.delays.add(id_, seconds)
 
     def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> dict[Any, int]:
@@ -76,7 +76,7 @@ class RowLockedRows(LockedTable):
         return [claimed_of(conn, queue, row, secrets.token_hex(16), now) for row in rows]
 
     def _heads(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Any]:
-        """Lock the first row of each group, and keep the group's guard for as long as the row."""
+        """Lock the first row of each FIFO group, and hold the group's advisory lock with it."""
         taken: list[Any] = []
         for candidate in candidates.candidates(conn, db, self.queue, skip, more=limit):
             group = candidate.lanes[-1]
@@ -97,7 +97,7 @@ class RowLockedRows(LockedTable):
         return try_key(conn, db, key)
 
     def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write how attempts ended. This transaction has the rows locked, so nobody has changed them."""
+        """Write the attempts' outcomes. This transaction has the rows locked, so nobody has changed them."""
         settle.write(conn, db, self.queue, settlements, counted=False)
         return [SettleResult.SETTLED] * len(settlements)
 

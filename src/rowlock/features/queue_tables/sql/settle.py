@@ -1,4 +1,4 @@
-"""Write how attempts ended in a user's table. The caller has locked the rows, or holds them."""
+"""Write the attempts' outcomes in a user's table. The caller has locked the rows, or holds them."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class _Kind(NamedTuple):
 def write(
     conn: Connection, db: SqlContext, queue: TableQueue, settlements: Sequence[Settlement], *, counted: bool
 ) -> None:
-    """Write how these attempts ended.
+    """Write the attempts' outcomes.
 
-    `counted` says that the claim has counted the attempt already. If it wasn't used, it is given back.
+    `counted` means that the claim already incremented `attempt`. A refund then decrements it.
     """
     kinds: dict[_Kind, list[Any]] = {}
     for each in settlements:
@@ -63,7 +63,7 @@ def _write(
         if (processed := queue.column("processed_at")) is not None:
             changes[processed] = queue.in_ms(db, processed, 0)
     if (lease := queue.column("lease")) is not None:
-        changes[lease] = None  # the token stays, so that a settlement whose answer was lost is recognised (L1)
+        changes[lease] = None  # keep the token, so that a retried settlement is recognised (L1)
     changes |= attempt_change(queue, -int(kind.refund) if counted else int(not kind.refund))
     if changes:
         conn.execute(sa.update(queue.table).where(by_ids(db, queue, ids)).values(changes))
@@ -96,7 +96,7 @@ def _later(conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind) -> 
 
 
 def attempt_change(queue: TableQueue, change: int) -> dict[Column[Any], Any]:
-    """Return the assignment that adds `change` to a row's attempt: the number of its next execution, NULL the first."""
+    """Return the assignment that adds `change` to a row's `attempt`. NULL counts as the first attempt."""
     attempt = queue.column("attempt")
     if attempt is None or not change:
         return {}
@@ -104,21 +104,20 @@ def attempt_change(queue: TableQueue, change: int) -> dict[Column[Any], Any]:
 
 
 def status_change(queue: TableQueue, state: str) -> dict[Column[Any], Any]:
-    """Return the assignment of a row's status, in the table's own word for `state`."""
+    """Return the assignment that sets the status column to its value for `state`."""
     column = queue.column("status")
     return {} if column is None else {column: getattr(queue.description.status, state)}
 
 
 def claim_changes(queue: TableQueue) -> dict[Column[Any], Any]:
-    """Return what a claim writes, except for a row lock, which writes nothing."""
+    """Return the assignments of a claim. Row locks don't use them."""
     return attempt_change(queue, 1) | status_change(queue, "running")
 
 
 def bury(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> None:
-    """Move rows to the dead letter, payload and all. They wait there as new rows. Without one, mark them as dead."""
+    """Move rows to the dead-letter group or table, as new rows. If there is none, mark them as dead."""
     dead = queue.subscription.dead_letter
-    # The row has no holder, and its attempts begin again: for the consumer of the dead letters, or if somebody changes
-    # its status back.
+    # Clear the lease and reset the attempts, for the dead-letter consumer or a manual retry.
     values = {"lease": None, "token": None, "attempt": queue.description.attempt_from}
     fresh = {column: value for role, value in values.items() if (column := queue.column(role)) is not None}
     fresh |= status_change(queue, "dead" if dead is None else "waiting")
@@ -141,7 +140,7 @@ def _copy(
     ids: Sequence[Any],
     fresh: dict[Column[Any], Any],
 ) -> None:
-    # Stored values are copied as they are. One that its type can't read must not keep the row here.
+    # Copy in SQL, so that a value that Python can't decode doesn't block the move.
     names = stored_columns(conn, queue.table)
     changed = {column.name: sa.literal(value, column.type) for column, value in fresh.items()}
     values: list[ColumnElement[Any]] = [changed.get(name, sa.column(name)) for name in names]

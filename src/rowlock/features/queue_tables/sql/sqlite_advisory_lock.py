@@ -22,7 +22,7 @@ from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed, Peek, Rescued, SettleResult, at_most
 
 APART_S = 0.25
-"""How long a row that may crash the process is skipped while another one runs."""
+"""How long a crash suspect is skipped while another suspect runs."""
 
 
 class ProcessLockedRows:
@@ -37,7 +37,7 @@ class ProcessLockedRows:
         return candidates.peek(conn, db, self.queue)
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
-        """Claim at most `limit` due rows, and none of `skip`, which has all that this process has in work."""
+        """Claim at most `limit` due rows. `skip` must include all rows that are running in this process."""
         self._keys.forget_ended()
         if not db.in_transaction(conn) and not candidates.peek(conn, db, self.queue, skip).due:
             return []
@@ -75,7 +75,7 @@ class ProcessLockedRows:
         return kept, suspects
 
     def _admits(self, candidate: candidates.Candidate) -> bool:
-        """Whether no record in work has this row's key, in any queue or table."""
+        """Whether no running record has this row's key, in any queue or table."""
         claim = self.queue.claim
         if not isinstance(claim, AdvisoryLock) or candidate.lanes[0] is None:
             return True
@@ -105,11 +105,11 @@ class ProcessLockedRows:
     def settle_one(
         self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
     ) -> SettleResult:
-        """Write one settlement. There is nobody to wait for."""
+        """Write one settlement. SQLite has no row locks to wait for."""
         return self.settle(conn, db, [settlement], repeated=repeated)[0]
 
     def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
-        """Move rows without attempts left to the dead letter, but none that is in work at its last attempt."""
+        """Dead-letter the rows without attempts left, except those still running their last attempt."""
         in_work = self.queue.ids_in_work()
         with db.transaction(conn):
             rows = [row for row in candidates.lock_used_up(conn, db, self.queue, limit) if row.rl_id not in in_work]
@@ -117,7 +117,7 @@ class ProcessLockedRows:
 
 
 def key_of(queue: TableQueue, row: Any) -> str | None:
-    """Return the key that the row shares with rows that mustn't run beside it, or None."""
+    """Return the row's advisory lock key, or None."""
     if not isinstance(queue.claim, AdvisoryLock) or isinstance(row, candidates.Unreadable):
         return None
     values = queue.values_of(row)[0]

@@ -1,7 +1,7 @@
-"""Notes of started records. They show which records crashed their process.
+"""A log of row starts, for detecting rows that crash their worker.
 
-A row lock leaves no trace when its process dies. So each start is committed here before the handler runs. If the next
-holder of the record finds the note, the earlier attempt was cut off.
+A row lock leaves no trace when its process dies, so each start is committed here before the handler runs. An entry that
+is still there at the next claim means that the attempt was interrupted.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ SHOWN = 255
 
 
 def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[Any]) -> dict[Any, int]:
-    """Write that these records start now. Return how often each was started before without an end."""
+    """Log a start for these records. Return each one's number of earlier unfinished starts."""
     places = {id_: _place(source, id_) for id_ in ids}
     rows = [
         {"place": place, "source": source[:SHOWN], "row_id": str(id_)[:SHOWN]}
@@ -32,20 +32,20 @@ def record_starts(conn: Connection, db: SqlContext, source: str, ids: Sequence[A
 
 
 def clear_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
-    """Delete the notes of records that are done, in the transaction that settles them."""
+    """Delete the entries of finished records, in the transaction that settles them."""
     if ids:
         _run(conn, "DELETE FROM rowlock_row_start WHERE place IN ({places})", source, ids)
 
 
 def undo_starts(conn: Connection, source: str, ids: Collection[Any]) -> None:
-    """Take back one start of each record, because it ended. Earlier starts still count."""
+    """Decrement each record's start count, because this attempt didn't crash."""
     first = "DELETE FROM rowlock_row_start WHERE place IN ({places}) AND starts <= 1"
     if ids and _run(conn, first, source, ids) < len(ids):
         _run(conn, "UPDATE rowlock_row_start SET starts = starts - 1 WHERE place IN ({places})", source, ids)
 
 
 def crashes(conn: Connection, source: str, attempts: Mapping[Any, int]) -> dict[Any, int]:
-    """Return how many earlier attempts of each record had no end, if claims count attempts."""
+    """Return each record's number of unfinished earlier attempts. Only for advisory locks."""
     before = {id_: attempt - 1 for id_, attempt in attempts.items() if attempt > 1}
     if not before:
         return {}
@@ -58,7 +58,7 @@ def crashes(conn: Connection, source: str, attempts: Mapping[Any, int]) -> dict[
 
 
 def note_ends(conn: Connection, db: SqlContext, source: str, settlements: Sequence[Settlement]) -> None:
-    """Write that these attempts have ended, and delete the notes of records that are done."""
+    """Log finished attempts of records that will be retried, and delete the entries of the others."""
     clear_starts(conn, source, [each.id for each in settlements if each.state is not State.PENDING])
     if ended := [each.id for each in settlements if each.state is State.PENDING and not each.refund]:
         record_starts(conn, db, source, ended)

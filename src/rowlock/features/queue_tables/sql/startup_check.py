@@ -20,7 +20,7 @@ from rowlock.store.driver_errors import is_outage, unavailable
 
 
 def prepare(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
-    """Check that the table has what the subscription needs, and that this program may use it.
+    """Check that the table has what the subscription needs, and that this application may use it.
 
     Raises `StartRefused` with the table and the statement if not, and `DatabaseUnavailable` if somebody has the table
     locked, during a migration for example.
@@ -62,7 +62,7 @@ def _hold_against(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
 def refuse_missing(conn: Connection, db: SqlContext, queue: TableQueue, table: Table) -> None:
     """Raise `StartRefused` if the table or one of its columns doesn't exist.
 
-    Names are compared, because SQLite takes a misspelt column in quotes for a text.
+    Compare the names, because SQLite treats an unknown quoted column as a string literal.
     """
     where = f"subscription {queue.name!r}: database {db.name!r} has no"
     try:
@@ -89,7 +89,7 @@ def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
 
 
 def _acts(conn: Connection, db: SqlContext, queue: TableQueue) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yield the statements that claim and settle, each for no row."""
+    """Yield trial versions of the claim and settle statements, which match no rows."""
     nobody = sa.false()
     read = sa.select(*queue.columns).where(*candidates.due(db, queue), nobody).order_by(*queue.order)
     yield "claims from", lambda: conn.execute(read.with_for_update(skip_locked=True))
@@ -102,7 +102,7 @@ def _acts(conn: Connection, db: SqlContext, queue: TableQueue) -> Iterator[tuple
         yield "moves dead letters from", lambda: settle.bury(conn, db, queue, [None])
 
 
-class _Tried(Exception):  # noqa: N818 - it ends a transaction that mustn't leave anything behind
+class _Tried(Exception):  # noqa: N818 - raised only to roll back the trial
     pass
 
 

@@ -83,7 +83,7 @@ class TableQueue:
         return accepted(column, db.clock.host_now() + timedelta(milliseconds=milliseconds))
 
     def unit(self, conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
-        """Return the smallest step that the live column can store. It is read once."""
+        """Return the time precision of the column in the database. It is cached."""
         if column.name not in self._units:
             self._units[column.name] = unit_of(conn, db, column)
         return self._units[column.name]
@@ -137,7 +137,7 @@ class TableQueue:
         return [*self.ready(db), *self._has_passed(db, "lease")]
 
     def ready(self, db: SqlContext) -> list[ColumnElement[bool]]:
-        """Return the conditions for rows that can be claimed, or are in work."""
+        """Return the conditions for rows that can be claimed, or are running."""
         left = () if self._left is None else (self._left,)
         return [*self.open, *left, *self._has_passed(db, "run_at"), self._not_paused]
 
@@ -147,9 +147,9 @@ class TableQueue:
 
     @cached_property
     def suspect(self) -> ColumnElement[bool] | None:
-        """A row whose last attempt never ended: its deadline is still there. None if the table doesn't tell.
+        """The condition for crash suspects: rows with an earlier attempt whose lease was never cleared.
 
-        Without a limit of attempts it doesn't matter either, because no row is ever given up.
+        None if the table has no `lease` or `attempt` column, or if attempts are unlimited.
         """
         lease, attempt, first = self.column("lease"), self.column("attempt"), self.description.attempt_from
         if lease is None or attempt is None or self._left is None:
@@ -167,7 +167,7 @@ class TableQueue:
 
     @cached_property
     def walk(self) -> DueIndex:
-        """The way to its due rows. In a FIFO, `run_at` doesn't affect the order."""
+        """The finder of due rows. In a FIFO, `run_at` doesn't affect the order."""
         equal = [self.column("processed_at"), None if self.subscription.group is None else self.column("group")]
         if (words := self.description.status) is not None and words.waiting == words.running:
             equal.append(self.column("status"))
@@ -180,7 +180,7 @@ class TableQueue:
             equal=frozenset(column.name for column in equal if column is not None),
         )
 
-    # --- what a claim reads --------------------------------------------------------------------------------
+    # --- columns that a claim reads ------------------------------------------------------------------------
 
     @cached_property
     def columns(self) -> tuple[ColumnElement[Any], ...]:
@@ -221,7 +221,10 @@ class TableQueue:
 
     @cached_property
     def lanes(self) -> tuple[tuple[Column[Any], ...], ...]:
-        """Columns whose values exclude other rows: those of the advisory key, the partition and a FIFO's group."""
+        """The column sets that serialize rows: the advisory key, the partition and the FIFO group.
+
+        Rows with equal values in one of these "lanes" don't run at the same time.
+        """
         lanes: list[tuple[Column[Any], ...]] = []
         if isinstance(self.claim, AdvisoryLock):
             lanes.append(self.description.key_columns)
@@ -233,7 +236,7 @@ class TableQueue:
         return tuple(lanes)
 
     def values_of(self, row: Sequence[Any]) -> tuple[Values | None, ...]:
-        """Return a row's values in each lane, which follow its id. None excludes no other row."""
+        """Return a row's values for each lane, or None where one is NULL. In `row`, they follow the id."""
         values: list[Values | None] = []
         start = 1
         for lane in self.lanes:
@@ -242,22 +245,22 @@ class TableQueue:
             values.append(None if None in value else value)
         return tuple(values)
 
-    # --- what is in work here ----------------------------------------------------------------------------------
+    # --- rows running in this process --------------------------------------------------------------------------
 
     def note(self, token: str, id_: Any, values: tuple[Values | None, ...]) -> None:
         """Remember that a record was claimed with this token."""
         self._in_work[token] = (id_, values)
 
     def has_in_work(self, token: str) -> bool:
-        """Return whether this claim's record was in work at the last call of `to_skip`, or was claimed since."""
+        """Return whether this claim's record was running at the last call of `to_skip`, or was claimed since."""
         return token in self._in_work
 
     def ids_in_work(self) -> set[Any]:
-        """Return the rows of the last claim, and of those before it that were in work then."""
+        """Return the ids that were running at the last call of `to_skip`, or were claimed since."""
         return {id_ for id_, _ in list(self._in_work.values())}
 
     def to_skip(self, tokens: Collection[str]) -> Skip:
-        """Return what the next claim has to skip: rows that wait, rows in work, and the rows that these exclude."""
+        """Return the rows that the next claim must skip: delayed ones, running ones, and those in the same lanes."""
         skip = Skip(self.delays.ids(), [set[Values]() for _ in self.lanes])
         for token in [token for token in list(self._in_work) if token not in tokens]:
             del self._in_work[token]
@@ -269,7 +272,7 @@ class TableQueue:
         return skip
 
     def without_refused(self, skip: Skip) -> Skip:
-        """Return `skip` with the rows that were refused since."""
+        """Return `skip` plus the currently delayed rows, including those that the table just rejected."""
         waiting = self.delays.ids()
         return replace(skip, ids=skip.ids | waiting) if waiting else skip
 

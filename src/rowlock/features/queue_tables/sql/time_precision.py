@@ -34,13 +34,13 @@ def passed(db: SqlContext, column: Column[Any]) -> ColumnElement[bool]:
 
 
 def unit_of(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:
-    """Return the smallest step that both the live column and its type can keep."""
+    """Return the time precision that both the database column and its SQLAlchemy type support."""
     by_type = _by_type(conn, column)
     return by_type if db.dialect.one_writer else max(by_type, _by_server(conn, column))
 
 
 def rounded_up(at: datetime, unit: timedelta) -> datetime:
-    """Return the next time that a column with this step can store."""
+    """Round a time up to a multiple of `unit`."""
     rest = (at - datetime.min.replace(tzinfo=at.tzinfo)) % unit
     return at if not rest else at + unit - rest
 
@@ -52,14 +52,14 @@ def _by_server(conn: Connection, column: Column[Any]) -> timedelta:
             if not isinstance(kind, sa.DateTime):
                 return MICROSECOND
             digits = getattr(kind, "fsp", None) if hasattr(kind, "fsp") else getattr(kind, "precision", 6)
-            if digits is None:  # the default: none for MySQL's DATETIME, all for PostgreSQL's timestamp
+            if digits is None:  # the default is 0 digits on MySQL, and 6 on PostgreSQL
                 digits = 0 if hasattr(kind, "fsp") else 6
             return timedelta(microseconds=10 ** (6 - min(6, int(digits))))
     return MICROSECOND
 
 
 def _by_type(conn: Connection, column: Column[Any]) -> timedelta:
-    """Send sample times through the type and back, and return the first step that survives."""
+    """Return the finest precision at which a sample time round-trips through the column's type."""
     kind: Any = column.type.dialect_impl(conn.dialect)
     to, back = kind.bind_processor(conn.dialect), kind.result_processor(conn.dialect, None)
     for unit, sample in _SAMPLES.items():

@@ -47,7 +47,7 @@ class MySQLCatalog(CatalogHooks):
         got = conn.exec_driver_sql(f"SELECT GET_LOCK({server.database_lock(db.schema, 'migrate')}, 60)").scalar_one()
         if got != 1:
             raise DatabaseUnavailable(
-                "another process migrates this database and did not end within 60 s; look what it waits for"
+                "another process has been migrating this database for over 60 s; check what is blocking it"
             )
 
     def unlock_migration(self, conn: Connection, db: DialectContext) -> None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
 MAX_PAGE = 256
-"""The most jobs of one wait key that `levels` reads with one statement."""
+"""Max jobs per wait key that `levels` reads in one statement."""
 
 
 class ClaimHooks(Dialect):
@@ -53,7 +53,7 @@ class ClaimHooks(Dialect):
         nonce, claimed = secrets.token_hex(12), list[Claimed]()
         ids = deque(each.id for each in candidates)
         while ids and (needed := limit - len(claimed)):
-            # Rows are locked in the order of their ids. Name spare ones only as far as that is the claim order.
+            # Rows are locked in id order. Add spare candidates only while id order matches claim order.
             part = [ids.popleft() for _ in range(min(needed, len(ids), self.max_batch))]
             while ids and len(part) < self.max_batch and ids[0] > max(part):
                 part.append(ids.popleft())
@@ -70,7 +70,7 @@ class ClaimHooks(Dialect):
         return claimed
 
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:
-        # A change, not only a lock: in a cluster, the commit fails if another server has let somebody in.
+        # Write the row, because row locks are local to a cluster node. A concurrent write then fails at commit.
         conn.exec_driver_sql(
             "INSERT INTO rowlock_meta (name, value) VALUES ('turn', '1')"
             " ON DUPLICATE KEY UPDATE value = MOD(value, 1000000) + 1"
@@ -78,7 +78,7 @@ class ClaimHooks(Dialect):
 
     @contextmanager
     def limit_lock(self, conn: Connection, db: DialectContext) -> Generator[None]:
-        # If this process stands still or loses its network, the server ends the session. Others wait for it.
+        # Other workers wait for this lock, so the server must end the session if this process stalls or disconnects.
         conn.exec_driver_sql(f"SET @rowlock_wait = @@SESSION.wait_timeout, SESSION wait_timeout = {LIMIT_LOCK_IDLE_S}")
         try:
             with db.transaction(conn):
@@ -91,7 +91,7 @@ class ClaimHooks(Dialect):
 
     @staticmethod
     def _restore_timeout(conn: Connection) -> None:
-        """Give the session its own limit back. What was claimed has to start, even if that fails."""
+        """Restore the session's `wait_timeout`. Don't raise on failure, because the claimed jobs must still start."""
         if not conn.invalidated:
             try:
                 conn.exec_driver_sql("SET SESSION wait_timeout = @rowlock_wait")
@@ -100,5 +100,5 @@ class ClaimHooks(Dialect):
 
 
 def run(conn: Connection, statement: str, params: Mapping[str, Any]) -> Any:
-    """Run a statement that is written anew each time, because it has a list of ids. SQLAlchemy needn't compile it."""
+    """Run a statement without compiling it in SQLAlchemy. Its inlined ids make it different each time."""
     return conn.exec_driver_sql(*sql.bound(statement, params))

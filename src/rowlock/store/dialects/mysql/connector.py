@@ -39,8 +39,8 @@ class MySQLConnector(DialectPart, ConnectorHooks):
         cursor.close()
         if charset != "utf8mb4":
             raise UnsupportedDatabase(
-                f"the connections of this engine speak {charset}, which replaces the characters of payloads that it "
-                f"does not have; make the engine with ?charset=utf8mb4"
+                f"the connections of this engine use {charset}, which would corrupt other characters in payloads; "
+                f"create the engine with ?charset=utf8mb4"
             )
         return server.dialect_of(version)
 
@@ -58,8 +58,8 @@ class MySQLConnector(DialectPart, ConnectorHooks):
     session_state: ClassVar[type[SessionState]] = MySQLSessionState
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
-        # While a handler works, its session looks idle to the server. So the limits for idle sessions are raised, or
-        # they would release its record. MySQL skips what is in /*M! */.
+        # The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its
+        # locks. Only MariaDB executes /*M! */.
         idle = ", ".join(f"idle_{kind}transaction_timeout = {LONGEST_HOLD_S}" for kind in ("", "readonly_", "write_"))
         longest = f"CAST(GREATEST(@@SESSION.wait_timeout, {LONGEST_HOLD_S}) AS UNSIGNED)"  # MySQL refuses a decimal
         cursor = connection.cursor()

@@ -1,4 +1,4 @@
-"""MySQL's and MariaDB's half of enqueueing: keys are looked up on a connection of Rowlock's own."""
+"""Insert jobs on MySQL and MariaDB. Keys are looked up on Rowlock's own connection."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
 
 MAX_VALUES = 500
-"""The most values in one IN list. MariaDB joins with a longer list, and may then read and lock the whole table."""
+"""Max values per IN list. MariaDB turns a longer list into a join, which may scan and lock the whole table."""
 BY_KEY = "FORCE INDEX (rowlock_job_active_key)"
-"""Without it, the server scans a small table, and a locking read meets uncommitted rows of other keys."""
+"""Without this hint, the server scans a small table, and a locking read blocks on unrelated uncommitted rows."""
 MAX_PROBES = 50
-"""The most keys whose last record one statement looks for."""
+"""Max keys per statement in `find_recent`."""
 
 
 class MySQLEnqueue(DialectPart, EnqueueHooks):
@@ -40,7 +40,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     """The end of an INSERT that makes it return the nonces and ids of its rows, where the server can."""
 
     for_share: ClassVar[str] = "FOR SHARE NOWAIT"
-    """How this server asks for a shared lock that it can have at once."""
+    """The clause that takes a shared lock without waiting."""
 
     def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
         statement, params = self._insert(conn, db, rows)
@@ -54,7 +54,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         try:
             result = conn.exec_driver_sql(statement + self.returning, params | db.now_params())
         except DBAPIError as error:
-            # A plain INSERT: IGNORE would hide other faults, ON DUPLICATE KEY would lock the record that it meets.
+            # Use a plain INSERT. IGNORE would hide other errors, and ON DUPLICATE KEY would lock the existing job.
             if server.code(error) == server.DUPLICATE:
                 return []
             raise
@@ -90,7 +90,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         if conn.get_isolation_level() != "SERIALIZABLE":
             return self._active(conn, jobs, keys)
-        # There each read is a locking one, that would wait for others in the caller's session.
+        # Under SERIALIZABLE every read takes locks, so use NOWAIT to avoid blocking the caller's session.
         own: Found = []
         for key in keys:
             try:
@@ -111,7 +111,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 f"SELECT active_key, id, state FROM rowlock_job {BY_KEY} WHERE active_key IN ({marks}) {locking}",
                 tuple(active),
             )
-            # Not the text of the key: a session of an older character set answers question marks.
+            # Decode the binary column. In an older character set, the text column would contain question marks.
             found += [(server.key_of(key), id_, state) for key, id_, state in rows]
         return found
 
@@ -141,8 +141,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                     f"{db.wait_ms} ms (job.enqueue_wait_ms); nothing was written, try again, or end that "
                     f"transaction sooner"
                 )
-            # On the server, so that a coroutine's loop is not blocked.
-            conn.exec_driver_sql(f"DO SLEEP({0.01 + random.random() * 0.03:.3f})")  # noqa: S311 - a pause
+            # Sleep on the server, so that the event loop isn't blocked.
+            conn.exec_driver_sql(f"DO SLEEP({0.01 + random.random() * 0.03:.3f})")  # noqa: S311 - jitter
 
     def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
         found = self.find_active(conn, jobs, keys)
@@ -168,8 +168,8 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
 
     @contextmanager
     def needs_key_lock(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
-        # Without it, of two that find a key free the second one's INSERT waits in the caller's session, and with that
-        # session's bound, for the first one's transaction.
+        # Without this lock, two callers could both find a key free. The second INSERT would then block on the first
+        # transaction, for as long as the caller's own lock timeout allows.
         names = [server.database_lock(db.schema, f"key.{n}") for n in server.turns_of(job, keys)]
         wait = -(-db.wait_ms // 1000)
         # AND stops at the first lock that times out.
@@ -184,7 +184,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         try:
             yield
         except asyncio.CancelledError:
-            raise  # the connection is closed, and with it its locks are free
+            raise  # the connection gets closed, which releases its locks
         except BaseException:
             if not conn.invalidated:
                 conn.exec_driver_sql(release)

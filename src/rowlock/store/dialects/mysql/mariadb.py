@@ -1,7 +1,7 @@
-"""MariaDB 10.6 and newer: MySQL's hooks, with shorter ways where MariaDB can fail at once on a lock.
+"""MariaDB 10.6 and newer: MySQL's hooks, plus a fast path for updates.
 
-`SET STATEMENT innodb_lock_wait_timeout = 0 FOR …` makes one UPDATE that either changes all its rows or, if somebody
-has one of them locked, nothing. Only then is the long way taken, that locks row by row and passes over.
+With `SET STATEMENT innodb_lock_wait_timeout = 0 FOR …`, one UPDATE either changes all its rows, or fails immediately if
+one is locked. Only then does it fall back to MySQL's SELECT … SKIP LOCKED followed by an UPDATE.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class MariaDB(MySQL):
         return super().fenced_update(conn, db, assignments, records, wait=wait)
 
     def _update_at_once(self, conn: Connection, db: DialectContext, assignments: str, records: Records) -> set[int]:
-        """Update all records, if each pair holds and nobody has one of their rows locked; else nothing.
+        """Update all records in one statement. Update none if a row is locked or a lease was lost.
 
         The clock may be read by the same statement, as it never waits for a lock.
         """
@@ -72,5 +72,5 @@ class MariaDB(MySQL):
             raise
         if changed in {0, len(records)}:
             return {record["id"] for record in records} if changed else set()
-        # A hold ended between the two halves of the statement.
+        # A lease expired between the subquery and the update.
         return {row.id for row in run(conn, sql.changed_of(ids, pairs, self.now(db)), params)}

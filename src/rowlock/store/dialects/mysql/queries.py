@@ -1,4 +1,4 @@
-"""MySQL's and MariaDB's statements: one function builds one."""
+"""SQL builders for MySQL and MariaDB, one function per statement."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_o
 from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, UNPARK, Records, Row
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
-"""In each statement that names rows by id. Where few rows are in work, an optimizer likes an index of all that are in
-this state as well, and then waits for, and locks, those that others have locked."""
+"""The hint forevery lookup by id.
+
+With few running jobs, the optimizer may prefer the state index, and would then lock and wait for unrelated rows.
+"""
 
 
 # --- claims -----------------------------------------------------------------------------------------------------------
@@ -22,7 +24,7 @@ this state as well, and then waits for, and locks, those that others have locked
 
 @lru_cache(maxsize=8)
 def next_levels(wait_keys: int, now: str) -> Any:
-    """Find each wait key's first jobs behind a priority, and the microseconds until they are due.
+    """Find each wait key's first jobs after a given priority, and the microseconds until they are due.
 
     A recursive statement would read every pending row here: a range whose bound comes from another row isn't used.
     """
@@ -39,7 +41,7 @@ def next_levels(wait_keys: int, now: str) -> Any:
 
 
 def lock_due(in_ids: str, limit: int, now: str) -> str:
-    """Lock those of some jobs that are still due, and read them as they will be after `take`."""
+    """Lock the given jobs that are still due, and read them as they will be after `take`."""
     return f"""
 SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt, t.max_attempts,
        t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {IS_SUSPECT} AS suspect,
@@ -67,7 +69,7 @@ SELECT id, job, fingerprint, pending_version FROM rowlock_job FORCE INDEX (rowlo
 
 
 def hold_running(in_ids: str, *, wait: bool) -> str:
-    """Lock records in work, and read who holds them."""
+    """Lock the given running jobs, and read their tokens."""
     return (
         f"SELECT id, token FROM rowlock_job {ID_HINT} WHERE id {in_ids} AND state = 'running'"
         f" ORDER BY id FOR UPDATE{'' if wait else ' SKIP LOCKED'}"
@@ -104,7 +106,7 @@ def expired_among(in_ids: str, now: str) -> str:
 
 
 def all_held(in_ids: str, pairs: str, records: int, now: str) -> str:
-    """Extend an update's condition: it applies to all these pairs or, if one does not hold, to none.
+    """Return an extra condition that makes an UPDATE match only if every (id, token) pair still has its lease.
 
     A derived table with an aggregate is the one way to read the table that is being updated.
     """
@@ -116,18 +118,18 @@ def all_held(in_ids: str, pairs: str, records: int, now: str) -> str:
 
 
 def changed_of(in_ids: str, pairs: str, now: str) -> str:
-    """Find the rows of these pairs that an update of them has just ended or renewed."""
+    """Find the (id, token) pairs that the preceding UPDATE settled or renewed."""
     return (
         f"SELECT id FROM rowlock_job {ID_HINT} WHERE id {in_ids}"
         f" AND (id, token) IN ({pairs}) AND (state <> 'running' OR lease_expires_at > {now})"
     )
 
 
-# --- the rest ---------------------------------------------------------------------------------------------------------
+# --- enqueueing -------------------------------------------------------------------------------------------------------
 
 
 def bound(statement: str, params: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """`:name` as the drivers' `%(name)s`, for statements that are written anew each time."""
+    """Convert `:name` parameters to the driver's `%(name)s` style."""
     return re.sub(r":(\w+)", r"%(\1)s", statement), dict(params)
 
 
@@ -138,9 +140,9 @@ _COLUMNS = (
 
 
 def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[str, dict[str, Any]]:
-    """Insert all rows at once. Times are computed there: the session's zone is the caller's, so UTC_TIMESTAMP.
+    """Build a multi-row INSERT. `now` must be in UTC, whatever the time zone of the caller's session.
 
-    A value that is the same in all rows is one parameter: the drivers write each of them into the statement.
+    A value that all rows share is passed as a single parameter.
     """
     first = rows[0]
     params: dict[str, Any] = {"job": first.job}
@@ -184,25 +186,25 @@ def find_recent(keys: int, now: str) -> str:
 
 
 def is_ascii(params: Mapping[str, Any]) -> bool:
-    """Return whether every character set has these values' characters, and at one place."""
+    """Return whether all strings are ASCII, and so safe in any session character set."""
     return all(value.isascii() for value in params.values() if isinstance(value, str))
 
 
 def as_bytes(statement: str, params: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the statement with its texts as bytes, for a session that would replace or cut off characters."""
+    """Return the statement with its strings as bytes, for a session that would replace or cut off characters."""
     other = {name: value for name, value in params.items() if isinstance(value, str) and not value.isascii()}
     marked = re.sub(r"%\((\w+)\)s", lambda m: f"CONVERT({m[0]} USING utf8mb4)" if m[1] in other else m[0], statement)
     return marked, {**params, **{name: value.encode() for name, value in other.items()}}
 
 
 def may_be_long(params: Mapping[str, Any], rows: int) -> bool:
-    """Return whether an INSERT of so many rows may be long, so that its bytes must be counted. A cheap look."""
+    """Estimate cheaply whether an INSERT is large enough to need an exact size check."""
     texts = ((name, len(value)) for name, value in params.items() if isinstance(value, str | bytes))
     return sum(length * _times(name, rows) for name, length in texts) > 1 << 17
 
 
 def size_of(statement: str, params: Mapping[str, Any], rows: int) -> int:
-    """Return the bytes of an INSERT of so many rows once the driver has written the values into it."""
+    """Return the size of an INSERT in bytes, after the driver has interpolated its values."""
     size = len(statement)
     for name, value in params.items():
         written = 32
@@ -215,5 +217,5 @@ def size_of(statement: str, params: Mapping[str, Any], rows: int) -> int:
 
 
 def _times(name: str, rows: int) -> int:
-    """Return how often a value is written. The name of one row's value ends with a number; others are in each row."""
+    """Return how often a parameter occurs: once if its name ends in a row number, otherwise once per row."""
     return 1 if name[-1].isdigit() else rows

@@ -35,7 +35,7 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
         conn.execute(text(statement), {"name": self.dialect.in_schema(db, table)})
 
     def has_table(self, conn: Connection, db: DialectContext, table: str) -> bool:
-        # to_regclass answers NULL where a SELECT would fail, and with it the caller's transaction.
+        # to_regclass returns NULL for a missing table. A SELECT on it would abort the caller's transaction.
         return conn.execute(
             sql.cached_text("SELECT to_regclass(:name) IS NOT NULL"), {"name": self.dialect.in_schema(db, table)}
         ).scalar_one()
@@ -47,5 +47,5 @@ class PostgreSQLCatalog(DialectPart, CatalogHooks):
 
 
 def installation_id(dialect: Dialect, db: DialectContext) -> str:
-    """Return SQL for a number that differs between the installations of one database, however they are found."""
+    """Return SQL for the OID of `rowlock_meta`, which distinguishes the installations in one database."""
     return f"CAST(CAST(to_regclass('{dialect.in_schema(db, 'rowlock_meta')}') AS oid) AS bigint)"

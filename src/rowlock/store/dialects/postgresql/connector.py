@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 
 def _own_settings(wait_ms: int, *, local: bool) -> str:
-    # force_generic_plan: each statement has one shape and one index; planning it anew at each call costs
-    # more than running it. No bitmaps: they read all that an index has, where its first rows are asked for. No
-    # sequential scans: of a table that grew since its statistics were taken they compare each row with each id.
+    # Force generic plans, because planning these statements costs more than running them. Disable bitmap scans, which
+    # read the whole index range despite a LIMIT. Disable sequential scans, which the planner picks when a table has
+    # outgrown its statistics.
     values = {
         "default_transaction_isolation": "read committed", "timezone": "UTC", "plan_cache_mode": "force_generic_plan",
         "enable_bitmapscan": "off", "enable_seqscan": "off", "jit": "off", "lock_timeout": f"{wait_ms}ms",
@@ -30,15 +30,14 @@ def _own_settings(wait_ms: int, *, local: bool) -> str:
 
 
 def _of_handlers(*, local: bool) -> str:
-    """For transactions and sessions that hold records, or in which handlers work."""
-    # While a handler works, its session looks idle to the server. So the server's limits for idle sessions are raised,
-    # or they would release its record. If the worker's host disappears, the server finds that out after 25 s, not after
-    # the usual two hours.
+    """Return the statement that configures a session that runs handlers or holds claims."""
+    # The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its
+    # locks. The TCP keepalives detect a dead worker host after 25 s instead of the default two hours.
     settings = dict.fromkeys(("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"),
                              f"{LONGEST_HOLD_S}s")  # fmt: skip
     settings |= {"timezone": "UTC", "tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5"}
     settings["tcp_keepalives_count"] = "3"
-    changes = (  # some of them are newer servers' only
+    changes = (  # older servers lack some of these settings
         f"CASE WHEN current_setting('{name}', true) IS NOT NULL THEN set_config('{name}', '{value}', {local}) END"
         for name, value in settings.items()
     )

@@ -26,7 +26,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     """`dialect.enqueue` for PostgreSQL."""
 
     def insert(self, conn: Connection, db: DialectContext, rows: Sequence[Row]) -> list[Inserted]:
-        # One instant for all columns and rows, of this statement: not of a caller's transaction, which may be old.
+        # Use the statement's start time for all rows. The caller's transaction may have started long ago.
         now = "statement_timestamp()" if db.clock.bound is None else self.dialect.now(db)
         if len(rows) == 1:
             given = {name: value for name, value in rows[0]._asdict().items() if value is not None}
@@ -64,7 +64,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
 
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:
-        if not db.in_transaction(conn):  # Rowlock's own: its waits end at a bound, and nothing of a caller's with them
+        if not db.in_transaction(conn):  # Rowlock's own transactions can rely on their lock timeout
             sql.reserve_keys(conn, job, keys, db.wait_ms, installation_id(self.dialect, db))
 
     def place(self, conn: Connection, db: DialectContext) -> object:

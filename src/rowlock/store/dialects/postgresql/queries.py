@@ -1,4 +1,4 @@
-"""PostgreSQL's statements: one function builds one."""
+"""SQL builders for PostgreSQL, one function per statement."""
 
 from __future__ import annotations
 
@@ -22,8 +22,10 @@ from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, R
 
 _TYPES = {"instant": "timestamptz"}
 MAX_RESERVED = 1_000
-"""More keys than this in one call of a caller's transaction are left to the unique index: each reserved key is a
-lock in the server's shared table, which has room for a few thousand."""
+"""Max keys that one call reserves with advisory locks.
+
+Larger calls rely on the unique index, because the server's shared lock table holds only a few thousand locks.
+"""
 OUT_OF_MEMORY = "53200"
 
 
@@ -31,7 +33,7 @@ OUT_OF_MEMORY = "53200"
 # word.
 #
 # Where rows are named by id, the condition is `(state || '') = …`. It hides the indexes of all rows in that state from
-# the planner, which prefers them to the primary key at small numbers, and then reads every record in work.
+# the planner, which prefers them to the primary key at small numbers, and then reads every running record.
 
 
 @lru_cache(maxsize=16)
@@ -67,7 +69,7 @@ locked AS MATERIALIZED (
 
 @lru_cache(maxsize=4)
 def take(now: str) -> str:
-    """Claim those of some jobs that are still due."""
+    """Claim the given jobs that are still due."""
     return f"""
 WITH locked AS MATERIALIZED (
   SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
@@ -117,11 +119,11 @@ def parameters_of(assignments: str) -> list[str]:
 
 @lru_cache(maxsize=256)
 def fenced_update(assignments: str, now: str, varying: tuple[str, ...], wait: bool) -> str:
-    """Update the records that the pairs of id and token still own.
+    """Update the jobs whose (id, token) pair still has an unexpired lease.
 
-    The clock is the output of an aggregate over the locked rows, so it is read after the last lock, whatever the plan.
-    As a plain condition beside them, a sequential scan reads it first, and revives a lease that ended during the wait.
-    The deadline that counts is the locked row's, since the statement's own snapshot may be older than the wait.
+    The clock is read in an aggregate over the locked rows, so every plan reads it after the last lock. As a plain
+    condition it could be evaluated first, which would revive a lease that expired during the lock wait. The expiry
+    comes from the locked row, because the statement's snapshot may predate the wait.
     """
 
     def value(match: re.Match[str]) -> str:
@@ -177,7 +179,7 @@ def _due(run_at: str, delay_ms: str, now: str, exact: bool) -> str:
 
 @lru_cache(maxsize=128)
 def insert_one(now: str, given: tuple[str, ...], exact: bool, limited: bool) -> str:
-    """One row. Only the `given` values are parameters, and the others NULL. Without a key, nothing can conflict."""
+    """Build a single-row INSERT. The `given` values are parameters, and the others are NULL."""
     value = {name: f"CAST({f':{name}' if name in given else 'NULL'} AS {kind})" for name, kind in _ROW_TYPES.items()}
     columns, values = _limited(value) if limited else ("", "")
     return f"""{_INSERT.format(more=columns)}
@@ -188,7 +190,7 @@ VALUES (:job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pendin
 
 @lru_cache(maxsize=64)
 def insert_many(now: str, varying: tuple[str, ...], exact: bool, limited: bool) -> str:
-    """Many rows; only the values that differ between them travel as arrays."""
+    """Build a multi-row INSERT. Only the values that differ between rows are sent as arrays."""
     value = {name: f"r.{name}" if name in varying else f"CAST(:{name} AS {kind})" for name, kind in _ROW_TYPES.items()}
     arrays = ", ".join(f"CAST(CAST(:{name} AS text) AS {_ROW_TYPES.get(name, 'text')}[])" for name in varying)
     columns, values = _limited(value) if limited else ("", "")
@@ -213,7 +215,7 @@ def _limited(value: Mapping[str, str]) -> tuple[str, str]:
 
 
 def arrays_of(rows: Sequence[Row]) -> dict[str, str]:
-    """Return the values that differ between rows, as arrays; payload and nonce always count as such."""
+    """Return an array for each column that differs between rows, and always for payload and nonce."""
     columns = dict(zip(Row._fields, zip(*rows, strict=True), strict=True))
     always = ("payload", "nonce")
     return {
@@ -224,7 +226,7 @@ def arrays_of(rows: Sequence[Row]) -> dict[str, str]:
 
 
 def array_text(values: Iterable[object]) -> str:
-    """Return an array as PostgreSQL writes it. Drivers convert value by value, which takes longer than the insert."""
+    """Return a PostgreSQL array literal. Drivers convert value by value, which takes longer than the insert."""
     parts = ["NULL" if v is None else '"' + str(v).replace("\\", "\\\\").replace('"', '\\"') + '"' for v in values]
     return "{" + ",".join(parts) + "}"
 
@@ -253,9 +255,9 @@ SELECT found.key, found.id, found.state
 def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int, installation: str) -> None:
     """Take a transaction-scoped advisory lock on each key, and poll until `wait_ms` are over.
 
-    To wait inside the INSERT and be cancelled there would abort the caller's transaction. The locks of a round
-    that failed are released with its savepoint, so two batches can't hold parts of each other. In autocommit
-    mode the locks end with the statement that takes them, which still tells that somebody else has one.
+    A lock timeout inside the INSERT would abort the caller's transaction. A failed try releases its locks with a
+    savepoint, so two batches can't deadlock. In autocommit mode the locks last for one statement, which is enough to
+    detect another holder.
     """
     if len(keys) > MAX_RESERVED:
         return
@@ -268,8 +270,8 @@ def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int, 
                 f"job {job!r}: another transaction has enqueued the same key and did not end within {wait_ms} ms ("
                 f"job.enqueue_wait_ms); nothing was written, try again, or end that transaction sooner"
             )
-        # On the server, so that a coroutine's loop is not blocked.
-        conn.execute(_PAUSE, {"seconds": 0.01 + random.random() * 0.03})  # noqa: S311 - a pause, no secret
+        # Sleep on the server, so that the event loop isn't blocked.
+        conn.execute(_PAUSE, {"seconds": 0.01 + random.random() * 0.03})  # noqa: S311 - jitter
 
 
 def _reserved(conn: Connection, hashes: Sequence[int], installation: str, *, savepoint: bool) -> bool:
@@ -290,7 +292,7 @@ def _reserved(conn: Connection, hashes: Sequence[int], installation: str, *, sav
     if busy:
         conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_keys")
     conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_keys")
-    return full or not busy  # no room for so many locks: as with more keys than are reserved
+    return full or not busy  # if the lock table is full, rely on the unique index
 
 
 _PAUSE = text("SELECT pg_sleep(CAST(:seconds AS double precision))")

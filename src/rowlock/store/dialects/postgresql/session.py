@@ -1,4 +1,4 @@
-"""What a PostgreSQL server says when a connection is made, and settings for the connection's session."""
+"""Read PostgreSQL's startup parameters, and apply session settings."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ if TYPE_CHECKING:
 
 
 class Greeting(NamedTuple):
-    """The server's first words. The driver keeps them, so reading them takes no round trip."""
+    """The parameters that the server sends on connect. The driver caches them, so reading takes no round trip."""
 
     session: int
-    """The number of the session. A pooler makes one up."""
+    """The backend PID. A pooler reports a fake one."""
     version: str
     cockroach: bool
 
 
 def greeting(connection: Any) -> Greeting:
-    """Return what the server said on this connection of psycopg, psycopg2 or asyncpg."""
+    """Return the startup parameters of a psycopg, psycopg2 or asyncpg connection."""
     raw = getattr(connection, "driver_connection", connection)
     if hasattr(raw, "get_server_pid"):
         said = raw.get_settings()
@@ -29,9 +29,9 @@ def greeting(connection: Any) -> Greeting:
 
 
 def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
-    """Run a SELECT that changes settings, unless a pooler gives the session to others as well. Then set `db.pooler`.
+    """Run a SELECT that changes session settings. Behind a pooler, change nothing and set `db.pooler`.
 
-    The same statement finds out and makes the change, so a pooler's session is never changed.
+    One statement both detects the pooler and applies the settings, so a shared session is never changed.
     """
     raw = getattr(connection, "driver_connection", connection)
     if not db.pooler:

@@ -57,19 +57,19 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
                 path = cursor.execute("PRAGMA database_list").fetchone()[2]
                 raise UnsupportedDatabase(
                     f"the SQLite file {path!r} can't use write-ahead logging (its journal mode stays {mode!r}): "
-                    f"network and some shared file systems lock wrongly; put the file on a local disk"
+                    f"network and some shared file systems have unreliable locks; put the file on a local disk"
                 )
             cursor.execute("PRAGMA synchronous = FULL")
-            # As the other databases do, whatever the program's own connections say: no sweep leaves orphans (N3).
+            # Enforce foreign keys as the other databases do, so that retention leaves no orphaned rows (N3).
             cursor.execute("PRAGMA foreign_keys = ON")
             cursor.connection.text_factory = texts.shown
             self.add_functions(cursor)
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
-        # Handlers read the user's tables, so texts come as they always do.
+        # Keep the default `text_factory`, because handlers read the application's tables.
         cursor = connection.cursor()
         cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
-        cursor.execute("PRAGMA journal_mode = WAL")  # it has that already
+        cursor.execute("PRAGMA journal_mode = WAL")  # normally set already
         cursor.execute("PRAGMA synchronous = FULL")
         cursor.close()
 

@@ -7,7 +7,7 @@ from typing import Any
 
 
 class DataVersion:
-    """A connection that watches the file. It can't tell what was changed."""
+    """A connection that polls `PRAGMA data_version`. It detects commits, but not what they changed."""
 
     socket: int | None = None
     longest_pause_s = 0.02

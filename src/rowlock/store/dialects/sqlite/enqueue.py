@@ -60,9 +60,9 @@ class SQLiteEnqueue(EnqueueHooks):
         conn.exec_driver_sql(statement, params)
         if rows[0].key is None and getattr(conn.connection.dbapi_connection, "in_transaction", False):
             last = conn.exec_driver_sql("SELECT last_insert_rowid()").scalar_one()
-            first = last - len(rows) + 1  # one writer: what a transaction inserts at once is consecutive
+            first = last - len(rows) + 1  # with a single writer, the ids are consecutive
             return [Inserted(row.nonce, first + n) for n, row in enumerate(rows)]
-        # In autocommit mode another process's rows may stand between these.
+        # In autocommit mode, another process's rows may be interleaved with these.
         mine = {row.nonce for row in rows}
         made_rows = conn.exec_driver_sql("SELECT token, id FROM rowlock_job WHERE id > ?", (before,))
         return [Inserted(nonce, id_) for nonce, id_ in made_rows if nonce in mine]
@@ -94,6 +94,6 @@ class SQLiteEnqueue(EnqueueHooks):
 
     def is_autocommit(self, conn: Connection) -> bool:
         raw: Any = conn.connection.dbapi_connection
-        # SQLAlchemy's event may have said BEGIN where the driver says none.
+        # A SQLAlchemy event listener may have sent BEGIN although the driver is in autocommit mode.
         inside = getattr(raw.driver_connection if hasattr(raw, "driver_connection") else raw, "in_transaction", False)
         return not inside and super().is_autocommit(conn)

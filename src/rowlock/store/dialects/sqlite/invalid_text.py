@@ -1,4 +1,4 @@
-"""Read texts that aren't valid UTF-8. SQLite stores any bytes as text, and also a BLOB in a text column.
+"""Read strings that aren't valid UTF-8. SQLite stores any bytes as text, and also a BLOB in a text column.
 
 Such a value may fail its own record, but not a statement that reads others, too.
 """

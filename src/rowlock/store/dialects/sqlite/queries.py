@@ -1,4 +1,4 @@
-"""SQLite's statements, and its instants as sortable text: one function builds one statement."""
+"""SQL builders for SQLite, one function per statement. Timestamps are sortable strings."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ def plus_ms(instant: str, milliseconds: float) -> str:
 
 
 def places(count: int) -> int:
-    """Return the number of places in a statement for `count` values. The rest are NULL.
+    """Round `count` up to one of a few placeholder counts. Unused placeholders are bound to NULL.
 
-    There are few such numbers, so SQLite can reuse a compiled statement. To compile an update of the job table costs as
-    much as to run it on twenty rows.
+    This lets SQLite reuse prepared statements. Preparing a job update costs as much as running it on twenty rows.
     """
     room = 1 << (count - 1).bit_length()
     return room if count > room * 3 // 4 else room * 3 // 4
@@ -78,7 +77,7 @@ def fenced_each(assignments: str) -> str:
 
 @lru_cache(maxsize=64)
 def _marked(assignments: str) -> tuple[str, tuple[str, ...]]:
-    """Return the assignments with a mark for each value, and the values' names in the order of the marks."""
+    """Return the assignments with `?` placeholders, and the parameter names in order."""
     return re.sub(r"\{\w+\}", "?", assignments), tuple(re.findall(r"\{(\w+)\}", assignments))
 
 

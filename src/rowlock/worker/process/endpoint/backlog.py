@@ -1,4 +1,4 @@
-"""How much waits in the databases, for `/metrics`. Without a worker, no other metric would show it."""
+"""Queue sizes and ages for `/metrics`. They come from the database, so they include queues without a worker."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ if TYPE_CHECKING:
     from rowlock.worker.application import AppView
 
 FRESH_S = 15.0
-"""How long a count is good for."""
+"""How long the counts are cached."""
 PATIENCE_S = 3.0
 """How long a scrape waits for a new count."""
 LOST_S = 60.0
-"""After this time, an answer won't come any more."""
+"""A count that runs longer than this is considered hung, and a new one starts."""
 STATES = (State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED)
 KINDS: tuple[str, ...] = ("due", "later", "running", "dead", "blocked")
 
 
 class Backlog:
-    """The records of each queue. A thread counts them at most every 15 s, and only if somebody asks."""
+    """Cached job counts per queue. A thread refreshes them on demand, at most every 15 s."""
 
     def __init__(self, app: AppView) -> None:
         self._app = app
@@ -48,7 +48,7 @@ class Backlog:
             if now - self._counted_at > FRESH_S and not is_busy:
                 self._began_at = now
                 thread = threading.Thread(target=self._count, name="rowlock-backlog", daemon=True)
-                with suppress(RuntimeError):  # the system has no thread now; the next call tries again
+                with suppress(RuntimeError):  # can't start a thread; the next call retries
                     thread.start()
                     counting = self._counting = thread
         if counting is not None:
@@ -58,14 +58,14 @@ class Backlog:
     def _count(self) -> None:
         try:
             found = [count for db in self._app.databases.values() for count in db.run(counts, STATES)]
-        except Exception as error:  # noqa: BLE001 - the worker's own loops say more about a database that is down
+        except Exception as error:  # noqa: BLE001 - the worker's services report outages
             log_failure(error, "the jobs of the queues can't be counted")
         else:
             self._found, self._counted_at = found, monotonic()
 
 
 def metrics_of(found: Collection[Count], queues: Collection[str] = ()) -> list[Metric]:
-    """Return the counts as metrics. Those of `queues` begin at 0, so that an alert sees the first record."""
+    """Return the counts as metrics. Empty `queues` report 0, so that alerts can see an increase."""
     now = datetime.now(UTC)
     numbers = dict.fromkeys(product(sorted({*queues, *(each.queue for each in found)}), KINDS), 0)
     ages = dict.fromkeys((queue for queue, _ in numbers), 0.0)

@@ -1,4 +1,4 @@
-"""Metrics as Prometheus reads them, and the sums over several processes."""
+"""The Prometheus text format, and aggregation across processes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rowlock.worker.monitoring.metrics import Metric, Sample
 
 
 class Family(NamedTuple):
-    """A metric with its lines. Each line has a name with labels, and its value."""
+    """A metric family. `values` maps each `name{labels}` string to its value."""
 
     name: str
     kind: str
@@ -21,7 +21,7 @@ Families: TypeAlias = dict[str, Family]
 
 
 def families(metrics: Iterable[Metric]) -> Families:
-    """Return the metrics with their lines."""
+    """Convert metrics to Prometheus metric families."""
     found = Families()
     for metric in metrics:
         name = f"{metric.name}_total" if metric.kind == "counter" else metric.name
@@ -35,7 +35,7 @@ def families(metrics: Iterable[Metric]) -> Families:
 
 
 def added(several: Iterable[Families]) -> Families:
-    """Add up the metrics of several processes. Of a gauge in seconds, such as an age, take the longest."""
+    """Sum the metrics of several processes. For gauges in seconds, such as ages, take the max."""
     sums = Families()
     for each in several:
         for name, family in each.items():
@@ -47,12 +47,12 @@ def added(several: Iterable[Families]) -> Families:
 
 
 def counted(given: Families) -> Families:
-    """Return what a process has counted, which still counts after its end."""
+    """Return the counters and histograms. Unlike gauges, they are kept after their process exits."""
     return {name: family for name, family in given.items() if family.kind != "gauge"}
 
 
 def text(given: Families) -> str:
-    """Return the text that Prometheus reads."""
+    """Render the Prometheus text format."""
     lines: list[str] = []
     for name, family in given.items():
         lines += [f"# HELP {name} {family.help}", f"# TYPE {name} {family.kind}"]

@@ -1,4 +1,4 @@
-"""What each process of a command says of itself, and what the endpoint answers with that."""
+"""Per-process health reports, and the endpoint responses built from them."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from rowlock.worker.process.endpoint.exposition import Families, Family, added, 
 from rowlock.worker.process.endpoint.server import LIVE, METRICS, READY, Answer, as_json
 
 HUNG = timedelta(minutes=5)
-"""An event loop that is blocked for this long won't come back, nor a process that is silent. Only a restart helps."""
+"""The liveness probe fails once an event loop has been blocked, or a process hasn't reported, for this long."""
 SILENT_S = 30.0
 
 
 class Report(NamedTuple):
-    """What one process says of itself."""
+    """One process's health and metrics."""
 
     is_ready: bool
     is_hung: bool
@@ -24,19 +24,19 @@ class Report(NamedTuple):
     metrics: Families
 
     def after(self, seconds: float) -> Report:
-        """Return what the report is worth after this time. A process sends one every few seconds, if it still can."""
+        """Return the report, marked as failing or hung if it is stale at an age of `seconds`."""
         if seconds < SILENT_S:
             return self
         is_hung = self.is_hung or seconds > HUNG.total_seconds()
         return Report(False, is_hung, {**self.health, "status": "failing"}, self.metrics)
 
     def as_line(self) -> str:
-        """Return the report as one line of text."""
+        """Serialize the report as one line of JSON."""
         return json.dumps(self)
 
     @staticmethod
     def of_line(line: str) -> Report:
-        """Return the report of a line."""
+        """Parse the output of `as_line`."""
         is_ready, is_hung, health, metrics = json.loads(line)
         return Report(is_ready, is_hung, health, {name: Family(*family) for name, family in metrics.items()})
 
@@ -44,9 +44,9 @@ class Report(NamedTuple):
 def answers(
     read: Callable[[bool], tuple[Mapping[str, Report], Families]],
 ) -> dict[str, Callable[[], Answer]]:
-    """Return what the endpoint answers, by path. `read` returns the reports, and the counters of ended processes.
+    """Return the endpoint's handlers by path. `read` returns the reports, and the counters of exited processes.
 
-    Its argument says whether the records of the queues are wanted. To count them can take seconds.
+    The argument of `read` says whether to include queue sizes, which can take seconds to count.
     """
 
     def health(is_well: Callable[[Report], bool], enough: Callable[..., bool]) -> Callable[[], Answer]:

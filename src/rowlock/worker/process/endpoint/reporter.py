@@ -1,4 +1,4 @@
-"""Makes the reports of this process."""
+"""Build this process's health reports."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ _FOLDERS = re.compile(r"(?<= at )(?:[A-Za-z]:)?[/\\][^:]*[/\\](?=[^/\\]+:\d+:)")
 
 
 class Reporter:
-    """`health` and `metrics` are those of the application."""
+    """A builder of reports. `health` and `metrics` return the application's current values."""
 
     def __init__(
         self, app: AppView, health: Callable[[], HealthReport], metrics: Callable[[], Mapping[str, Metric]]
     ) -> None:
         self.is_ready = False
-        """Whether the start is over."""
+        """Whether startup has finished."""
         self._health = health
         self._metrics = metrics
         self._backlog = Backlog(app)
 
     def report(self, *, with_backlog: bool = True) -> Report:
-        """Return the report. Only one process of a command reads the database for it: `with_backlog`."""
+        """Return the report. `with_backlog` adds queue sizes, which only one supervised process should query."""
         health = self._health()
-        status = health["status"] if health["loops"] or not self.is_ready else "ok"  # it may only serve HTTP
+        status = health["status"] if health["loops"] or not self.is_ready else "ok"  # may be HTTP-only
         if not self.is_ready:
             status = "starting"
         watch = health["loops"].get("watch")

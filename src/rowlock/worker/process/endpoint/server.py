@@ -1,4 +1,4 @@
-"""Answers over HTTP, on a thread of its own. So it also answers while a handler blocks the event loop."""
+"""The health endpoint's HTTP server. It has its own thread, so it responds even if the event loop is blocked."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _HOST = re.compile(r"^host:[ \t]*(\S*)", re.IGNORECASE | re.MULTILINE)
 
 
 class Answer(NamedTuple):
-    """What a path answers."""
+    """An HTTP response. `is_well` selects status 200 or 503."""
 
     is_well: bool
     text: str
@@ -38,7 +38,7 @@ class Answer(NamedTuple):
 
 
 def as_json(is_well: bool, value: object) -> Answer:
-    """Return an answer with a JSON document."""
+    """Return a JSON response."""
     return Answer(is_well, json.dumps(value, indent=2) + "\n")
 
 
@@ -128,7 +128,7 @@ class Endpoint:
         try:
             # Metrics can wait for the database, and probes must not wait behind them.
             found = await ThreadCall(self._metrics_thread, answer) if path == METRICS else answer()
-        except Exception as error:  # noqa: BLE001 - the endpoint goes on
+        except Exception as error:  # noqa: BLE001 - keep serving
             log_failure(error, "the health endpoint failed")
             return 500, "text/plain", "The log says what failed.\n"
         return 200 if found.is_well else 503, found.type, found.text

@@ -1,4 +1,4 @@
-"""What a worker process knows of its supervisor, if it has one."""
+"""The worker process's side of the supervisor protocol."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ LISTEN = "listen "
 REPORT = "report "
 # A supervisor's commands are single bytes.
 COUNT = b"c"
-"""Count the records of the queues for the endpoint."""
+"""Include queue sizes in the reports."""
 RETIRE = b"r"
 """Stop claiming, finish the running jobs, and exit."""
 ABORT = b"a"
@@ -45,18 +45,18 @@ ABORT = b"a"
 
 
 class Orders(NamedTuple):
-    """What a supervisor tells a process that it starts."""
+    """The arguments that a supervisor passes to a new worker process."""
 
     socket: int
-    """The number of the socket that leads to the supervisor."""
+    """The file descriptor of the socket to the supervisor."""
     dead: list[str]
-    """The names of processes that are gone. Nobody works on their records any more."""
+    """The names of dead worker processes, whose jobs can be requeued."""
     max_jobs: int | None
     max_memory_mb: int | None
 
 
 class Supervised:
-    """This process's way to its supervisor. If that dies, this process shuts down as after a SIGTERM."""
+    """A connection to the supervisor. If the supervisor dies, this process shuts down as on SIGTERM."""
 
     def __init__(self, orders: Orders, jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> None:
         """`jobs` returns how many jobs this process has started. `retire` is called on another thread."""
@@ -79,7 +79,7 @@ class Supervised:
         threading.Thread(target=self._watch, name="rowlock-supervised", daemon=True).start()
 
     def report_ready(self, what: str, *, is_alone: bool) -> None:
-        """Say that this process may claim from now on, and whether no other one can while it runs."""
+        """Report that this process is ready. `is_alone` means that no other worker can run at the same time."""
         if self.max_memory_mb is not None and (used := memory_mb()) >= self.max_memory_mb:
             self._started_too_large = True
             log.warning("this process uses %.0f MB at its start; raise --max-memory %d", used, self.max_memory_mb)
@@ -96,7 +96,7 @@ class Supervised:
         self.say_report()
 
     def say_report(self, *, last: bool = False) -> None:
-        """Send a report now. The last one has all that this process has counted, so none may follow."""
+        """Send a report now. The `last` one has the final counters, and disables further reports."""
         with self._speaking:
             if self._reporter is not None:
                 self._say(f"{REPORT}{self._reporter.report(with_backlog=self._counts and not last).as_line()}")
@@ -151,6 +151,6 @@ class Supervised:
 
 
 def supervised(jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> Supervised | None:
-    """Return the way to this process's supervisor, or None if it has none."""
-    given = os.environ.pop(VARIABLE, None)  # programs that a handler starts have none
+    """Return the connection to this process's supervisor, or None if it has none."""
+    given = os.environ.pop(VARIABLE, None)  # subprocesses must not inherit it
     return None if given is None else Supervised(Orders(*json.loads(given)), jobs, retire, shutdown_s)

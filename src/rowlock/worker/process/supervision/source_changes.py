@@ -20,7 +20,7 @@ class SourceChanges:
         self._next_at = 0.0
 
     def poll(self) -> bool:
-        """Return whether a file has changed, appeared or gone since the last call. It looks twice a second."""
+        """Return whether a file was changed, added or deleted. Files are scanned at most twice a second."""
         if monotonic() < self._next_at:
             return False
         before, self._seen = self._seen, set(self._files())

@@ -1,6 +1,6 @@
 """Starts worker processes, replaces those that end, and passes signals on.
 
-It never imports the program. So it stays small, and no error of the program can end it.
+It never imports the application. So it stays small, and no error of the application can end it.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ log = logging.getLogger("rowlock")
 
 TICK_S = 0.1
 HEALTHY_S = 10.0
-"""A process that has worked for this long is replaced at once. If it ended sooner, something is wrong, and it waits."""
+"""A process that exits after this long is restarted immediately. Earlier exits cause a backoff."""
 MAX_DEAD = 100
-"""The most names to remember of processes that are gone, while none becomes ready."""
+"""Max names of dead processes to keep until a new process is ready."""
 FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
 LAST_WORDS_S = 2.0
 """How long processes may take to end after a second signal, or after the first one during their import."""
 START_S = 60.0
-"""The minimum time that a process gets to become ready, once another one has shown that the program can start."""
+"""The minimum startup timeout. It applies once any process has started successfully."""
 NO_PROCESS = Report(False, False, {"status": "starting", "loops": {}}, {})
 
 
@@ -73,9 +73,9 @@ class Process:
         self.began_at = monotonic()
         self.is_ready = False
         self.is_retired = False
-        """Whether another one takes its place."""
+        """Whether this process is being replaced."""
         self.is_alone = False
-        """Whether no other one can run beside it."""
+        """Whether it is exclusive, so that its replacement can start only after it exits."""
         self.has_imported = False
         self.is_leaving = False
         """Whether it was told to retire or to shut down."""
@@ -88,7 +88,7 @@ class Process:
         id = secrets.token_hex(4)
         orders = Orders(theirs.fileno(), list(dead), max_jobs, max_mb)
         try:
-            # In a session of its own, its subprocesses can be found after its death.
+            # Use a new session, so that its subprocesses can be killed as a group.
             self._process = subprocess.Popen(  # noqa: S603 - the same command, by the same user
                 command, env=environ | {VARIABLE: json.dumps(orders), process_name.VARIABLE: id},
                 pass_fds=[theirs.fileno()], start_new_session=not keeps_terminal,
@@ -101,17 +101,17 @@ class Process:
         self.report: Report | None = None
         self.reported_at = 0.0
         self.reads_backlog = False
-        """Whether this one counts the records of the queues for the endpoint."""
+        """Whether this process reports the queue sizes for `/metrics`."""
         self.pid = self._process.pid
         self.name = process_name.name_of(self.pid, id)
 
     def fileno(self) -> int:
-        """Return the socket's number, for `select`."""
+        """Return the socket's file descriptor, for `select`."""
         return self._socket.fileno()
 
     def hear(self) -> list[str]:
-        """Return what it has said since the last call."""
-        with suppress(OSError):  # nothing more at this moment, or ever
+        """Return the complete lines received since the last call."""
+        with suppress(OSError):  # no more data, or the socket is closed
             while said := self._socket.recv(65_536):
                 self._heard += said
             self._socket.close()
@@ -119,12 +119,12 @@ class Process:
         return [line.decode() for line in lines]
 
     def let_read_backlog(self) -> None:
-        """Let this process count the records of the queues."""
+        """Tell this process to report the queue sizes."""
         self.reads_backlog = True
         self._command(COUNT)
 
     def retire(self) -> None:
-        """Let it finish its jobs, however long they take, and exit."""
+        """Tell the process to finish its jobs, without a time limit, and exit."""
         if not self.is_leaving:
             self.is_leaving = True
             self._command(RETIRE)
@@ -139,7 +139,7 @@ class Process:
                 self.kill_at = monotonic() + LAST_WORDS_S
 
     def abort(self) -> None:
-        """Let it flush its log and exit at once."""
+        """Tell the process to flush its log and exit immediately."""
         self._command(ABORT)
         self.kill_at = min(self.kill_at, monotonic() + LAST_WORDS_S)
 
@@ -154,7 +154,7 @@ class Process:
             self._socket.send(command)
 
     def close(self) -> None:
-        """Listen no more."""
+        """Close the socket."""
         self._socket.close()
 
     def ended(self) -> int | None:
@@ -175,7 +175,7 @@ class Supervisor:
         self._changes = SourceChanges(Path.cwd()) if reload else None
         self._processes: list[Process] = []
         self._dead: list[str] = []
-        """Processes that are gone, until one that knows of them is ready."""
+        """The names of dead processes, kept until a new process has released their jobs."""
         self._is_up = False
         self._was_full = False
         self._pause_s = 0.0
@@ -192,9 +192,9 @@ class Supervisor:
         self._adding = threading.Lock()
 
     def run(self) -> int:
-        """Return the exit code after a signal and the end of all processes: 0 if everything had ended, else 1.
+        """Run until a signal has stopped all processes. Return 0 after a clean shutdown, otherwise 1.
 
-        If the program can't even start, return at once.
+        If the application can't even start, return at once.
         """
         for number in HANDLED:
             signal.signal(number, self._on_signal)
@@ -226,7 +226,7 @@ class Supervisor:
                 log.warning("worker process %d is replaced: it isn't ready after %.0f s", process.pid, start_s)
                 process.end()
                 process.abort()
-                self._start_s = 2 * start_s  # the start may only have become slower
+                self._start_s = 2 * start_s  # startup may just have become slower
 
     def _reap_orphans(self) -> None:
         """Reap the orphans that a container's first process inherits. They would stay as zombies."""
@@ -240,7 +240,7 @@ class Supervisor:
                 os.waitpid(child.si_pid, 0)
 
     def _forget(self, process: Process) -> None:
-        """Let a process go that has ended, but keep what it has counted."""
+        """Remove an exited process, but keep its counters."""
         for line in process.hear():
             self._on_line(process, line)
         process.close()
@@ -250,7 +250,7 @@ class Supervisor:
                 self._past = added([self._past, counted(process.report.metrics)])
 
     def _heard(self) -> list[Process]:
-        """Return the processes that have said something, after a short wait if there is none."""
+        """Return the processes with unread messages, waiting up to `TICK_S`."""
         return select([each for each in self._processes if each.fileno() >= 0], [], [], TICK_S)[0]
 
     def _start_missing(self) -> None:
@@ -258,7 +258,7 @@ class Supervisor:
             self._stopping is None
             and monotonic() >= self._next_at
             and not any(each.is_alone and each.is_retired for each in self._processes)
-            # One at first: if the program can't start, it says so once.
+            # Start one process first, so that a startup error is logged only once.
             and sum(not each.is_retired for each in self._processes) < (self._number if self._is_up else 1)
         ):
             if len(self._processes) > 2 * self._number:
@@ -284,7 +284,7 @@ class Supervisor:
             if process.is_retired:
                 process.retire()
 
-    # --- what happens ---------------------------------------------------------------------------------------
+    # --- event handlers -------------------------------------------------------------------------------------
 
     def _on_signal(self, number: int, _frame: object) -> None:
         now = monotonic()
@@ -301,7 +301,7 @@ class Supervisor:
     def _on_line(self, process: Process, line: str) -> None:
         if line.startswith(REPLACE):
             log.info("worker process %d is replaced: %s", process.pid, line.removeprefix(REPLACE))
-            process.is_retired = True  # it goes on until the next one is ready
+            process.is_retired = True  # it keeps working until its replacement is ready
             if process.is_alone:
                 process.retire()
         elif line == IMPORTED:
@@ -320,12 +320,12 @@ class Supervisor:
         try:
             self._endpoint = Endpoint(host, port, answers(self._read))
         except StartRefused as error:
-            log.error("%s", error)  # noqa: TRY400 - the sentence says it all
+            log.error("%s", error)  # noqa: TRY400 - no traceback needed
             self._code, self._stopping = 1, (0, 0.0)
             self._end_all()
 
     def _read(self, _counts: bool) -> tuple[dict[str, Report], Families]:
-        """Return the last report of each process, and the counters of those that have ended. From any thread."""
+        """Return the last report of each process, and the counters of those that have ended. Thread-safe."""
         with self._adding:
             now = monotonic()
             found = {
@@ -352,12 +352,12 @@ class Supervisor:
 
     def _on_end(self, process: Process, code: int) -> None:
         if code or not process.is_leaving:
-            process.kill()  # or its subprocesses would run beside the retries of its jobs
+            process.kill()  # so that its subprocesses don't overlap with the retries
         self._dead = [*self._dead, process.name][-MAX_DEAD:]
         if process.reads_backlog and (heir := next((each for each in self._processes if each.is_ready), None)):
             heir.let_read_backlog()
         if self._stopping is not None:
-            if code and process.is_ready:  # the others had no work yet
+            if code and process.is_ready:  # a process that wasn't ready had no jobs
                 self._code = self._code or 1
         elif process.is_retired:
             if code and process.is_ready:
@@ -366,7 +366,7 @@ class Supervisor:
             log.warning("the program can't start; it is tried again when its source changes")
             self._next_at = float("inf")
         elif code > 0 and not process.is_ready and not self._was_full:
-            self._code, self._stopping = code, (0, 0.0)  # it has said why, and would only say it again
+            self._code, self._stopping = code, (0, 0.0)  # it logged a startup error that a restart would repeat
             self._end_all()
         else:
             if monotonic() - process.began_at > HEALTHY_S:

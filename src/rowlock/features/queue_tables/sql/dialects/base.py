@@ -18,11 +18,11 @@ class TableDialect:
     """How one kind of database reads a user's table, takes advisory locks and identifies sessions."""
 
     def place_of_keys(self, db: SqlContext) -> Path | None:
-        """Return the file to lock for the process that keeps the locked keys, where no session can lock one."""
+        """Return the lock file for in-process advisory locks, or None if the database has its own."""
         return None
 
     def cluster(self, conn: Connection) -> str | None:
-        """Return what kind of cluster it is if several servers accept writes: locks of one don't hold on the others."""
+        """Describe the cluster if it has several primaries, which don't share locks. Otherwise return None."""
         return None
 
     locks_what_it_reads: ClassVar[bool] = False
@@ -37,11 +37,11 @@ class TableDialect:
         return column.asc()
 
     def exactly(self, column: Column[Any]) -> ColumnElement[Any]:
-        """Return the column for comparisons by every byte, whatever its collation takes for equal."""
+        """Return the column for byte-wise comparison, ignoring its collation."""
         return column
 
     orders_nulls: ClassVar[bool] = False
-    """An index serves an order only if columns that have NULL in every row of it are named there, too."""
+    """Whether ORDER BY must also list leading index columns that are filtered with IS NULL, to use the index."""
 
     def by_index(self, statement: sa.Select[Any], table: sa.Table[Any], index: str | None) -> sa.Select[Any]:
         """Make the statement use this index, for an optimizer that would take another one."""
@@ -80,7 +80,7 @@ class TableDialect:
         """End a session that has lost its client. Its statement would keep its locks until it is done."""
 
     def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
-        """Count a start for each row of `rowlock_row_start`, and return its earlier starts, by `place`."""
+        """Increment the start counts in `rowlock_row_start`. Return the previous counts by `place`, the primary key."""
         values, params = starts_of(rows, db.dialect.now(db))
         statement = text(
             f"{STARTS} VALUES {values} ON CONFLICT (place) DO UPDATE"

@@ -16,7 +16,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import Dialect, digest, fetch
 
 NAME_LENGTH = 64
-"""The most characters in the name of a lock."""
+"""The max length of a lock name."""
 
 
 class MySQLTables(TableDialect):
@@ -58,7 +58,7 @@ class MySQLTables(TableDialect):
         )
 
     def key_name(self, conn: Connection, key: str) -> Any:
-        # Named locks are the server's, not the database's.
+        # Named locks are server-wide, so include the database name.
         return lock_name(conn.dialect.default_schema_name or "", key)
 
     def try_key(self, conn: Connection, name: Any) -> bool:
@@ -91,7 +91,7 @@ class MySQLTables(TableDialect):
 
 
 def lock_name(database: str, key: str) -> str:
-    """Return the database and the key, readable where that fits and cannot be confused with another key's.
+    """Return the lock name for a key: `database.key` if that is short and unambiguous, otherwise a hash.
 
     The server compares names without regard to case, accents and trailing spaces, and takes 64 characters.
     """

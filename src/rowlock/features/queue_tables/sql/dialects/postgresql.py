@@ -24,7 +24,7 @@ class PostgreSQLTables(TableDialect):
     orders_nulls: ClassVar[bool] = True
 
     def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
-        if isinstance(beneath(column), sa.JSON):  # drivers parse it on fetching, and one could fail for all
+        if isinstance(beneath(column), sa.JSON):  # drivers parse JSON, so one bad value would fail the fetch
             return sa.cast(column, sa.Text())
         return super().as_stored(column)
 
@@ -48,7 +48,7 @@ class PostgreSQLTables(TableDialect):
         """Do nothing: the transaction's end has released them."""
 
     def session_id(self, conn: Connection) -> Any:
-        # A pid alone may be another session's a moment later.
+        # Include the start time, because PIDs are reused.
         return conn.execute(text(f"SELECT {_NAME} FROM pg_stat_get_activity(pg_backend_pid()) s")).scalar_one()
 
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
