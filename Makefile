@@ -9,7 +9,7 @@
 #   make demo       two workers, one of which is killed; INPUT=path names a folder of Markdown
 #   make mutants    mutation tests: removes each ownership check in a copy, and shows which test fails
 #   make docs       the documentation as a site, in site/      make screenshots   the dashboard's pictures; needs Chromium
-#   make bench      compares with other libraries              ARGS="…" is passed to pytest, the demo or the bench
+#   make bench      compares with other libraries         ARGS="…" is passed to pytest, the demo or the bench
 
 VENV := .venv
 BIN := $(VENV)/bin

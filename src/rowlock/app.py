@@ -92,12 +92,13 @@ class App(JobDecorators, HookDecorators, Retaining):
         databases: Other databases by name.
         settings: The path of the settings file, or its content as a dict.
         include: Groups of jobs, or names of modules that contain groups.
-        max_attempts: 1..100, for every job that states none, if its group doesn't either.
-        timeout: Likewise: seconds, a timedelta or a string such as "5m", at most `job.timeout_max_ms`.
+        max_attempts: 1..100, the default for jobs that don't get one from their declaration or group.
+        timeout: The default timeout: seconds, a timedelta or a string such as "5m", at most `job.timeout_max_ms`.
         errors: "full" stores the text and the traceback of each failure, up to 8 KB. They can contain secrets. "safe",
             the default, stores the exception's class and location, and only the text of a `SafeError`.
-        lifespan: A function that returns an async context manager, for what handlers share. Each worker enters it
-            before its first claim, and leaves it after its last attempt. Handlers find what it yields at `ctx.state`.
+        lifespan: A function that returns an async context manager, for resources that handlers share. Each worker
+            enters it before its first claim, and leaves it after its last attempt. Handlers find what it yields at
+            `ctx.state`.
 
     Raises:
         DeclarationError: A value has a wrong type or is out of bounds.
@@ -141,7 +142,7 @@ class App(JobDecorators, HookDecorators, Retaining):
     def __repr__(self) -> str:
         return f"<App ({self._site}), {len({id(job) for job in self.declared_jobs.values()})} jobs>"
 
-    # --- what it has --------------------------------------------------------------------------------------
+    # --- properties ----------------------------------------------------------------------------------------
 
     @property
     def settings(self) -> Settings:
@@ -150,7 +151,7 @@ class App(JobDecorators, HookDecorators, Retaining):
 
     @property
     def _imports(self) -> Sequence[str]:
-        """The references and modules that a handler process loads, to get this application with its middleware."""
+        """What a handler process must import to get this application with its middleware."""
         return [*filter(None, [self._loaded_from]), self._site.module, *self._hooks.modules]
 
     @property
@@ -160,7 +161,7 @@ class App(JobDecorators, HookDecorators, Retaining):
 
     @property
     def _meter(self) -> Meter:
-        """Counts enqueues and attempts, for `metrics()`."""
+        """The counters of enqueues and attempts, for `metrics()`."""
         return self._parts.meter
 
     @property
@@ -188,7 +189,7 @@ class App(JobDecorators, HookDecorators, Retaining):
 
     @property
     def _payload_max(self) -> int:
-        """The most bytes of an encoded payload."""
+        """The maximum size in bytes of an encoded payload."""
         return self._parts.settings.job.payload_max
 
     # --- operations ---------------------------------------------------------------------------------------
@@ -265,10 +266,10 @@ class App(JobDecorators, HookDecorators, Retaining):
         """Declare a concurrency or rate limit for all jobs with `limit=name`, over all workers of a database.
 
         Args:
-            name: The name that jobs give as `limit=`.
-            concurrency: The most jobs that run at the same time, 1..10,000.
-            rate: The most jobs that start in any window of the length `every`, 1..1,000,000.
-            every: The window of `rate`: seconds, a timedelta or a string such as "5m".
+            name: The name that jobs give as `limit=`, 1..128 bytes, without colons or braces.
+            concurrency: The maximum number of jobs that run at the same time, 1..10,000.
+            rate: The maximum number of jobs that start in any window of the length `every`, 1..1,000,000.
+            every: The window of `rate`, 1 s to 366 days: seconds, a timedelta or a string such as "5m".
             per: A template such as "{customer}", filled from the arguments. Each value is counted separately.
 
         Raises:
@@ -324,7 +325,7 @@ class App(JobDecorators, HookDecorators, Retaining):
             RowlockError: The other errors of `job.enqueue`.
         """
         if not (calls := list(calls)):
-            if connection is not None:  # a wrong one is a mistake also on a day without work
+            if connection is not None:  # reject a wrong connection even if the list is empty
                 sync_connection(connection, who="enqueue_many")
             return []
         db, joined = self._target(calls, connection, detached)
@@ -334,7 +335,7 @@ class App(JobDecorators, HookDecorators, Retaining):
     async def aenqueue_many(
         self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
     ) -> list[Enqueued]:
-        """`enqueue_many` from a coroutine."""
+        """`enqueue_many` for async code, with the same arguments, result and errors."""
         if not (calls := list(calls)):
             if connection is not None:
                 await async_connection(connection, who="aenqueue_many")
@@ -435,7 +436,7 @@ class App(JobDecorators, HookDecorators, Retaining):
             raise DeclarationError(checks.not_configured(job, databases))
         return databases[job.database]
 
-    # --- the life cycle -----------------------------------------------------------------------------------
+    # --- the lifecycle ------------------------------------------------------------------------------------
 
     def _set_concurrency(self, slots: int) -> None:
         """Apply `rowlock run --concurrency`. The settings win."""
@@ -451,7 +452,7 @@ class App(JobDecorators, HookDecorators, Retaining):
             )
 
     def findings(self) -> list[Finding]:
-        """Return what `rowlock check` reports of this application. Touches no table."""
+        """Return the problems that `rowlock check` reports for this application. Runs no query."""
         return [
             *checks.findings(self, self._site),
             *checks.not_included(groups()),
@@ -460,7 +461,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         ]
 
     def validate(self, *, queues: Collection[str] | None = None) -> None:
-        """Raise StartRefused with everything that a start would refuse, as far as it can be told without a table.
+        """Raise StartRefused with all startup problems that can be found without a query.
 
         `queues` are those that the worker will serve, None for all: the number of connections depends on them.
         """
@@ -478,11 +479,11 @@ class App(JobDecorators, HookDecorators, Retaining):
         return {name: db.run(migrations.migrate) for name, db in self.databases.items()}
 
     async def amigrate(self) -> dict[str, list[str]]:
-        """`migrate` from a coroutine."""
+        """`migrate` for async code, with the same arguments, result and errors."""
         return {name: await db.arun(migrations.migrate) for name, db in self.databases.items()}
 
     def close(self) -> None:
-        """Return every connection of this process to the server. The next use opens new ones."""
+        """Close all database connections of this process. The next use opens new ones."""
         self._parts.databases.close()
 
     async def aclose(self) -> None:
@@ -490,7 +491,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         await self._parts.databases.aclose()
 
     def worker(self, *, queues: Collection[str] | None = None) -> AbstractAsyncContextManager[object]:
-        """Run a worker on the running event loop while the block lasts: `async with app.worker():`.
+        """Run a worker on the running event loop during the block: `async with app.worker():`.
 
         In the mode `api` no worker runs. The worker handles no signals.
 
@@ -508,7 +509,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         return self._parts.worker(self, queues=queues)
 
     def worker_thread(self, *, queues: Collection[str] | None = None) -> AbstractContextManager[None]:
-        """Run a worker on a thread of its own while the block lasts: `with app.worker_thread():`. Else as `worker`.
+        """Run a worker on a thread of its own during the block: `with app.worker_thread():`. See `worker`.
 
         Args:
             queues: The names of the queues to serve, None for all.

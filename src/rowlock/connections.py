@@ -1,4 +1,4 @@
-"""The caller's connection: which kinds are accepted, which one an enqueue joins, and how a change runs in it."""
+"""Validate the caller's session or connection, and run operations in its transaction."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _THREAD_POOLS = ("anyio.", "starlette.concurrency", "trio.", "concurrent.futures
 
 
 class _Bound:
-    """One `bind` block. A task that was started in it still has it in its context when the block has `ended`."""
+    """One `bind` block. Tasks started in it keep a reference after it exits, so they must check `ended`."""
 
     def __init__(self, connection: Sync | Async, outer: _Bound | None) -> None:
         self.connection = connection
@@ -68,7 +68,7 @@ class Binding:
             yield
         finally:
             bound.ended = True
-            # By value, not by token: a fixture may end in a copy of the context in which it began.
+            # Not `ContextVar.reset`: a fixture may end in a copy of the context in which it began.
             # A generator can also be closed inside somebody else's block, whose binding must stay.
             if self._variable.get() is bound:
                 self._variable.set(outer)
@@ -165,7 +165,7 @@ def run(db: Database, operation: Operation[T], connection: Sync | None, *, who: 
 
 
 async def arun(db: Database, operation: Operation[T], connection: Async | None, *, who: str) -> T:
-    """`run` from a coroutine."""
+    """`run` for async code, with the same arguments, result and errors."""
     return await operate.arun(
         db, operation, None if connection is None else await async_connection(connection, who=who)
     )

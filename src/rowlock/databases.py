@@ -1,4 +1,4 @@
-"""The databases of an application: given in code, in the settings, or some here and some there."""
+"""The databases of an application: given in code, in the settings, or both."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rowlock.store.telemetry import attach_telemetry
 
 
 class Databases:
-    """The databases of an application. They are made when they are first used, not when the program is imported."""
+    """The databases of an application. They are created when they are first used, not when the program is imported."""
 
     def __init__(self, names: tuple[str, ...], make: Callable[[], Mapping[str, Database]]) -> None:
         self.names = names
@@ -34,7 +34,7 @@ class Databases:
         return self._made
 
     def close(self) -> None:
-        """Return the connections of this process to the server."""
+        """Close all database connections of this process."""
         for db in (self._made or {}).values():
             db.close()
 

@@ -1,4 +1,4 @@
-"""All errors of Rowlock, as one tree.
+"""Rowlock's exception hierarchy.
 
 An error for an invalid argument is also a `ValueError` and a `TypeError`, so code that knows only the standard
 exceptions catches it.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 
 class RowlockError(Exception):
-    """The root of all errors that Rowlock raises on purpose."""
+    """The base class of all errors that Rowlock raises on purpose."""
 
 
 # --- declaring ---------------------------------------------------------------------------------------------
@@ -19,7 +19,7 @@ class DeclarationError(RowlockError, ValueError, TypeError):
 
 
 class CronError(RowlockError, ValueError, TypeError):
-    """A cron text isn't valid or never occurs, or there is no answer for the given instant."""
+    """A cron expression isn't valid or never occurs, or a datetime passed to `Cron` is invalid."""
 
 
 class DirectCall(RowlockError, TypeError):
@@ -46,7 +46,7 @@ class EnqueueValueError(RowlockError, ValueError, TypeError):
 
 
 class ConnectionTypeError(RowlockError, TypeError):
-    """`connection` is none of the accepted kinds."""
+    """`connection` isn't a supported SQLAlchemy session or connection."""
 
 
 class WrongDatabase(RowlockError, ValueError):
@@ -109,7 +109,7 @@ class LeaseLost(RowlockError):
 
 
 class TransactionMisuse(RowlockError):
-    """A handler asked for a transaction that it doesn't have, or ended its own; or a call can't join the caller's."""
+    """A handler used a transaction that it doesn't have, or ended it. Or a call can't join the caller's."""
 
 
 class CorruptPayload(RowlockError):
@@ -147,7 +147,7 @@ class ResultError(SafeError, ValueError):
 
 
 class StartRefused(RowlockError):
-    """A program can't do what it declares. It finds out before it listens, migrates or claims."""
+    """The application can't start with its declarations, settings or database. No job has been claimed."""
 
 
 # --- results -----------------------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ class NotFinished(RowlockError):
 
 
 class ResultExpired(RowlockError, LookupError):
-    """The job has succeeded, but its result isn't there, or isn't there any more."""
+    """The job has succeeded, but its result has expired or was never stored."""
 
 
 # --- operations --------------------------------------------------------------------------------------------

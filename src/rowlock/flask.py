@@ -166,7 +166,7 @@ class _DatabasesPerApp(Databases):
 
     @contextmanager
     def serving(self) -> Generator[None]:
-        """Keep a worker with the current application, whatever is registered while it runs."""
+        """Pin a worker to the current Flask application, even if another one is registered while it runs."""
         app = self.current()
         if self._served and self._served[0] is not app:
             raise DeclarationError(

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 FAILURES = frozenset({"failed", "timed_out", "dead", "exhausted", "blocked"})
 _RECORDED = frozenset({"rowlock_queue_latency_seconds", "rowlock_handler_seconds"})
-"""These are recorded as they happen."""
+"""Histograms that are recorded from events, not read from `app.metrics()`."""
 _OUTCOMES = {Ack: "succeeded", Drop: "drop", Retry: "retry", Snooze: "snooze", Dead: "dead", BaseException: "failed"}
 
 
@@ -34,7 +34,7 @@ def instrument(
     app: App, *, one_trace: bool = False, tracer_provider: TracerProvider | None = None,
     meter_provider: MeterProvider | None = None,
 ) -> None:  # fmt: skip
-    """Make a span for each enqueue and each attempt, and report the application's metrics. Call it once.
+    """Create a span for each enqueue and each attempt, and report the application's metrics. Call it once.
 
     Args:
         app: The application.
@@ -61,7 +61,7 @@ def _about(job: str, operation: str) -> dict[str, str]:
 
 
 class _Spans:
-    """An attempt's span ends when its outcome is known, at the time at which the handler had ended."""
+    """The open spans of attempts. Each is closed at the settlement, with the handler's end time."""
 
     def __init__(self, provider: TracerProvider | None, *, one_trace: bool) -> None:
         self._tracer = trace.get_tracer("rowlock", tracer_provider=provider)
@@ -93,7 +93,7 @@ class _Spans:
 
     def _begin(self, ctx: Context) -> context.Context:
         """Start the attempt's span. Return a context with that span and the baggage of the enqueue."""
-        nothing = context.Context()  # whatever the worker was started in has no part in this
+        nothing = context.Context()  # don't inherit the trace in which the worker was started
         creator = propagate.extract(dict(ctx.headers), nothing)
         link = trace.get_current_span(creator).get_span_context()
         span = self._tracer.start_span(

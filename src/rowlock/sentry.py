@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event
 
 _NOTE = "Sentry event: "
-"""Begins the note on an exception that was reported. Notes also reach the worker from a handler process."""
+"""The prefix of the note that marks an exception as reported. Notes survive the trip from a handler process."""
 
 
 def instrument(app: App, *, every_attempt: bool = False) -> None:
@@ -74,7 +74,7 @@ def _root_span(ctx: Context) -> AbstractContextManager[object]:
 
 
 def _is_final(app: App, ctx: Context, error: Exception) -> bool:
-    """Return whether the job dies of this error. If that isn't certain yet, the `dead` event reports it later."""
+    """Return whether this error makes the job dead. If that isn't certain yet, the `dead` event reports it later."""
     if ctx.stop_reason is not None or (isinstance(error, Outcome) and not isinstance(error, Dead | Retry)):
         return False
     job = app.declared_jobs.get(ctx.job)  # None for a queue table
@@ -90,7 +90,7 @@ def _add_trace(_job: str, headers: dict[str, str]) -> None:
 
 
 def _report(event: Event) -> None:
-    """Report a death that the attempt couldn't: a crash, a timeout, a returned outcome, or a blocked job."""
+    """Report a failure that the middleware can't see: a crash, a timeout, a returned outcome, or a blocked job."""
     if any(_NOTE in note for note in getattr(event.error, "__notes__", ())):
         return
     with _scope(event):

@@ -1,4 +1,4 @@
-"""The types of what Rowlock returns and of its options, for annotations."""
+"""Rowlock's return types and option types, for annotations."""
 
 from rowlock.admin.audit import Audit
 from rowlock.admin.filters import ActionOptions, ChangeOptions, JobFilter

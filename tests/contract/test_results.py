@@ -83,7 +83,7 @@ def test_the_result_has_its_type_until_it_expires(case: TestApp, jobs: JobGroup)
     case.advance(minutes=59)
     assert render.result(full.id) == Report(7, "März")
     case.advance(minutes=1)
-    with pytest.raises(ResultExpired, match="its time is over"):
+    with pytest.raises(ResultExpired, match="it has expired"):
         render.result(full.id)
     case.advance(hours=2)
     assert case.sweep().swept == 2

@@ -332,7 +332,7 @@ def test_a_guard_that_fails_keeps_its_batch(case: TestApp, engine: sa.Engine) ->
 def test_a_guard_is_declared_for_a_declared_table_and_is_sync(case: TestApp) -> None:
     # contract: N6
     made = plain()
-    with pytest.raises(DeclarationError, match="no life cycle"):
+    with pytest.raises(DeclarationError, match="no lifecycle"):
         case.app.retention_guard(made)(lambda rows: rows)
     case.app.lifecycle(made, WEEK)
 

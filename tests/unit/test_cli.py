@@ -153,7 +153,7 @@ def test_without_any_reference_it_says_where_one_can_stand(cli: Cli) -> None:
     ("text", "says"),
     [
         ("[tool.rowlock", "pyproject.toml can't be read"),
-        ("[tool.rowlock]\napp = 3\n", "app under [tool.rowlock] isn't a text"),
+        ("[tool.rowlock]\napp = 3\n", "app under [tool.rowlock] isn't a string"),
         ("[tool]\nrowlock = 3\n", "no application is named"),
         ("[project]\nname = 'x'\n", "no application is named"),
     ],

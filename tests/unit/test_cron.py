@@ -489,7 +489,7 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
 @pytest.mark.parametrize(
     ("zone", "says"),
     [("Europe/Berln", "did you mean Europe/Berlin"), ("Europe", "unknown"), ("", "unknown"), ("/etc/passwd", "unknown"),
-     ("../UTC", "unknown"), ("\0", "unknown"), (None, "not a text"), (5, "not a text")],
+     ("../UTC", "unknown"), ("\0", "unknown"), (None, "not a string"), (5, "not a string")],
 )  # fmt: skip
 def test_an_unknown_zone_is_refused(zone: Any, says: str) -> None:
     # contract: T1

@@ -41,7 +41,7 @@ What the tables say
   ok      a source that failed twice was retried    job #: # attempts failed, # published
   ok      a damaged payload was set aside           job #: corrupt_payload, # attempts spent
   ok      X took over what X held                   job #: attempt # died, # published; takeover in # s
-  ok      of a rollback nothing is left             # articles, # jobs
+  ok      a rollback has left no traces             # articles, # jobs
   ok      the front page is written                 job #: succeeded
   ok      nothing is left undone                    # succeeded, # blocked
 
@@ -103,7 +103,7 @@ TAMPERED = {
     "a source that failed twice was retried": "DELETE FROM failure WHERE attempt = 1",
     "a damaged payload was set aside": "UPDATE rowlock_job SET attempt = 1 WHERE state = 'blocked'",
     "B took over what A held": "UPDATE accident SET claimed_by = j.claimed_by FROM rowlock_job j WHERE j.id = record",
-    "of a rollback nothing is left": "UPDATE article SET slug = 'spiked' WHERE id = 4",
+    "a rollback has left no traces": "UPDATE article SET slug = 'spiked' WHERE id = 4",
     "the front page is written": "UPDATE rowlock_job SET attempt = 2 WHERE job = 'news.front_page'",
     "nothing is left undone": "UPDATE rowlock_job SET state = 'dead', finished_at = created_at WHERE key = 'garbled'",
 }

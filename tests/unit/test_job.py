@@ -278,7 +278,14 @@ def test_a_message_names_job_place_parameter_value_and_rule() -> None:
         def refused() -> None: ...
 
     message = str(caught.value)
-    for word in ("'news.publish'", "test_job.py:", "max_attempts", "is 0", "outside 1..100", "give a number inside"):
+    for word in (
+        "'news.publish'",
+        "test_job.py:",
+        "max_attempts",
+        "is 0",
+        "outside 1..100",
+        "give a number in that range",
+    ):
         assert word in message
 
 

@@ -282,10 +282,10 @@ def test_later_changes_of_the_object_do_not_matter() -> None:
         (b'{"job": {"workers": ' + b"9" * 5000 + b"}}", "isn't valid JSON"),
         (b"\xff\xfe", "isn't UTF-8"),
         (b"\xef\xbb\xbf{}", "isn't valid JSON"),
-        (b'{"job": {"workers": 1, "workers": 2}}', "'workers' stands twice in the same object"),
-        (b'{"job": {}, "job": {}}', "'job' stands twice in the same object"),
-        (b'{"database": {"a": {"url": "S3CR3T", "url": "S3CR3T"}}}', "'url' stands twice in the same object"),
-        (b'{"job": {"queues": {"a": 1, "b": 2, "a": 1}}}', "'a' stands twice in the same object"),
+        (b'{"job": {"workers": 1, "workers": 2}}', "'workers' appears twice in the same object"),
+        (b'{"job": {}, "job": {}}', "'job' appears twice in the same object"),
+        (b'{"database": {"a": {"url": "S3CR3T", "url": "S3CR3T"}}}', "'url' appears twice in the same object"),
+        (b'{"job": {"queues": {"a": 1, "b": 2, "a": 1}}}', "'a' appears twice in the same object"),
     ],
 )
 def test_a_file_that_is_no_settings_is_one_sentence(tmp_path: Path, content: bytes, says: str) -> None:

@@ -329,10 +329,10 @@ def case(app: App) -> Iterator[TestApp]:
 
 async def test_a_case_has_no_worker(app: App, case: TestApp) -> None:
     # contract: X1
-    with pytest.raises(KitError, match=r"no serve\(\).*await adrain\(\)"):
+    with pytest.raises(KitError, match=r"starts no worker.*await adrain\(\)"):
         async with app.worker():
             pass
-    with pytest.raises(KitError, match=r"no serve\(\)"), app.worker_thread():
+    with pytest.raises(KitError, match=r"starts no worker"), app.worker_thread():
         pass
 
 

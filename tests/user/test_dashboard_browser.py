@@ -65,7 +65,7 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         page.get_by_label("Your name").fill("ann")
         page.get_by_label("Password").fill("not the password")
         page.get_by_role("button", name="Log in").click()
-        assert page.get_by_role("alert").inner_text() == "This isn't the password."
+        assert page.get_by_role("alert").inner_text() == "The password is wrong."
         assert "403" in wrong.pop()
         page.get_by_label("Your name").fill("ann")
         page.get_by_label("Password").fill(PASSWORD)

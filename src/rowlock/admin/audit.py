@@ -1,4 +1,4 @@
-"""What operators did: `app.audit`."""
+"""The audit log: `app.audit`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rowlock.worker.application import AppView
 
 
 class Audit:
-    """What operators did in the last 90 days: when, what, how many, and by whom if that was given.
+    """The audit log of the last 90 days: each operator action with its time, job count and actor.
 
     `database` is as in `app.jobs`. If there is a database named `telemetry`, it has the entries of all databases.
     """
@@ -57,7 +57,7 @@ class Audit:
         after: int | None = None,
         database: str | None = None,
     ) -> AuditPage:
-        """`list` from a coroutine."""
+        """`list` for async code, with the same arguments, result and errors."""
         db, action, by = self._home(database), _checked_action(action), checked_by(by)
         return await db.aread(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))
 

@@ -1,4 +1,4 @@
-"""Find what a deploy has left stuck: pending jobs that no program knows, and workers that can't start."""
+"""Find problems after a deploy: pending jobs that no program knows, and workers that can't start."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rowlock.worker.registry import KnownPairs
 
 
 def standing_still(program: AppView, db: Database) -> list[str]:
-    """Return a sentence for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
+    """Return a message for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
     db.run(payload_schemas.load)
     known = KnownPairs(program, db)
     left = db.run(left_behind, known, own_jobs(known))

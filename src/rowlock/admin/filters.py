@@ -1,4 +1,4 @@
-"""Options that operators' calls share, such as filters and limits, and the checks of their values."""
+"""Options that admin operations share, such as filters and limits, and their validation."""
 
 from __future__ import annotations
 
@@ -27,25 +27,25 @@ class JobFilter(TypedDict, total=False):
     error: str | None
     """The class of the last exception, as `error_class` has it, for example "httpx.ConnectError"."""
     older_than: Duration | None
-    """The least age since the job's creation: a timedelta, seconds, or a text such as "12h" or "1d"."""
+    """The minimum age since the job's creation: a timedelta, seconds, or a string such as "12h" or "1d"."""
 
 
 class ActionOptions(TypedDict, total=False):
     """Options of every call that changes something."""
 
     by: str | None
-    """The name of the person or program that does it, for the audit. At most 255 bytes."""
+    """The name of the person or program that does it, for the audit log. At most 255 bytes."""
     database: str | None
     """The name of the database. It can be left out if there is only one, and for the one named "default"."""
 
 
 class ChangeOptions(JobFilter, ActionOptions, total=False):
-    """The options of all changes of jobs."""
+    """The options of `replay`, `purge`, `release` and `cancel`."""
 
     ids: Collection[int] | None
     """Change only jobs with these ids. Pass the `ids` of a dry run to change nothing that it didn't count."""
     limit: int | None
-    """The most jobs to change, the oldest first. The default is all."""
+    """The maximum number of jobs to change, the oldest first. The default is all."""
     dry_run: bool
     """Change nothing, and return what would be changed."""
 
@@ -64,7 +64,7 @@ def checked_filter(
     texts = {"state": state, "job": job, "queue": queue, "category": category, "key": key, "error": error}
     for name, value in texts.items():
         if value is not None and not isinstance(value, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-            raise ArgumentError(f"{name} is {shown(value)}, not a str; give the text to look for")
+            raise ArgumentError(f"{name} is {shown(value)}, not a str; give a string")
         if value is not None and ("\0" in value or not _is_utf8(value)):  # some drivers would raise their own error
             raise ArgumentError(f"{name} is {shown(value)}, with a NUL or a lone surrogate in it; no job has one")
     if state is not None and state not in tuple(State):
@@ -89,7 +89,7 @@ def _is_utf8(value: str) -> bool:
 
 
 def checked_after(after: int | None) -> int | None:
-    """Check where a page begins."""
+    """Validate a pagination cursor."""
     return None if after is None else check_int(after, what="after", low=0, high=MAX_ID, error_class=ArgumentError)
 
 
@@ -101,7 +101,7 @@ def checked_id(id: int) -> int:
 
 
 def checked_ids(ids: Collection[int] | None) -> tuple[int, ...] | None:
-    """Check a choice of ids, and return them in order."""
+    """Validate job ids, and return them sorted."""
     if ids is None:
         return None
     if not isinstance(ids, Collection):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
@@ -110,22 +110,22 @@ def checked_ids(ids: Collection[int] | None) -> tuple[int, ...] | None:
 
 
 def checked_limit(limit: int) -> int:
-    """Check how many jobs a page has."""
+    """Validate a page size."""
     return check_int(limit, what="limit", low=1, high=LIMIT_MAX, error_class=ArgumentError)
 
 
 def checked_max(limit: int | None) -> int | None:
-    """Check the most jobs to change. None means all."""
+    """Validate the maximum number of jobs to change. None means all."""
     return None if limit is None else check_int(limit, what="limit", low=1, high=MAX_ID, error_class=ArgumentError)
 
 
 def checked_number(value: int, *, what: str, high: int) -> int:
-    """Check a number of a limit."""
+    """Validate a concurrency or a rate."""
     return check_int(value, what=what, low=0, high=high, error_class=ArgumentError)
 
 
 def checked_by(by: str | None) -> str | None:
-    """Check the name for the audit."""
+    """Check the name for the audit log."""
     return None if by is None else check_text(by, what="by", high=BY_BYTES, error_class=ArgumentError)
 
 
@@ -135,5 +135,5 @@ def checked_queue(name: str) -> str:
 
 
 def checked_timeout(timeout: Duration) -> timedelta:
-    """Check how long to wait."""
+    """Validate a timeout."""
     return check_span(timeout, what="timeout", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)

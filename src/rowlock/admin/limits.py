@@ -1,4 +1,4 @@
-"""What operators ask about limits, and change: `app.limits`."""
+"""List and change concurrency and rate limits: `app.limits`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Limits:
         self._program = program
 
     def list(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
-        """Return the limits of a database, with the numbers that count now. Workers write them there at their start.
+        """Return the limits of a database with their effective values. Workers store them when they start.
 
         Args:
             database: The name of a configured database. Optional if there is only one, or one named "default".
@@ -35,21 +35,21 @@ class Limits:
         return pick(self._program.databases, database).run(in_snapshot(limits.list_))
 
     async def alist(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
-        """`list` from a coroutine."""
+        """`list` for async code, with the same arguments, result and errors."""
         return await pick(self._program.databases, database).aread(in_snapshot(limits.list_))
 
     def set(
         self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Sync | None = None,
         **options: Unpack[ActionOptions],
     ) -> None:  # fmt: skip
-        """Change how many jobs of a limit can run at once, or start in its window. 0 lets none start.
+        """Override a limit's concurrency or rate. With 0, no job starts.
 
-        This counts for all workers from their next claim on, and outlives deploys, until `reset`.
+        The override applies from each worker's next claim, and survives deploys, until `reset`.
 
         Args:
             name: The limit's name.
-            concurrency: The most jobs that run at the same time, 0..10,000.
-            rate: The most jobs that start in the declared window, 0..1,000,000.
+            concurrency: The maximum number of jobs that run at the same time, 0..10,000.
+            rate: The maximum number of jobs that start in the declared window, 0..1,000,000.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
             **options: `by` and `database`, see `ActionOptions`.
 
@@ -63,11 +63,11 @@ class Limits:
         self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Async | None = None,
         **options: Unpack[ActionOptions],
     ) -> None:  # fmt: skip
-        """`set` from a coroutine."""
+        """`set` for async code, with the same arguments, result and errors."""
         await arun(*self._set(name, concurrency, rate, **options), connection, who="limits.aset")
 
     def reset(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
-        """Let the declared numbers of a limit count again.
+        """Remove a limit's override, so that its declared values apply again.
 
         Args:
             name: The limit's name.
@@ -80,7 +80,7 @@ class Limits:
         run(*self._change(name, _DECLARED, **options), connection, who="limits.reset")
 
     async def areset(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> None:
-        """`reset` from a coroutine."""
+        """`reset` for async code, with the same arguments, result and errors."""
         await arun(*self._change(name, _DECLARED, **options), connection, who="limits.areset")
 
     def _set(

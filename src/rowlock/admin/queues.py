@@ -1,4 +1,4 @@
-"""What operators ask about queues, and do to them: `app.queues`."""
+"""List, pause and resume queues: `app.queues`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Queues:
         self._program = program
 
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """Stop all workers from claiming jobs of a queue, until it is resumed. Attempts in work go on to their end.
+        """Stop all workers from claiming jobs of a queue, until it is resumed. Running jobs finish.
 
         Args:
             name: The queue's name. It can belong to another program.
@@ -60,11 +60,11 @@ class Queues:
         return run(*self._change(pause.pause, name, **options), connection, who="queues.pause")
 
     async def apause(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """`pause` from a coroutine."""
+        """`pause` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(pause.pause, name, **options), connection, who="queues.apause")
 
     def resume(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """End a pause. Workers notice it within a poll.
+        """Resume a paused queue. Workers notice it at their next poll.
 
         Args:
             name: The queue's name. It can belong to another program.
@@ -80,7 +80,7 @@ class Queues:
         return run(*self._change(pause.resume, name, **options), connection, who="queues.resume")
 
     async def aresume(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
-        """`resume` from a coroutine."""
+        """`resume` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(pause.resume, name, **options), connection, who="queues.aresume")
 
     def list(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[QueueInfo, ...]:
@@ -95,7 +95,7 @@ class Queues:
     async def alist(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[QueueInfo, ...]:
-        """`list` from a coroutine."""
+        """`list` for async code, with the same arguments, result and errors."""
         return await pick(self._program.databases, database).aread(in_snapshot(self._list), states)
 
     def _change(

@@ -1,4 +1,4 @@
-"""What operators ask about jobs, and do to them: `app.jobs`."""
+"""Query, replay, purge, release and cancel stored jobs: `app.jobs`."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class StoredJobs:
         return self._database(database).run(in_snapshot(records.get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> JobRecord:
-        """`get` from a coroutine."""
+        """`get` for async code, with the same arguments, result and errors."""
         return await self._database(database).aread(in_snapshot(records.get), checked_id(id))
 
     def payload(self, id: int, *, database: str | None = None) -> bytes:
@@ -82,7 +82,7 @@ class StoredJobs:
         return self._database(database).run(records.payload, checked_id(id))
 
     async def apayload(self, id: int, *, database: str | None = None) -> bytes:
-        """`payload` from a coroutine."""
+        """`payload` for async code, with the same arguments, result and errors."""
         return await self._database(database).aread(records.payload, checked_id(id))
 
     def result(self, id: int, *, database: str | None = None) -> bytes | None:
@@ -100,7 +100,7 @@ class StoredJobs:
         return self._database(database).run(attachments.load, "results", checked_id(id))
 
     async def aresult(self, id: int, *, database: str | None = None) -> bytes | None:
-        """`result` from a coroutine."""
+        """`result` for async code, with the same arguments, result and errors."""
         return await self._database(database).aread(attachments.load, "results", checked_id(id))
 
     def list(
@@ -126,12 +126,12 @@ class StoredJobs:
     async def alist(
         self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[JobFilter]
     ) -> Page:
-        """`list` from a coroutine."""
+        """`list` for async code, with the same arguments, result and errors."""
         wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
         return await self._database(database).aread(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
-        """Return how many jobs each queue has in each of these states. Pending ones that are due are counted apart.
+        """Return the number of jobs by queue and state. Pending jobs are split into due and future ones.
 
         More than 10,000 succeeded or cancelled jobs are estimated. `count.estimated` says so.
 
@@ -144,7 +144,7 @@ class StoredJobs:
     async def acounts(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[Count, ...]:
-        """`counts` from a coroutine."""
+        """`counts` for async code, with the same arguments, result and errors."""
         return tuple(await self._database(database).aread(in_snapshot(counts), states))
 
     def failures(self, *, database: str | None = None) -> tuple[Failure, ...]:
@@ -158,7 +158,7 @@ class StoredJobs:
         return tuple(self._database(database).run(in_snapshot(failures)))
 
     async def afailures(self, *, database: str | None = None) -> tuple[Failure, ...]:
-        """`failures` from a coroutine."""
+        """`failures` for async code, with the same arguments, result and errors."""
         return tuple(await self._database(database).aread(in_snapshot(failures)))
 
     def explain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
@@ -179,7 +179,7 @@ class StoredJobs:
         return db.run(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
 
     async def aexplain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
-        """`explain` from a coroutine."""
+        """`explain` for async code, with the same arguments, result and errors."""
         db = self._database(database)
         return await db.aread(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
 
@@ -188,7 +188,7 @@ class StoredJobs:
 
         Args:
             id: The job's id, as in `Enqueued`.
-            limit: The most attempts to return, 1..1,000.
+            limit: The maximum number of attempts to return, 1..1,000.
             database: The name of a configured database. Optional if there is only one, or one named "default".
 
         Raises:
@@ -197,7 +197,7 @@ class StoredJobs:
         return tuple(self._database(database).run(last_of, checked_id(id), checked_limit(limit)))
 
     async def aattempts(self, id: int, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
-        """`attempts` from a coroutine."""
+        """`attempts` for async code, with the same arguments, result and errors."""
         return tuple(await self._database(database).aread(last_of, checked_id(id), checked_limit(limit)))
 
     def replay(
@@ -228,7 +228,7 @@ class StoredJobs:
     async def areplay(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
-        """`replay` from a coroutine."""
+        """`replay` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(Action.REPLAY, id, **options), connection, who="jobs.areplay")
 
     def purge(
@@ -254,13 +254,13 @@ class StoredJobs:
     async def apurge(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
-        """`purge` from a coroutine."""
+        """`purge` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(Action.PURGE, id, **options), connection, who="jobs.apurge")
 
     def release(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
-        """Make blocked jobs pending again that this program can run now. They are due now and lose no attempt.
+        """Requeue the blocked jobs that this program can now run. They are due at once and lose no attempt.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters, or all without any.
@@ -281,7 +281,7 @@ class StoredJobs:
     async def arelease(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
-        """`release` from a coroutine."""
+        """`release` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(Action.RELEASE, id, **options), connection, who="jobs.arelease")
 
     @overload
@@ -320,16 +320,16 @@ class StoredJobs:
     async def acancel(
         self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
     ) -> State | BulkResult:
-        """`cancel` from a coroutine."""
+        """`cancel` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(Action.CANCEL, id, **options), connection, who="jobs.acancel")
 
-    # --- inside -------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------
 
     def _database(self, name: str | None) -> Database:
         return pick(self._program.databases, name)
 
     def _known(self, db: Database) -> tuple[Mapping[JobVersion, Known], int]:
-        """Return the jobs and inputs that this program knows, and `job.unknown_ms`."""
+        """Return the job names and signatures that this program knows, and `job.unknown_ms`."""
         program = self._program
         return KnownPairs(program, db), program.settings.job.unknown_ms
 

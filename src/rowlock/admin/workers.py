@@ -1,4 +1,4 @@
-"""What operators ask about worker processes: `app.workers`."""
+"""List worker processes: `app.workers`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Workers:
         self._program = program
 
     def list(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
-        """Return the workers that are alive, and those that fell silent within the last hour.
+        """Return the workers that are alive, and those whose heartbeat stopped within the last hour.
 
         Args:
             database: The name of a configured database. Optional if there is only one, or one named "default".
@@ -24,5 +24,5 @@ class Workers:
         return tuple(pick(self._program.databases, database).run(in_snapshot(workers.list_)))
 
     async def alist(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
-        """`list` from a coroutine."""
+        """`list` for async code, with the same arguments, result and errors."""
         return tuple(await pick(self._program.databases, database).aread(in_snapshot(workers.list_)))

@@ -1,4 +1,4 @@
-"""The lines of `rowlock run` about ended attempts."""
+"""The log lines of `rowlock run` for finished attempts."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("rowlock")
 
 MAX_LINES = 50
-"""The most lines about ended attempts in one second."""
+"""The maximum number of attempt log lines per second."""
 _ENDS = {
     "succeeded": "succeeded",
     "drop": "succeeded with nothing to do",
@@ -30,7 +30,7 @@ _ENDS = {
 
 
 class AttemptLog:
-    """Logs one line for each ended attempt. Above 50 a second, it sums up the others. It listens to `settled`."""
+    """A `settled` listener that logs each finished attempt. Beyond 50 per second, it logs a summary."""
 
     def __init__(self) -> None:
         self._until = 0.0

@@ -37,7 +37,7 @@ One = Annotated[str | None, typer.Argument(metavar="ID", help="Only this job.", 
 MaxOption = Annotated[
     int | None,
     typer.Option(
-        "--limit", min=1, max=MAX_BIGINT, help="The most jobs to change, the oldest first.", show_default=False
+        "--limit", min=1, max=MAX_BIGINT, help="Change at most this many jobs, oldest first.", show_default=False
     ),
 ]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say how many jobs would be changed.")]
@@ -45,7 +45,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several
 
 
 def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, help: str) -> Callable[..., None]:
-    """Make the command for `verb`. All of them have the same options. `done` is the verb's participle, for messages."""
+    """Create the command for `verb`. All have the same options. `done` is the verb's participle, for messages."""
 
     @sentences
     def change(
@@ -133,7 +133,7 @@ purge = _command(
 release = _command(
     "release",
     "released",
-    """Make blocked jobs pending again that this program can run now. They are due now and lose no attempt.
+    """Requeue the blocked jobs that this program can now run. They are due at once and lose no attempt.
 
     These are jobs that were blocked as unknown_job, schema_mismatch or invalid_policy. Give an ID, filters, or
     nothing for all of them. If another job that is pending or running has the same key by now, the job stays

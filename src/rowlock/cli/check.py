@@ -66,7 +66,7 @@ def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
 
 
 def _of_start(app: App, found: list[Finding]) -> Iterator[Finding]:
-    """Do what `rowlock run` does before it needs a database. `found` is what is wrong already."""
+    """Run the startup checks that need no database. `found` has the problems found so far."""
     from rowlock.declare.checks import Finding
     from rowlock.errors import StartRefused
     from rowlock.worker.process import startup

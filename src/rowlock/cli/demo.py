@@ -37,7 +37,7 @@ def demo(input: Input = None, output: Output = None, keep: Keep = False) -> None
 
     Each article is written in one transaction with the job that publishes it. Jobs render articles to HTML when they
     are due, are tried again when a source fails, and go on when a worker dies. It takes about ten seconds. At the end
-    stands a summary, read from the tables. The exit code is 1 if anything in it is wrong.
+    it prints a summary, read from the tables. The exit code is 1 if anything in it is wrong.
 
     \b
     Examples:

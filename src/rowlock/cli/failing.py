@@ -30,7 +30,7 @@ def show_tracebacks() -> None:
 
 
 def sentences(command: Callable[P, T]) -> Callable[P, T]:
-    """Wrap a command so that every error ends it with a sentence and exit code 1."""
+    """Wrap a command so that every error ends it with a message and exit code 1."""
 
     @functools.wraps(command)
     def guarded(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -38,7 +38,7 @@ def sentences(command: Callable[P, T]) -> Callable[P, T]:
             return command(*args, **kwargs)
         except (typer.Exit, typer.Abort, typer.BadParameter, BrokenPipeError):
             raise
-        except Exception as error:  # noqa: BLE001 - nobody else tells the user
+        except Exception as error:  # noqa: BLE001 - the top-level error handler
             say(error)
             raise typer.Exit(1) from None
 
@@ -46,7 +46,7 @@ def sentences(command: Callable[P, T]) -> Callable[P, T]:
 
 
 def say(error: Exception) -> None:
-    """Print the sentence of a failure. Texts of errors that aren't Rowlock's are left out: they may contain secrets."""
+    """Print an error. Only Rowlock's own messages are shown, because others may contain secrets."""
     from rowlock.worker.monitoring.error_log import brief
 
     if _Debug.on:

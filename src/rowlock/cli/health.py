@@ -13,14 +13,14 @@ from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
 
 ANSWER_S = 5.0
-_HERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - where a server is reached that listens everywhere
+_HERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - maps wildcard addresses to loopback
 
-Live = Annotated[bool, typer.Option("--live", help="Ask only whether it must be started again.")]
+Live = Annotated[bool, typer.Option("--live", help="Check liveness instead of readiness.")]
 
 
 @sentences
 def health(app: Application = None, live: Live = False) -> None:
-    """Ask the `rowlock run` of this machine whether it works. The exit code is 0 if it does, else 1.
+    """Check the health of `rowlock run` on this machine. The exit code is 0 if it is healthy, else 1.
 
     This needs health.port in the settings. `rowlock run` serves the same answers there, for probes over HTTP.
 

@@ -18,7 +18,7 @@ Concurrency = Annotated[
     int | None, typer.Option("--concurrency", min=0, help="How many jobs can run at once.", show_default=False)
 ]
 Rate = Annotated[
-    int | None, typer.Option("--rate", min=0, help="How many can start in its window.", show_default=False)
+    int | None, typer.Option("--rate", min=0, help="How many jobs can start per window.", show_default=False)
 ]
 
 
@@ -30,7 +30,7 @@ def bare(context: typer.Context) -> None:
 
 @sentences
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Show each limit: how many jobs can run at once or start in a window, and how many are in work.
+    """Show each limit with its concurrency, its rate, and the number of running jobs.
 
     \b
     Examples:
@@ -63,7 +63,7 @@ def set_(
     name: Name, app: Application = None, concurrency: Concurrency = None, rate: Rate = None, by: By = None,
     database: DatabaseOption = None, json: Json = False,
 ) -> None:  # fmt: skip
-    """Change a limit for all workers. This outlives deploys, until `rowlock limits reset`. 0 lets no job start.
+    """Change a limit for all workers. This survives deploys, until `rowlock limits reset`. 0 lets no job start.
 
     \b
     Examples:
@@ -79,7 +79,7 @@ def set_(
 def reset(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
-    """Let the numbers count again that the program has declared.
+    """Remove a limit's override, so that its declared values apply again.
 
     \b
     Example:

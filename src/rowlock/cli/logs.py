@@ -1,4 +1,4 @@
-"""The log of `rowlock run`, for programs that configure none."""
+"""The default logging of `rowlock run`, used if the application doesn't configure any."""
 
 from __future__ import annotations
 
@@ -61,5 +61,5 @@ def set_up(form: Literal["text", "json"] | None = None) -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLines() if form == "json" else Lines())
     root.addHandler(handler)
-    if root.level == logging.WARNING:  # as Python starts
+    if root.level == logging.WARNING:  # Python's default
         root.setLevel(logging.INFO)

@@ -113,7 +113,7 @@ def _of_pyproject(path: Path) -> Reference:
     if named is None:
         raise nothing
     if not isinstance(named, str):
-        raise CommandError(f"{path}: app under [tool.rowlock] isn't a text; write module:name, {_REMEDY}")
+        raise CommandError(f"{path}: app under [tool.rowlock] isn't a string; write module:name, {_REMEDY}")
     return Reference(named, "[tool.rowlock] app")
 
 

@@ -22,7 +22,7 @@ Check = Annotated[
     ),
 ]
 Accept = Annotated[
-    bool, typer.Option("--accept-schedules", help="Accept each changed cron text. It applies from this minute on.")
+    bool, typer.Option("--accept-schedules", help="Accept each changed cron expression. It applies from now on.")
 ]
 NewId = Annotated[
     bool, typer.Option("--new-id", help="Give a copy of a database its own id, so that it can't pass for the original.")
@@ -44,8 +44,8 @@ def migrate(
 ) -> None:
     """Create, upgrade and repair Rowlock's tables in every database of the application.
 
-    Several processes can do this at the same time. The command prints one line for each database. It also tells of
-    pending jobs that no program knows, and of schedules whose cron text has changed: no worker starts before
+    Several processes can do this at the same time. The command prints one line for each database. It also reports
+    pending jobs that no program knows, and of schedules whose cron expression has changed: no worker starts before
     somebody accepts them.
 
     \b

@@ -1,4 +1,4 @@
-"""What commands print: tables for people, one JSON document for programs."""
+"""Command output: tables for people, JSON for scripts."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 STYLES = {"running": "cyan", "succeeded": "green", "dead": "red", "blocked": "yellow", "cancelled": "dim"}
-"""How a terminal shows the words of a `state` column."""
+"""The terminal style of each job state."""
 GAP = "  "
 
 
@@ -59,17 +59,17 @@ def line(text: str) -> None:
 
 
 def note(text: str) -> None:
-    """Print a line on stderr: for people, beside what a program may read from stdout."""
+    """Print a line on stderr, so that stdout stays machine-readable."""
     sys.stderr.write(f"{text}\n")
 
 
 def readable(text: str) -> str:
-    """Escape whatever in a stored text could move the terminal's cursor."""
+    """Escape control characters, so that stored strings can't manipulate the terminal."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
 def shortened(text: str, max_length: int = 60) -> str:
-    """Cut a text to `max_length` characters."""
+    """Cut a string to `max_length` characters."""
     return text if len(text) <= max_length else f"{text[: max_length - 1]}…"
 
 

@@ -43,7 +43,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
 def pause(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
-    """Stop all workers from claiming jobs of a queue, until it is resumed. Attempts in work go on to their end.
+    """Stop all workers from claiming jobs of a queue, until it is resumed. Running jobs finish.
 
     \b
     Examples:
@@ -55,7 +55,7 @@ def pause(
         there = [each.name for each in program.queues.list(database=database) if each.counts or each.workers]
     said = f"queue {name!r} is paused{'' if changed else ', as it was before'}"
     output.answer(said, {"queue": name, "paused": True, "changed": changed}, json=json)
-    if name not in there:  # allowed, since other programs have queues, too, but it may be a typing error
+    if name not in there:  # allowed, since other programs have queues, too, but it may be a typo
         known = ", ".join(map(repr, there)) or "none"
         output.note(
             output.readable(
@@ -68,7 +68,7 @@ def pause(
 def resume(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
-    """End the pause of a queue. Workers notice it within a poll.
+    """Resume a paused queue. Workers notice it at their next poll.
 
     \b
     Example:

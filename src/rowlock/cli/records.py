@@ -45,7 +45,7 @@ OlderThan = Annotated[
     str | None,
     typer.Option(metavar="SPAN", help="Only created at least this long ago: 90s, 12h, 7d.", show_default=False),
 ]
-Limit = Annotated[int, typer.Option(min=1, max=1000, help="How many at most.")]
+Limit = Annotated[int, typer.Option(min=1, max=1000, help="The page size.")]
 After = Annotated[
     int | None,
     typer.Option(min=1, max=MAX_BIGINT, metavar="ID", help="Show the page after this job.", show_default=False),
@@ -145,7 +145,7 @@ def show(
 
 @sentences
 def counts(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Count jobs by queue and state. Pending ones that are due are counted apart.
+    """Count jobs by queue and state. Pending ones that are due are counted separately.
 
     More than 10,000 succeeded or cancelled jobs are estimated. Such a count begins with ~.
 
@@ -163,7 +163,7 @@ def counts(app: Application = None, database: DatabaseOption = None, json: Json 
 
 @sentences
 def explain(id: Id, app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Say why a job isn't running, or how it ended.
+    """Explain why a job isn't running, or how it ended.
 
     With --json, the document has a fixed word as `reason`, the sentence, and its facts by name.
 
@@ -178,7 +178,7 @@ def explain(id: Id, app: Application = None, database: DatabaseOption = None, js
 
 
 def note_unknown(program: App, job: str | None) -> None:
-    """Say so if no job of the application has this name. It may be a typing error, or a job of another program."""
+    """Print a warning if the application has no job with this name. It may be a typo."""
     if job is not None and job not in program.declared_jobs:
         output.note(output.readable(f"this application has no job {job!r}{did_you_mean(job, program.declared_jobs)}"))
 

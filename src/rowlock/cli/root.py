@@ -1,4 +1,4 @@
-"""The command's tree."""
+"""The root command and its subcommands."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ root = _tree(
 )
 root.add_typer(
     _tree(
-        "Look at jobs, and replay, purge, release or cancel them.",
+        "Inspect jobs, and replay, purge, release or cancel them.",
         list=records.list_,
         show=records.show,
         counts=records.counts,
@@ -68,12 +68,12 @@ root.add_typer(
     name="jobs",
 )
 root.add_typer(
-    _tree("Look at queues, and pause or resume them.", list=queues.list_, pause=queues.pause, resume=queues.resume),
+    _tree("List queues, and pause or resume them.", list=queues.list_, pause=queues.pause, resume=queues.resume),
     name="queues",
 )
-root.add_typer(_tree("Look at batches.", show=batches.show), name="batches")
+root.add_typer(_tree("Inspect batches.", show=batches.show), name="batches")
 _schedules = _tree(
-    "Look at the schedules of jobs, run or pause them, and accept changes. Without a command, it lists them.",
+    "List schedules, run or pause them, and accept changes. Without a command, it lists them.",
     list=schedules.list_,
     run=schedules.run,
     pause=schedules.pause,
@@ -85,7 +85,7 @@ _schedules = _tree(
 _schedules.callback(invoke_without_command=True, no_args_is_help=False)(schedules.bare)
 root.add_typer(_schedules, name="schedules")
 _limits = _tree(
-    "Look at the limits of jobs, and change them. Without a command, it lists them.",
+    "List concurrency and rate limits, and change them. Without a command, it lists them.",
     list=limits.list_,
     set=limits.set_,
     reset=limits.reset,
@@ -108,7 +108,7 @@ def common(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
     debug: Annotated[
-        bool, typer.Option("--debug", help="Show the traceback of a failure. Can stand anywhere.")
+        bool, typer.Option("--debug", help="Show the traceback of a failure. Allowed in any position.")
     ] = False,
 ) -> None:
     """The options of the command itself. Its help is `_HELP`."""

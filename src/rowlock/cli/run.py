@@ -60,16 +60,16 @@ Concurrency = Annotated[
 MaxJobs = Annotated[
     int | None,
     typer.Option(
-        min=1, show_default=False, help="Replace a process that has started so many jobs. It finishes them first."
+        min=1, show_default=False, help="Replace a process that has started this many jobs. It finishes them first."
     ),
 ]
 MaxMemory = Annotated[
     int | None,
     typer.Option(
-        metavar="MB", min=1, show_default=False, help="Replace a worker or handler process that uses so much memory."
+        metavar="MB", min=1, show_default=False, help="Replace a worker or handler process that uses this much memory."
     ),
 ]
-Reload = Annotated[bool, typer.Option("--reload", help="Start again when a Python file changes. For development.")]
+Reload = Annotated[bool, typer.Option("--reload", help="Restart when a Python file changes. For development.")]
 
 
 @sentences

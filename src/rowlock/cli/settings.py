@@ -70,7 +70,7 @@ def _all(
 
 
 def _flat(values: Mapping[str, Any], path: str, pattern: str) -> Iterator[tuple[str, object, str]]:
-    """Yield each setting's path, its value, and its path with `*` for names of the user's own."""
+    """Yield each setting's path, its value, and its path with `*` for user-defined names."""
     for name, value in values.items():
         inner = f"{path}.{name}" if path else name
         generic = f"{pattern}.{'*' if pattern in _OWN_NAMES else name}" if pattern else name

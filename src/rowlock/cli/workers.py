@@ -18,8 +18,8 @@ from rowlock.cli.options import Application, DatabaseOption, Json
 def workers(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """List the worker processes: host and process, version, slots of each queue, and what they are doing.
 
-    Workers speak up once a minute. One that was killed is listed as silent for an hour. The list has the workers of all
-    programs that use this database.
+    Workers write a heartbeat once a minute. One that was killed is listed as silent for an hour. The list has the
+    workers of all programs that use this database.
 
     \b
     Examples:

@@ -1,1 +1,1 @@
-"""What a program declares: jobs, queues, hooks and retention, and the checks of it."""
+"""Declaration and validation of jobs, queues and hooks."""

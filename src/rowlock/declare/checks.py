@@ -1,4 +1,4 @@
-"""What is wrong with an application, as far as it can be told without touching a table."""
+"""Static checks of an application. They run no query."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from rowlock.worker.lease_length import lease_of
 
 
 class Finding(NamedTuple):
-    """Something that is wrong: where, a short fixed code, and a sentence."""
+    """A problem that `rowlock check` reports: its file, line, short code and message."""
 
     file: str
     line: int
@@ -36,7 +36,7 @@ class Finding(NamedTuple):
 
 
 def findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
-    """Return what a start would refuse. `site` is where the application is made, `queues` are served, None for all."""
+    """Return the problems that prevent a start. `site` is where the App is created. `queues` is None for all."""
     found = [Finding(site.file, site.line, "queue", message) for message in _of_queues(app)]
     try:
         databases = app.databases
@@ -44,7 +44,7 @@ def findings(app: AppView, site: Site, queues: Collection[str] | None = None) ->
         return [*found, Finding(site.file, site.line, "settings", str(exc))]
     found += [Finding(site.file, site.line, code, message) for code, message in _of_databases(databases)]
     found += [Finding(site.file, site.line, "pool", message) for message in _of_pools(app, databases, queues)]
-    jobs = [job for name, job in app.declared_jobs.items() if name == job.name]  # not those of aliases
+    jobs = [job for name, job in app.declared_jobs.items() if name == job.name]  # skip aliases
     for served in (*jobs, *subscriptions_of(app)):
         found += [Finding(served.file, served.line, *what) for what in _of_served(app, served, databases)]
     return found
@@ -109,7 +109,7 @@ def _of_queues(app: AppView) -> Iterator[str]:
 def _of_served(
     app: AppView, served: Job[Any, Any] | Subscription[Any], databases: Mapping[str, Database]
 ) -> Iterator[tuple[str, str]]:
-    """Find why a handler could never begin. Without this check, its records would be tried for ever."""
+    """Yield the reasons why a handler could never start. Without this check, its jobs would be retried forever."""
     if isinstance(served, Job) and (why := served._wrong_limit(app.declared_limits)):
         yield "limit", why
     db = databases.get(served.database)
@@ -164,7 +164,7 @@ def _of_pools(app: AppView, databases: Mapping[str, Database], queues: Collectio
 
 
 def not_configured(served: Job[Any, Any] | Subscription[Any], databases: Mapping[str, Database]) -> str:
-    """Say that the application doesn't have the database of a job or a subscription."""
+    """Return the message for a job or subscription whose database isn't configured."""
     there = f"configured are {', '.join(map(repr, databases))}" if databases else "none is configured"
     return (
         f"{served.where} is declared on the database {served.database!r}, but {there}; give its URL in the settings, "

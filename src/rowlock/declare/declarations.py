@@ -24,7 +24,7 @@ from rowlock.model.validation import QUEUE_BYTES, check_int, check_text, shown
 
 
 class Declarations:
-    """What an application has collected from its groups, and what it says about queues."""
+    """The jobs, subscriptions, queues and limits of an application."""
 
     def __init__(self, defaults: AttemptLimits, settings: JobSettings, on_job: Callable[[Job[Any, Any]], None]) -> None:
         self._defaults = defaults
@@ -50,7 +50,7 @@ class Declarations:
             taken = dict(self.jobs)
             for job in jobs:
                 job._inherit(self._defaults)
-                _ = job.max_attempts  # raises if nobody has stated it
+                _ = job.max_attempts  # raises if it isn't set anywhere
                 self._check_caps(job.where, job.timeout, job.lease, job.overrun)
                 for name in job.names:
                     other = taken.setdefault(name, job)
@@ -174,7 +174,7 @@ def _with_modules_below(module: ModuleType) -> Iterator[ModuleType]:
 
 
 def ignored_beside(module: ModuleType) -> Path | None:
-    """Return what Python ignores because `module` has the same name: `job.py` beside `job/`, or a folder beside it."""
+    """Return the file or folder that `module` shadows, such as `job.py` beside the package `job/`."""
     folder = next(iter(getattr(module, "__path__", ())), None)
     if folder is not None:
         beside = Path(f"{folder}.py")

@@ -71,13 +71,13 @@ class JobOptions(DeclareOptions, total=False):
     Each matching minute enqueues the job. All its parameters need defaults.
     """
     catch_up: Literal["all", "latest", "none"] | None
-    """Which minutes get a job late if no worker ran at the time: all (if not given), the latest or none."""
+    """Which missed runs to enqueue after downtime: "all" (the default), "latest" or "none"."""
     catch_up_max: Duration | None
     """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
     overlap: Literal["allow", "skip"] | None
-    """With "skip", no job is made while the previous one is pending or running. "allow" if not given."""
+    """With "skip", a run is skipped while the previous one is pending or running. "allow" if not given."""
     keep_result: Duration | None
-    """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a text such as "1h"."""
+    """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a string such as "1h"."""
 
 
 _OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature"}
@@ -91,7 +91,7 @@ class _Untyped:
 
 
 class Host(Enqueuer, Protocol):
-    """The application that includes a group, as far as the group needs it."""
+    """The part of `App` that a job group uses."""
 
     def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         """Add jobs, all or none: those of the group when it is included, and each one that is declared later."""
@@ -152,10 +152,10 @@ class JobDecorators:
             return Declarator(self._group, options)
         return self._group._declare_handler(caller(), function, options)
 
-    if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these words, too
+    if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these names, too
 
         def task(self, function: object = None, /, **_options: object) -> None:
-            """Raise DeclarationError, because other libraries have this word for `job`."""
+            """Raise DeclarationError, with a hint. This is other libraries' name for `job`."""
             refuse_declaration(function)
 
         actor = task
@@ -210,7 +210,7 @@ class JobDecorators:
         Args:
             table: The description of your table.
             **options: `SubscribeOptions` has them with units and bounds. With `batch_size`, 1..1,000, the function
-                takes a list of up to so many rows, and returns one outcome for all or a list with one for each.
+                takes a list of up to that many rows, and returns one outcome for all or a list with one for each.
 
         Returns:
             A decorator that returns the `Subscription`.
@@ -226,8 +226,8 @@ class JobGroup(JobDecorators):
 
     Args:
         database: The database that stores its jobs, unless they name another one.
-        max_attempts: For its jobs that state none, 1..100. If not given, the application's.
-        timeout: For its jobs that state none: seconds, a timedelta or a string. If not given, the application's.
+        max_attempts: The default for its jobs, 1..100. If not given, the application's.
+        timeout: The default for its jobs: seconds, a timedelta or a string. If not given, the application's.
 
     Raises:
         DeclarationError: A value is out of bounds.
@@ -356,7 +356,7 @@ class JobGroup(JobDecorators):
 
 
 def refuse_declaration(function: object) -> NoReturn:
-    """Refuse the decorators that other libraries have. Name the right way."""
+    """Reject `@app.task` and `@app.actor`, and suggest `@app.job`."""
     where = ""
     if isinstance(function, FunctionType):
         where = f"function {function.__qualname__.rpartition('.')[2]!r} ({site_of_function(function)}): "

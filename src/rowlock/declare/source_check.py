@@ -16,7 +16,7 @@ CALLS_LATER = frozenset({
     "Process", "Thread", "Timer", "add_task", "call_later", "call_soon", "call_soon_threadsafe", "run_in_executor",
     "run_in_threadpool", "start_soon", "submit", "to_thread",
 })  # fmt: skip
-"""Functions that call what they are given. To hand a job to any other function can be right."""
+"""Functions that call their argument. Passing a job to any other function may be correct."""
 OTHER_WORDS = frozenset({"apply_async", "defer", "defer_async", "delay", "send"})
 """What other libraries call `enqueue`."""
 
@@ -32,7 +32,7 @@ def users_modules() -> list[ModuleType]:
 
 
 def direct_calls(jobs: Collection[Job[Any, Any]]) -> Iterator[tuple[str, int, str]]:
-    """Yield file, line and a sentence for each call of these jobs in the source of the user's modules."""
+    """Yield file, line and a message for each call of these jobs in the source of the user's modules."""
     known = {id(job) for job in jobs}
     for module in users_modules():
         if module.__name__.partition(".")[0] != "rowlock":
@@ -58,7 +58,7 @@ def _leads_to_job(value: object, jobs: set[int]) -> bool:
 
 
 def _calls(node: ast.AST, names: Mapping[str, object]) -> Iterator[tuple[int, str]]:
-    """Yield the calls of jobs. `names` are the module's names that no function around this node gives another value."""
+    """Yield the calls of jobs. `names` are the module's names that no enclosing function shadows."""
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda | ast.ClassDef):
         own = set(_bound(node))
         names = {name: value for name, value in names.items() if name not in own}
@@ -91,7 +91,7 @@ def _job(node: ast.expr, names: Mapping[str, object]) -> Job[Any, Any] | None:
 
 
 def _bound(scope: ast.AST) -> Iterator[str]:
-    """Yield the names that a function gives a value, also those of functions in it."""
+    """Yield the names that a function binds, including those of nested functions."""
     for node in ast.walk(scope):
         match node:
             case ast.arg(arg=name) | ast.Name(id=name, ctx=ast.Store()) | ast.alias(asname=str(name)):

@@ -32,7 +32,7 @@ def strict_findings(app: AppView) -> Iterator[Finding]:
 
 
 def _returns_value(job: Job[Any, Any]) -> bool:
-    """Read the return annotation, or the source if that says nothing."""
+    """Return whether the handler returns a value, judging by its annotation or else its source."""
     try:
         returned = read_result_type(job.handler, job=job.where, names={})
     except DeclarationError:  # the type is imported only for type checkers

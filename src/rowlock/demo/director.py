@@ -13,14 +13,14 @@ from rowlock.demo.reading import DemoError, Story, stories
 from rowlock.demo.screen import Screen
 
 OWN = Path(__file__).parent / "articles"
-"""The articles that the package brings along."""
+"""The articles that ship with the package."""
 FEWEST = 3
-"""The source of one fails, the worker of one is killed, and one has an embargo."""
+"""The demo needs three articles: one that fails, one whose worker is killed, and one with an embargo."""
 LEFTOVERS = {"newsroom.db", "newsroom.db-wal", "newsroom.db-shm", "worker-a.log", "worker-b.log", "pages"}
 
 
 def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> int:
-    """Run the demo. Return 0, or 1 if one of its claims doesn't hold.
+    """Run the demo. Return 0, or 1 if one of its final checks fails.
 
     `inputs` are folders and files of Markdown. If there are none, the demo takes its own articles. The database, the
     pages and the logs stay in `output`. Without it they are in a temporary directory, which is deleted unless `keep` is
@@ -59,7 +59,7 @@ def _read(inputs: Sequence[Path]) -> tuple[list[Story], list[str]]:
 
 @contextmanager
 def _home(output: Path | None, *, keep: bool) -> Generator[Path]:
-    """Make the demo's directory, with an empty `pages` in it. Nothing is deleted but what an earlier demo left."""
+    """Create the demo's directory, with an empty `pages` in it. Nothing is deleted but what an earlier demo left."""
     if output is None:
         home = Path(tempfile.mkdtemp(prefix="rowlock-demo-"))
     else:

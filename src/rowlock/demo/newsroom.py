@@ -124,7 +124,7 @@ def front_page(ctx: Context) -> None:
 
 
 def _print_slowly(ctx: Context) -> None:
-    """Work until a worker was killed, so that it happens in the middle of this."""
+    """Keep the job running until the demo has killed a worker, so that the kill interrupts it."""
     while not _accident_happened():
         if ctx.stopping:
             raise Snooze(0)

@@ -26,7 +26,7 @@ footer { margin-top: 3rem; border-top: 1px solid #ddd; color: #777; font-size: 1
 
 
 class Evidence(NamedTuple):
-    """What a page says about its origin. `whole` says whether its text matches its digest."""
+    """The job and attempt that wrote a page. `whole` is True if its content matches its digest."""
 
     record: int
     attempt: int
@@ -55,7 +55,7 @@ def write(path: Path, title: str, body: str, *, record: int, attempt: int, note:
 
 
 def evidence(path: Path) -> Evidence | None:
-    """Return what the page says. None if there is no such page, or if it says nothing."""
+    """Parse a page's metadata. Return None if the page or its metadata is missing."""
     try:
         text = path.read_text(encoding="utf-8")
     except OSError:

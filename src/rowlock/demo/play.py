@@ -1,4 +1,4 @@
-"""The demo itself: articles and jobs, two workers, one of which is killed, and a look at the tables."""
+"""The demo itself: articles and jobs, two workers, one of which is killed, and the final checks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Play:
         self.workers: list[Worker] = []
 
     def run(self, read: list[Story]) -> bool:
-        """Run all of it. Return whether every claim holds."""
+        """Run all of it. Return whether all final checks pass."""
         app.migrate()
         newsroom.Base.metadata.create_all(self.engine)
         try:

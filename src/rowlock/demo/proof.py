@@ -1,4 +1,4 @@
-"""What the demo claims at its end. Each claim is checked against the tables and the pages."""
+"""The demo's final checks, against the tables and the generated pages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from rowlock.demo import page
 
 
 class Proof(NamedTuple):
-    """A claim, whether it holds, and what was found."""
+    """One final check: whether it passed, its description, and what was found."""
 
     held: bool
     claim: str
@@ -30,7 +30,7 @@ class Facts(NamedTuple):
 
 
 def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
-    """Check every claim, in the order in which they are shown."""
+    """Run the final checks, in display order."""
     with engine.connect() as connection:
 
         def ask(sql: str) -> list[Any]:
@@ -84,7 +84,7 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
                    (SELECT count(*) FROM rowlock_job WHERE key = 'publish:spiked') AS records
         """)
         shown = f"{row.articles} articles, {row.records} jobs"
-        yield Proof(row.articles == row.records == 0, "of a rollback nothing is left", shown)
+        yield Proof(row.articles == row.records == 0, "a rollback has left no traces", shown)
 
         rows = ask("SELECT id, state, attempt FROM rowlock_job WHERE job = 'news.front_page' AND state = 'succeeded'")
         held = len(rows) == 1 and _wrote(facts.pages / "index.html", rows[0].id, rows[0].attempt)

@@ -32,7 +32,7 @@ class Story:
 
 
 def stories(paths: Iterable[Path]) -> tuple[list[Story], list[str]]:
-    """Return the stories in these folders and files, and a sentence for each thing that was left out."""
+    """Return the stories in these folders and files, and a message for each thing that was left out."""
     found: list[Story] = []
     notes: list[str] = []
     taken = {"index"}  # the front page

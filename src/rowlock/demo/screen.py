@@ -33,7 +33,7 @@ class Screen:
         self._console.print(f"[dim]{self.seconds:5.1f} s[/dim]  [{style}]{escape(text)}[/{style}]")
 
     def proof(self, held: bool, claim: str, shown: str) -> None:
-        """Print a claim, whether it holds, and what the tables say."""
+        """Print the result of a final check."""
         colour, mark = ("green", "ok    ") if held else ("bold red", "FAILED")
         self._console.print(f"  [{colour}]{mark}[/{colour}]  {escape(claim.ljust(40))}  [dim]{escape(shown)}[/dim]")
 

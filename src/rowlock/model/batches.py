@@ -1,4 +1,4 @@
-"""Batches: jobs that belong together, and what is said when all of them have ended."""
+"""The batch handle, and the summary that a batch's callback gets."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ HEADER = "rowlock-batch"
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """A batch, as an enqueue takes it: `thumbnail.enqueue(7, batch=batch)`."""
+    """The handle of a batch. Pass it to `using`: `thumbnail.using(batch=batch).enqueue(7)`."""
 
     id: int
     database: str = "default"

@@ -1,4 +1,4 @@
-"""Find the user's tables and columns, as declarations name them. `what` begins each message."""
+"""Find the user's tables and columns, as declarations name them. `what` is the message prefix."""
 
 from __future__ import annotations
 
@@ -80,17 +80,17 @@ def _column(thing: object, table: Table[Any]) -> Column[Any] | None:
 
 
 def holds_instants(column: Column[Any]) -> bool:
-    """Return whether the column's values are instants. A type of the user's own is trusted."""
+    """Return whether the column stores datetimes. A TypeDecorator is assumed to."""
     return isinstance(column.type, sa.DateTime | TypeDecorator)
 
 
 def holds_integers(column: Column[Any]) -> bool:
-    """Return whether the database stores whole numbers, whatever a type of the user's own makes of them."""
+    """Return whether the column's underlying type is an integer."""
     return isinstance(beneath(column), sa.Integer)
 
 
 def beneath(column: Column[Any]) -> TypeEngine[Any]:
-    """Return what the database keeps in the column, below types of the user's own."""
+    """Return the column's underlying type, unwrapping TypeDecorators."""
     kind: TypeEngine[Any] = column.type
     while isinstance(kind, TypeDecorator):
         kind = kind.impl_instance

@@ -73,14 +73,14 @@ class Context:
     attempt: int
     """The number of this execution, 1 for the first."""
     max_attempts: int
-    """The most executions, this one included."""
+    """The maximum number of attempts."""
     deadline: datetime
     """When this attempt times out, in UTC."""
     queue: str
     database: str
     """The name of the database that has the job."""
     run_at: datetime
-    """When the job was due, in UTC. For a schedule, this is its minute."""
+    """When the job was due, in UTC. For a schedule, this is the scheduled time."""
     state: Any
     """What `App(lifespan=…)` has yielded in this worker, the same for all handlers. None without a lifespan."""
 
@@ -120,7 +120,7 @@ class Context:
     def headers(self) -> Mapping[str, str]:
         """The headers that the job was enqueued with, read-only.
 
-        If the stored headers aren't a JSON object of texts, for example because somebody wrote them by hand, this is
+        If the stored headers aren't a JSON object of strings, for example because somebody wrote them by hand, this is
         empty. Headers are about the job and not part of its arguments, so they don't fail the attempt.
         """
         # Stored text is parsed only when somebody asks, because most handlers never do.
@@ -143,7 +143,7 @@ class Context:
     def stop_reason(self) -> StopReason | None:
         """Why the handler has to stop; None while it may go on. An async handler is cancelled after this is set.
 
-        A shutdown first sets `stopping`. It sets the reason when the time for finishing is over.
+        A shutdown first sets `stopping`. It sets the reason when the grace period is over.
         """
         return self._stop_reason
 
@@ -159,7 +159,7 @@ class Context:
             )
 
     def progress(self, done: int, total: int | None = None, note: str | None = None) -> None:
-        """Report how far the handler is: `ctx.progress(3, 10, "page 3")`.
+        """Report progress: `ctx.progress(3, 10, "page 3")`.
 
         It returns at once, and can be called as often as you like: the worker writes the latest report once a second.
         `app.jobs.get(id).progress` has it. It does nothing for rows of your own tables.
@@ -189,7 +189,11 @@ class Context:
         return self._own("ctx.connection").connection("ctx.connection")
 
     def session(self) -> Session:
-        """Return the ORM session of the attempt's transaction, for a sync handler. Each call returns the same one."""
+        """Return the ORM session of the attempt's transaction, for a sync handler. Each call returns the same one.
+
+        Raises:
+            TransactionMisuse: The handler is async, or the job doesn't have `transactional=True`.
+        """
         return self._own("ctx.session()").session("ctx.session()")
 
     @property
@@ -225,7 +229,7 @@ class Context:
     def _connect(
         self, on_attach: Callable[[Attachment], None] | None, is_held: Callable[[], bool] | None = None
     ) -> None:
-        """Say where attachments go, and how to check the lease. The worker calls this."""
+        """Set the callbacks that save attachments and check the lease. The worker calls this."""
         self._on_attach, self._is_held = on_attach, is_held
 
     def _join(self, transaction: Transaction) -> None:
@@ -246,7 +250,7 @@ class ProcessContext(Context):
         """Raise `NotShared`."""
         raise NotShared(
             f"ctx.state was used in job {self.job!r}, which runs in a process of its own, and the worker's state can't "
-            f'go there; make what you need in the handler, or leave out executor="process"'
+            f'go there; create what you need in the handler, or leave out executor="process"'
         )
 
     @state.setter
@@ -258,7 +262,7 @@ Middleware: TypeAlias = Callable[[Context], AbstractContextManager[Any] | Abstra
 
 
 def headers_of(headers: object) -> Mapping[str, str]:
-    """Return a job's headers, read-only. None if what is stored can't be read as such."""
+    """Return a job's headers, read-only. They are empty if the stored value is invalid."""
     if headers is None:
         return _NO_HEADERS
     if isinstance(headers, Mapping):

@@ -1,4 +1,4 @@
-"""Durations: read from text, shown in messages, and in whole milliseconds."""
+"""Parse and format durations."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def show(span: timedelta) -> str:
 
 
 def about(span: timedelta) -> str:
-    """Return about how long this is, for people: `3 d`, `5 h`, `12 min`, `4.2 s`, `250 ms`."""
+    """Format a duration approximately: `3 d`, `5 h`, `12 min`, `4.2 s`, `250 ms`."""
     seconds = max(span.total_seconds(), 0)
     for unit, size in (("d", 86_400), ("h", 3_600), ("min", 60)):
         if seconds >= 2 * size:

@@ -1,4 +1,4 @@
-"""The options of an enqueue, checked where they are given, and the plain value that the store writes."""
+"""Validation of enqueue options, and the request that the store inserts."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 class Enqueued(msgspec.Struct, frozen=True, gc=False):
     """The result of an enqueue: the job's id, whether this call created it, and its state.
 
-    If a job with the same key was there already, `created` is False, and `id` and `state` are that job's.
+    If a job with the same key already exists, `created` is False, and `id` and `state` are that job's.
     """
 
     id: int
@@ -62,7 +62,7 @@ class EnqueueOptions(TypedDict, total=False):
     lock: str | None
     """Of all jobs with this lock, one runs at a time. 1..1,024 bytes of UTF-8. The default is the declared one."""
     headers: Mapping[str, str] | None
-    """A small dict of texts, for example a trace context: at most 32 entries and 8 KiB."""
+    """A small dict of strings, for example a trace context: at most 32 entries and 8 KiB."""
     batch: Batch | None
     """The batch that the job belongs to: that of `app.batch(…)`, or `ctx.batch` in a handler."""
 
@@ -83,14 +83,14 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     batch: Batch | None = None
     lock: str | None = None
     limit: str | None = None
-    """The name of the limit, with the value that it counts separately."""
+    """The limit's name, with its `per` value if it has one."""
     timeout_ms: int | None = None
     """None for the job's own timeout."""
 
 
 _OPTIONS = frozenset(get_type_hints(EnqueueOptions))
 _OTHER_WORDS = {"countdown": "delay", "eta": "run_at", "session": "connection"}
-"""What people try first, and what it is called here."""
+"""Option names from other libraries, and Rowlock's names for them."""
 
 
 def using_hint(keywords: Iterable[str]) -> str:
@@ -151,7 +151,7 @@ def instant(value: object, *, what: str) -> datetime:
         if value.year == 1:
             return EARLIEST
         raise EnqueueValueError(
-            f"{what} is {shown(value)}, later than 9999-12-31 in UTC; give an earlier instant"
+            f"{what} is {shown(value)}, later than 9999-12-31 in UTC; give an earlier time"
         ) from None
 
 

@@ -1,6 +1,6 @@
-"""Texts of failures, made safe to store.
+"""Error messages and tracebacks, sanitized for storage.
 
-Looking at an exception can run the user's code, which can raise anything. Then the text is left out, so that it can't
+Formatting an exception can run the user's code, which can raise anything. Then the text is left out, so that it can't
 stop a settlement.
 """
 
@@ -20,13 +20,13 @@ ERROR_CLASS_LIMIT = 200
 PLACE_LIMIT = 1_000
 MAX_FRAMES = 5
 PLACE = "rowlock_place"
-"""The attribute of an exception from another process that says where it happened."""
+"""The name of the attribute that carries an exception's source location from a handler process."""
 CLASSES = "rowlock_classes"
-"""The attribute of an exception from another process that has the `class_paths` of the original."""
+"""The name of the attribute that carries an exception's `class_paths` from a handler process."""
 KEPT_BYTES = 8_192
-"""The most bytes of a traceback, texts included, that `errors="full"` keeps."""
+"""The maximum size in bytes of a traceback, texts included, that `errors="full"` keeps."""
 PART_LIMIT = 2_000
-"""The most characters of one exception's text in a traceback, so that a long one doesn't push out the frames."""
+"""The maximum length of one exception's text in a traceback, so that a long one doesn't push out the frames."""
 
 
 def clean_summary(text: str, limit: int = SUMMARY_LIMIT) -> str:
@@ -57,7 +57,7 @@ def class_paths(error: BaseException) -> frozenset[str]:
 
 
 def _guarded(read: Callable[[BaseException], str | None]) -> Callable[[BaseException | None], str | None]:
-    """Let a function return None if there is no error, or if the error's own code raises."""
+    """Wrap a function to return None if the error is None, or if inspecting the error raises."""
 
     @functools.wraps(read)
     def guarded(error: BaseException | None) -> str | None:
@@ -72,7 +72,7 @@ def _guarded(read: Callable[[BaseException], str | None]) -> Callable[[BaseExcep
 @_guarded
 def safe_summary(error: BaseException) -> str | None:
     """Return the text of an exception that may be stored: the first argument of a `SafeError`, else nothing."""
-    # If the argument is an exception itself, nobody has vouched for that one's text.
+    # If the argument is an exception itself, its message isn't known to be safe.
     if not isinstance(error, SafeError) or not error.args or isinstance(error.args[0], BaseException):
         return None
     return clean_summary(str(error.args[0]))
@@ -146,7 +146,7 @@ def is_library(file: str) -> bool:
 
 
 def _file(frame: FrameType) -> str:
-    """Return the file as its package sees it, which is the same on every host: `shop/jobs.py`."""
+    """Return the file's path from its top-level package, which is the same on every host: `shop/jobs.py`."""
     parts = frame.f_code.co_filename.replace("\\", "/").split("/")
     depth = _module(frame).count(".") + (2 if parts[-1] == "__init__.py" else 1)
     return "/".join(parts[-depth:])

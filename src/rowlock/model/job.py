@@ -59,7 +59,7 @@ Out = TypeVar("Out")
 AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
 
 _NOT_ENDED = BatchEnded(0, 0, 0, 0, 0)
-"""The placeholder in a prepared batch callback."""
+"""The placeholder for the counts in a prepared batch callback, until the batch ends."""
 
 
 class ResultCodec(Protocol):
@@ -75,7 +75,7 @@ class ResultCodec(Protocol):
 
 
 class Results(Protocol):
-    """Where a job finds what its handler has returned."""
+    """The interface through which a job reads its results."""
 
     def get(self, job: Job[Any, Any], id: int) -> Any:
         """Return the result of one job."""
@@ -100,7 +100,7 @@ class Enqueuer(Protocol):
 
     @property
     def _payload_max(self) -> int:
-        """The most bytes of an encoded payload."""
+        """The maximum size in bytes of an encoded payload."""
         ...
 
     @property
@@ -118,7 +118,7 @@ class Enqueuer(Protocol):
         ...
 
     def aenqueue_many(self, calls: Iterable[Call], *, connection: Any = None) -> Awaitable[list[Enqueued]]:
-        """`enqueue_many` from a coroutine."""
+        """`enqueue_many` for async code, with the same arguments, result and errors."""
         ...
 
 
@@ -132,7 +132,7 @@ class Owner(Protocol):
 
 
 class Call(msgspec.Struct, frozen=True, gc=False):
-    """A validated call of a job that isn't written yet. Made by `job.prepare(…)`.
+    """A validated call of a job that isn't written yet. Created by `job.prepare(…)`.
 
     Pass it to `app.enqueue_many` or `app.batch(then=…)`. Its arguments are already encoded, so later changes to them
     have no effect. It can be enqueued more than once. Only `job` is public.
@@ -154,7 +154,7 @@ class _TakesOne(Protocol[First]):
 
 
 class ConfiguredJob(Generic[P]):
-    """A job with options for its enqueues. Made by `job.using(…)`. It is immutable, and can be used many times."""
+    """A job with options for its enqueues. Created by `job.using(…)`. It is immutable, and can be used many times."""
 
     def __init__(self, job: Job[Any, Any], options: Mapping[str, Any], fields: Mapping[str, Any]) -> None:
         self._job = job
@@ -240,7 +240,7 @@ class ConfiguredJob(Generic[P]):
         return app.enqueue_many([self._prepare(app._payload_max, args, kwargs)])[0]
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
-        """`enqueue` from a coroutine."""
+        """`enqueue` for async code, with the same arguments, result and errors."""
         app = self._app()
         return (await app.aenqueue_many([self._prepare(app._payload_max, args, kwargs)]))[0]
 
@@ -287,7 +287,7 @@ class ConfiguredJob(Generic[P]):
     async def aenqueue_many(
         self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
     ) -> list[Enqueued]:
-        """`enqueue_many` from a coroutine."""
+        """`enqueue_many` for async code, with the same arguments, result and errors."""
         return await self._app().aenqueue_many(
             self._prepare_many(items, connection, detached, batch), connection=connection
         )
@@ -344,7 +344,7 @@ class ConfiguredJob(Generic[P]):
         ]
 
     def _complete(self, call: Call) -> Call:
-        """Return a prepared call with those of these options that it doesn't have itself."""
+        """Return a prepared call with these options as its defaults."""
         if call.job is not self._job:
             raise EnqueueValueError(f"job {self._job.name!r}: {call!r} is of another job; use app.enqueue_many")
         if not self._fields:
@@ -354,7 +354,7 @@ class ConfiguredJob(Generic[P]):
 
 
 class Job(ConfiguredJob[P], Generic[P, H]):
-    """A job: a function whose calls are stored, and run by a worker. Made by `@app.job` or `app.declare(…)`.
+    """A job: a function whose calls are stored, and run by a worker. Created by `@app.job` or `app.declare(…)`.
 
     It can't be called. Enqueue it, or call its `handler` in a unit test. It has the function's `__name__`, `__doc__`
     and signature.
@@ -404,7 +404,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         """The name of the job's limit."""
         self._versions = versions
         self._kept_result = result
-        """What is kept of what the handler returns. None if nothing is."""
+        """The codec of the job's results. None without `keep_result`."""
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} ({PurePath(self.file).name}:{self.line})>"
@@ -419,7 +419,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
             )
 
         def delay(self, *_args: object, **_kwargs: object) -> None:
-            """Raise DirectCall, because other libraries have this word for `enqueue`."""
+            """Raise DirectCall, with a hint. This is other libraries' name for `enqueue`."""
             raise DirectCall(
                 f"job {self.name!r}: .delay(…), .send(…), .apply_async(…) and .defer(…) belong to other libraries; "
                 f"write .enqueue(…) or await .aenqueue(…), or .using(delay=60).enqueue(…) to run it a minute later"
@@ -452,7 +452,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self._decorator_hint = decorator_hint(signature)
 
     def _inherit(self, defaults: AttemptLimits) -> None:
-        """Take the limits that aren't stated yet from the group or the application."""
+        """Inherit `max_attempts` and `timeout` from the group or the application, unless they are set."""
         self._attempt_limits = self._attempt_limits.otherwise(defaults)
 
     def _unstated(self, option: str, example: int) -> NoReturn:
@@ -463,7 +463,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
 
     @property
     def where(self) -> str:
-        """The job and its place in the source, as messages begin."""
+        """The job's name and source location, as a prefix for error messages."""
         return f"job {self.name!r} ({self.file}:{self.line})"
 
     @property
@@ -541,7 +541,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         return lock, limit
 
     def _limit_texts(self) -> tuple[str | None, str | None]:
-        """Return the texts of the lock and of the limit, with fields that are still to be filled."""
+        """Return the unfilled templates of the lock and the limit."""
         lock = None if self.lock is None else self.lock.text
         return lock, None if self.limit is None else self._limit(self.limit).text
 
@@ -552,7 +552,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         return limits[name]
 
     def _wrong_limit(self, limits: Mapping[str, Limit]) -> str | None:
-        """Say what is wrong with the job's limit, or return None."""
+        """Return an error message if the job's limit is invalid, else None."""
         if self.limit is None:
             return None
         if (limit := limits.get(self.limit)) is None:
@@ -595,7 +595,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
 
         Args:
             id: The job's id, as in `Enqueued`.
-            timeout: How long to wait at most: seconds, a timedelta or a string such as "5m".
+            timeout: The maximum wait, 0 to 10 years: seconds, a timedelta or a string such as "5m".
 
         Returns:
             The handler's return value, with its declared type. None for a job without `keep_result`.
@@ -615,7 +615,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     @overload
     async def await_result(self: Job[Any, Callable[..., Out | AnyOutcome]], id: int, *, timeout: Duration) -> Out: ...
     async def await_result(self, id: int, *, timeout: Duration) -> Any:
-        """`wait_result` from a coroutine."""
+        """`wait_result` for async code, with the same arguments, result and errors."""
         return await self._app()._results.wait(self, id, timeout)
 
     def _app(self) -> Enqueuer:

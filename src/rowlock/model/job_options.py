@@ -121,7 +121,7 @@ class Policy:
 def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: str, name: str, database: str) -> Policy:
     """Check the engine's `options`, and refuse names that aren't `known`.
 
-    `job` begins each message, and `database` is the group's.
+    `job` is the message prefix, and `database` is the group's.
 
     Raises `DeclarationError`.
     """

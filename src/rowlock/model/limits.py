@@ -1,4 +1,4 @@
-"""Limits of jobs, and the names of locks and limits that are filled from the input."""
+"""Concurrency and rate limits, and the templates for lock and limit names."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _FIELD = re.compile(r"\{([^{}]*)\}")
 
 
 class Template:
-    """A text with fields of the input, such as "customer:{customer}"."""
+    """A template that is filled from a job's arguments, such as "customer:{customer}"."""
 
     def __init__(self, text: object, *, what: str) -> None:
         self.text = check_text(text, what=what, high=KEY_BYTES)
@@ -33,7 +33,7 @@ class Template:
             )
 
     def unknown_field(self, fields: Collection[str]) -> str | None:
-        """Say which of its fields the job's input doesn't have, or return None."""
+        """Return an error message if the template uses a name that isn't in `fields`, else None."""
         for name in self.fields:
             if name not in fields:
                 there = f"the job has only {', '.join(fields)}" if fields else "the job has no parameters"
@@ -54,7 +54,7 @@ def _as_text(value: Any) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """How many records may be in work at once, or start in a window of time, over all workers."""
+    """A concurrency limit, a rate limit or both, across all workers."""
 
     name: str
     concurrency: int | None
@@ -64,7 +64,7 @@ class Limit:
 
     @property
     def text(self) -> str:
-        """The name and, behind a colon, the fields that it counts separately."""
+        """The limit's name, followed by a colon and its `per` template if it has one."""
         return self.name if self.per is None else f"{self.name}:{self.per.text}"
 
 

@@ -15,9 +15,9 @@ from rowlock.model.validation import check_span
 
 
 class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
-    """A handler's answer about its job. Returning and raising it mean the same.
+    """The base class of outcomes, which decide what happens to a job. A handler can return or raise one.
 
-    Two outcomes that say the same are equal, so a unit test can compare what `.handler` returns.
+    Outcomes with the same class and values are equal, so a unit test can compare what `.handler` returns.
     """
 
     # A subclass may forget `super().__init__()`. Then the attributes are missing, and `decide` treats the attempt as
@@ -40,7 +40,7 @@ class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
     __str__ = __repr__
 
     def __reduce__(self) -> tuple[object, ...]:
-        # To make a copy must not call `__init__`, which takes other arguments than an exception keeps.
+        # Copying must not call `__init__`, which takes other arguments than an exception keeps.
         return _copied, (type(self), self.args, vars(self))
 
 
@@ -73,10 +73,11 @@ class Drop(Outcome):
 
 
 class Retry(Outcome):
-    """Run the job again: at once, `after` a while, or `at` an instant. On the last attempt, the job is dead.
+    """Run the job again: at once, `after` a delay, or `at` a given time. On the last attempt, the job is dead.
 
-    `after` is a duration, 0 to ten years. `at` is an aware datetime up to the end of 9999, and one in the
-    past means now. Give at most one of them. Raises `OutcomeError`, and then the attempt fails.
+    `after` is seconds, a timedelta or a string such as "5m", 0 to ten years. `at` is an aware datetime up to the end of
+    9999, and one in the past means now. Give at most one of them. An invalid value raises `OutcomeError`, which fails
+    the attempt.
     """
 
     after: timedelta | None
@@ -93,7 +94,8 @@ class Retry(Outcome):
 class Snooze(Outcome):
     """Run the job later, without counting this attempt.
 
-    `delay` is a duration, 0 to ten years. Raises `OutcomeError`, and then the attempt fails.
+    `delay` is seconds, a timedelta or a string such as "5m", 0 to ten years. An invalid value raises `OutcomeError`,
+    which fails the attempt.
     """
 
     delay: timedelta
@@ -104,7 +106,7 @@ class Snooze(Outcome):
 
 
 class Dead(Outcome):
-    """Give the job up now.
+    """Mark the job as dead, without further retries.
 
     `reason` is stored and shown to operators, like the text of a `SafeError`: at most 500 characters, with NUL and
     surrogates escaped. Raises `OutcomeError` if it isn't a str.
@@ -131,7 +133,7 @@ def _instant(value: datetime) -> datetime:
     try:
         return value.astimezone(UTC)
     except OverflowError:
-        raise OutcomeError("Retry: at is later than 9999-12-31 in UTC; give an earlier instant") from None
+        raise OutcomeError("Retry: at is later than 9999-12-31 in UTC; give an earlier time") from None
 
 
 def ignore_result(value: object, _max_bytes: int) -> object:

@@ -1,4 +1,4 @@
-"""How far a handler is, in its own words."""
+"""The progress that a handler reports."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MAX_BIGINT = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a job's last attempt has got: `done` of `total`, and a note."""
+    """The progress of a job's last attempt: `done` of `total`, and a note."""
 
     done: int
     total: int | None = None
@@ -28,10 +28,10 @@ class Progress:
 
 
 def checked_progress(done: int, total: int | None, note: str | None) -> Progress:
-    """Return what a handler says, in a form that can be stored. Raises `ArgumentError`."""
+    """Validate a progress report, and sanitize its note. Raises `ArgumentError`."""
     check_int(done, what="ctx.progress: done", low=0, high=MAX_BIGINT, error_class=ArgumentError)
     if total is not None:
         check_int(total, what="ctx.progress: total", low=0, high=MAX_BIGINT, error_class=ArgumentError)
     if note is not None and not isinstance(note, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
-        raise ArgumentError(f"ctx.progress: note is {shown(note)}, not a str; give a text")
+        raise ArgumentError(f"ctx.progress: note is {shown(note)}, not a str; give a string")
     return Progress(done, total, None if note is None else clean_summary(note))

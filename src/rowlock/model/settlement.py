@@ -60,7 +60,7 @@ class Raised:
 
 @dataclass(frozen=True, slots=True)
 class TimedOut:
-    """The deadline passed before the handler ended, however it ended after that."""
+    """The handler exceeded its timeout. Its later result is ignored."""
 
     stopped: BaseException | None = None
     """What the handler raised when it was stopped. It shows where the handler was."""
@@ -85,9 +85,10 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class GivenBack:
-    """The worker gives the job back. The attempt isn't spent, and the job keeps its place.
+    """The worker requeues the job. The attempt isn't spent, and the job keeps its place.
 
-    `started` is True if the handler had started, and a shutdown or a failing database ended it. These are counted.
+    `started` is True if the handler had started, and a shutdown or a failing database ended it. Such interruptions are
+    counted in `handed_back`.
     """
 
     started: bool = False
@@ -119,7 +120,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     refund: bool = False
     """The attempt wasn't spent, so it isn't counted."""
     handed_back: bool = False
-    """A shutdown or an outage gave the job back. From the 10th time on, the store counts the attempt."""
+    """A shutdown or an outage requeued the job. From the 10th time on, the store counts the attempt."""
     category: ErrorCategory | None = None
     error_class: str | None = None
     summary: str | None = None
@@ -131,7 +132,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
 
 
 def success(id: int, token: str) -> Settlement:
-    """Return the settlement of a handler that returned nothing. This is the usual case, so `decide` isn't asked."""
+    """Return the settlement of a handler that returned nothing. This is the usual case, so it bypasses `decide`."""
     return Settlement(id, token, State.SUCCEEDED, "succeeded")
 
 
@@ -211,7 +212,7 @@ def not_an_outcome(value: object) -> OutcomeError:
 
 
 def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlement | None:
-    """Return what the outcome `value` means; None if it isn't an outcome, or was made without its values."""
+    """Return the settlement for an outcome. None if `value` isn't one, or is an uninitialized subclass."""
     if not is_outcome(value):
         return None
     match value:
@@ -236,11 +237,11 @@ def _settlement_of(value: object, id: int, token: str, *, last: bool) -> Settlem
 
 
 def retry_later(settlement: Settlement) -> Settlement:
-    """Return the settlement for a row whose table has refused this one: the row is tried again later."""
+    """Return a delayed retry, for a row whose settlement the database has rejected."""
     return msgspec.structs.replace(
         settlement, state=State.PENDING, outcome="failed", delay_ms=REFUSED_MS, at=None, refund=False
     )
 
 
 REFUSED_MS = 60_000
-"""How long such a row waits."""
+"""The delay of `retry_later`, in milliseconds."""

@@ -1,6 +1,6 @@
 """Read a handler's signature: its parameters with their types, and what it returns.
 
-Each refusal happens when the job is declared, and names the job, the parameter and the rule.
+Each error is raised when the job is declared, and names the job, the parameter and the rule.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> list[inspect.Parameter]:
     """Return the parameters of a job's handler, with annotations resolved. Raises `DeclarationError`.
 
-    `job` begins each message, and `names` are those of `names_around`.
+    `job` is the message prefix, and `names` are those of `names_around`.
     """
     function = require_function(handler, job=job)
     return [

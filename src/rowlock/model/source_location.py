@@ -1,4 +1,4 @@
-"""The place in a program where something is declared: for messages, default names and annotations in functions."""
+"""Source locations of declarations, for messages, default job names and resolving local annotations."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 
 class Site(NamedTuple):
-    """A place in the source."""
+    """A source location."""
 
     module: str
     """The name under which other programs import it."""
@@ -27,7 +27,7 @@ def caller() -> FrameType:
 
 
 def site_of(frame: FrameType) -> Site:
-    """Return the place in the source that `frame` has reached."""
+    """Return the source location that `frame` has reached."""
     return Site(import_name(frame.f_globals), frame.f_code.co_filename, frame.f_lineno)
 
 

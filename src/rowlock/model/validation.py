@@ -1,7 +1,6 @@
 """Checks of single values that a user gives, shared by declarations, enqueues and operations.
 
-Each check takes the beginning of its message (`what`: the place and the parameter) and the pair of errors to raise.
-The same bound is a refused declaration in one place and a refused enqueue in another.
+Each check takes a message prefix (`what`) and the exception class to raise (`error_class`).
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ ErrorClass = type[RowlockError]
 
 
 def shown(value: object) -> str:
-    """Return a value as a message may show it: short, and without the contents of objects, which may be secret."""
+    """Format a value for an error message: short, and without the contents of objects, which may be secret."""
     if isinstance(value, int) and value.bit_length() > 64:  # Python prints no integer of more than 4,300 digits
         return f"({'-' if value < 0 else ''}2**{value.bit_length() - 1} or more)"
     if value is None or isinstance(value, str | int | float | timedelta | datetime):
@@ -47,7 +46,7 @@ def counted(number: int, noun: str) -> str:
 
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
-    """Return the end of a sentence that names the most similar word, or nothing if none is similar.
+    """Return a "did you mean" suffix with the closest match, or "" if nothing is similar.
 
     A name without its module is similar, too: for `nightly`, that is `shop.jobs.nightly`.
     """
@@ -57,7 +56,7 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 
 def check_text(value: object, *, what: str, high: int, error_class: ErrorClass = DeclarationError) -> str:
-    """Check a text of 1 to `high` bytes of UTF-8 that isn't blank and that every database can store."""
+    """Check a string of 1 to `high` bytes of UTF-8 that isn't blank and that every database can store."""
     if not isinstance(value, str):
         raise error_class(f"{what} is {shown(value)}, not a str; give text of 1..{high} bytes")
     try:
@@ -80,7 +79,7 @@ def check_int(value: object, *, what: str, low: int, high: int, error_class: Err
     if isinstance(value, bool) or not isinstance(value, int):
         raise error_class(f"{what} is {shown(value)}, not an int; give a whole number in {low:,}..{high:,}")
     if not low <= value <= high:
-        raise error_class(f"{what} is {shown(value)}, outside {low:,}..{high:,}; give a number inside")
+        raise error_class(f"{what} is {shown(value)}, outside {low:,}..{high:,}; give a number in that range")
     return value
 
 
@@ -114,7 +113,7 @@ def check_span(
 class Options:
     """The options of one declaration, read and checked one by one.
 
-    If an option's default is None, giving None is the same as leaving it out. `where` begins each message.
+    If an option's default is None, giving None is the same as leaving it out. `where` is the message prefix.
     """
 
     def __init__(self, given: Mapping[str, object], known: Iterable[str], *, where: str) -> None:
@@ -146,7 +145,7 @@ class Options:
 
 
 def check_headers(value: object, *, what: str, error_class: ErrorClass = EnqueueValueError) -> dict[str, str]:
-    """Check a small map of text to text: at most 32 entries and 8 KiB, without NUL and lone surrogates."""
+    """Check a small mapping of strings to strings: at most 32 entries and 8 KiB, without NUL and lone surrogates."""
     if not isinstance(value, Mapping):
         raise error_class(f"{what} is {shown(value)}, not a mapping; give a dict of str to str")
     headers = dict(cast("Mapping[str, str]", value))

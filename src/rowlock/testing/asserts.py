@@ -1,4 +1,4 @@
-"""What a failing case says: which records it expected and found, and which handlers failed."""
+"""Assertion messages of the test kit: expected and actual jobs, and failed handlers."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from rowlock.store.admin.records import JobRecord
 from rowlock.testing.finding import EnqueuedJob, Wanted
 
 MAX_SHOWN = 10
-"""The most records, and the most other jobs, that a message shows."""
+"""The maximum number of items in each list of a message."""
 
 
 def wrong_number(
     job: Job[Any, Any], wanted: Wanted, count: int | None, found: Sequence[EnqueuedJob],
     numbers: Mapping[str, int], now: datetime,
 ) -> str:  # fmt: skip
-    """Say that not `count` records match (None: at least one). `numbers` counts the records of each job."""
+    """Return the message of `assert_enqueued`. A `count` of None means at least one. `numbers` counts jobs by name."""
     matches = [record for record in found if not wanted.differences(record)]
     misses = [record for record in found if wanted.differences(record)]
     expected = "at least one job" if count is None else counted(count, "job")
@@ -39,12 +39,12 @@ def wrong_number(
 
 
 def unwanted(job: Job[Any, Any], wanted: Wanted, found: Sequence[EnqueuedJob], now: datetime) -> str:
-    """Say that these records should not be there."""
+    """Return the message of `refute_enqueued`."""
     return "\n".join([f"expected no job named {job.name!r}{wanted}, but found {len(found)}:", *_listed(found, now)])
 
 
 def unseen(failures: Sequence[tuple[JobRecord, BaseException]]) -> str:
-    """Name the failures that the test didn't look at."""
+    """Return the message for handler failures that the test didn't check."""
     lines = [f"{counted(len(failures), 'attempt')} failed, and the test didn't look at `failures`:"]
     lines += [
         f"  {record.job} #{record.id}, attempt {record.attempt}: {format_exception_only(error)[0].rstrip()}"

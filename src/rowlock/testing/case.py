@@ -56,23 +56,25 @@ class Failure(NamedTuple):
 
 
 class TestApp:
-    """The application `app` under test: `with TestApp(app) as t:`, or the pytest fixture `rowlock_test`.
+    """A test case for an application: `with TestApp(app) as t:`, or the pytest fixture `rowlock_test`.
 
-    Inside the block, the application has the default settings and its own SQLite files, which are made when they are
-    first used. Arguments:
+    Inside the block, the application has the default settings, a frozen clock, and temporary SQLite files.
 
-    - `now`: where the clock stands, an aware datetime. The default is the real time.
-    - `leases`: "largest" gives all jobs a lease of two hours, "declared" gives them their declared leases.
-    - `engine`: use this engine in place of SQLite files. Rowlock makes its tables there, and deletes their rows. It is
-      for the database named "default", or for the only one. A dict names others.
-    - `connection`: do everything in the transaction of this `sqlalchemy.Connection`, and undo it at the end.
-    - `allow_failures`: if a handler raised an exception and the test didn't look at `failures`, the end of the block
-      raises an AssertionError that names it. True turns this off.
+    Args:
+        app: The application under test.
+        now: The clock's initial time, an aware datetime. By default the real time.
+        leases: "largest" gives all jobs the longest allowed lease, "declared" their declared leases.
+        engine: An engine to use instead of SQLite files, or a dict of engines by database name. Rowlock creates its
+            tables there, and deletes their rows.
+        connection: A `sqlalchemy.Connection`. Everything runs in its transaction, and is rolled back at the end.
+        allow_failures: Don't raise an AssertionError at the end if a handler failed and the test didn't read
+            `failures`.
 
-    Raises `KitValueError`.
+    Raises:
+        KitValueError: An argument is invalid, or both `engine` and `connection` are given.
     """
 
-    __test__ = False  # tells pytest that this is no class of tests
+    __test__ = False  # keeps pytest from collecting this class
 
     def __init__(
         self, app: App, *, now: datetime | None = None, leases: Literal["largest", "declared"] = "largest",
@@ -129,43 +131,46 @@ class TestApp:
 
     @property
     def databases(self) -> Mapping[str, Database]:
-        """The case's databases by name. Raises `KitError` outside of the block."""
+        """The test's databases by name. Raises `KitError` outside of the block."""
         return self._opened().databases
 
     @property
     def jobs(self) -> StoredJobs:
-        """Operations on the case's jobs, as `app.jobs` has them."""
+        """Operations on the test's jobs, as `app.jobs` has them."""
         return StoredJobs(self._program)
 
     @property
     def schedules(self) -> Schedules:
-        """The case's schedules, as `app.schedules` has them."""
+        """The test's schedules, as `app.schedules` has them."""
         return Schedules(self._program)
 
     @property
     def limits(self) -> Limits:
-        """The case's limits, as `app.limits` has them."""
+        """The test's limits, as `app.limits` has them."""
         return Limits(self._program)
 
     def engine(self, name: str | None = None) -> Engine:
         """Return a SQLAlchemy engine for the test's own rows and transactions.
 
-        `name` is needed if the application has several databases. Raises `KitError` in a case with `connection=`.
+        `name` is needed if the application has several databases. Raises `KitError` in a `TestApp` with `connection=`.
         """
         db = self._one(name)
         if isinstance(db, ConnectionDatabase):
-            raise KitError("this case lives in one connection; use that connection in the test, too")
+            raise KitError("this case uses one connection; use that connection in the test, too")
         if isinstance(db.target, Engine):
             return db.target
         engine = self._engines.get(db.name)
         if engine is None:
-            db.engine()  # makes the file and its tables
+            db.engine()  # creates the file and its tables
             engine = self._engines[db.name] = plain_engine(db, db.target)
             self._ending.callback(engine.dispose)
         return engine
 
     def url(self, name: str | None = None) -> URL:
-        """Return the URL of the case's database `name`, to make another kind of engine than `engine()`."""
+        """Return the URL of the test's database `name`, to make another kind of engine than `engine()`.
+
+        `name` is optional for the only or the default database. An unknown one raises `KitValueError`.
+        """
         db = self._one(name)
         return db.url.set(drivername=db.url.get_backend_name())
 
@@ -173,21 +178,21 @@ class TestApp:
 
     @property
     def now(self) -> datetime:
-        """Where the case's clock stands, in UTC."""
+        """The current time of the test clock, in UTC."""
         return self._clock.now()
 
     def advance(self, delta: Duration | None = None, /, **parts: Unpack[Parts]) -> datetime:
         """Move the clock forward and return the new time: `advance(hours=2)`, `advance(90)`, `advance(timedelta(…))`.
 
-        In a handler, this also renews the leases of jobs in work, and an attempt times out if the clock passes its
+        In a handler, this also renews the leases of running jobs, and an attempt times out if the clock passes its
         deadline.
 
         Args:
-            delta: The step, as seconds or a timedelta.
+            delta: The step, up to 100 years: seconds, a timedelta or a string such as "5m".
             **parts: The step as keywords of `timedelta`, such as `hours=2`.
 
         Raises:
-            KitValueError: The step is negative.
+            KitValueError: The step is negative, too large, missing, or given in both ways.
         """
         self._at_work.move(self._clock.target(delta, parts))
         return self.now
@@ -198,22 +203,23 @@ class TestApp:
         """Run due jobs until none is due, at most `limit` (1..10,000). Return how many attempts were made.
 
         This includes what handlers enqueue meanwhile, and the jobs of schedules that are due. If a handler fails,
-        this call doesn't, but the end of the case does, unless the test looks at `failures`. As in a worker, handlers
+        this call doesn't, but the end of the test does, unless the test reads `failures`. As in a worker, handlers
         don't see the context variables of the test.
 
         Args:
-            limit: The most attempts.
+            limit: The maximum number of attempts.
             job: Run only this job. Other jobs and the rows of queue tables keep waiting.
             schedules: False enqueues no scheduled runs. A later drain with schedules catches up.
 
         Raises:
             KitError: In a coroutine; use `await t.adrain()` there.
+            KitValueError: `limit` is out of bounds, or `job` isn't a job of this application.
         """
         self._may_drain(limit)
         return self._run(lambda: self._drain(limit, job, schedules), "drain")
 
     async def adrain(self, limit: int = MAX_LIMIT, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
-        """`drain` for coroutines."""
+        """`drain` for async code."""
         self._may_drain(limit)
         # Its own task, so that the caller doesn't see the context variables that handlers set.
         return await asyncio.create_task(
@@ -225,7 +231,7 @@ class TestApp:
         """Run a real worker, for what a drain can't show: jobs that run at the same time, or real waiting.
 
         The end of the block waits until no job is due or running, at most `timeout` seconds, and stops the worker. In
-        the block the real time counts, not that of the case. Raises an AssertionError if there is work left.
+        the block the real time counts, not that of the test. Raises an AssertionError if there is work left.
         """
         self._may_drain(1)
         seconds = check_span(
@@ -245,26 +251,26 @@ class TestApp:
                 self._keep_failures()
 
     def sweep(self) -> SweepReport:
-        """Delete what retention would delete at the case's time, as a worker does each hour. Return its report.
+        """Delete what retention would delete at the test's time, as a worker does each hour. Return its report.
 
         Raises `KitError` in a coroutine; use `await t.asweep()` there.
         """
         return self._run(lambda: sweeping.sweep(self._program), "sweep")
 
     async def asweep(self) -> SweepReport:
-        """`sweep` for coroutines."""
+        """`sweep` for async code."""
         return await asyncio.create_task(sweeping.sweep(self._program), name="rowlock sweep")
 
-    # --- looking ------------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------------
 
     @property
     def failures(self) -> list[Failure]:
-        """Every exception that a handler raised in this case, in order. Time-outs are among them."""
+        """Every exception that a handler raised in this test, in order. Timeouts are included."""
         self._looked_at = len(self._failures)
         return self._failures
 
     def check_failures(self, error: BaseException | None = None) -> None:
-        """Raise an AssertionError if a handler failed and the test didn't look at `failures`. The end of the case does.
+        """Raise an AssertionError if a handler failed and the test didn't read `failures`. Called on exit.
 
         If the test fails with `error`, add a note to that instead: the failed handler may be the reason.
         """
@@ -278,7 +284,11 @@ class TestApp:
             error.add_note(said)
 
     def enqueued(self, job: Job[Any, Any]) -> list[EnqueuedJob]:
-        """Return all enqueued calls of `job`, oldest first. Each has its `arguments` and its `record`."""
+        """Return all enqueued calls of the declared `job`, oldest first. Each has its `arguments` and its `record`.
+
+        Raises:
+            KitValueError: `job` isn't a job of this application.
+        """
         return finding.of_job(self._of(job), job)
 
     def assert_enqueued(
@@ -329,7 +339,7 @@ class TestApp:
         if matches:
             raise AssertionError(asserts.unwanted(job, wanted, matches, self.now))
 
-    # --- inside -------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------
 
     def _opened(self) -> routing.OpenCase:
         if self._open is None:
@@ -392,7 +402,7 @@ class TestApp:
             self._failures.append(Failure(self._record(error, context), error))
 
     async def _begin_schedules(self, db: Database) -> None:
-        """Let schedules begin when the case began, not with its first drain."""
+        """Let schedules begin when the test began, not with its first drain."""
         scheduled = [job for job in jobs_of(self.app, db) if job.schedule is not None]
         if scheduled:
             look = await db.aread(schedules.read)

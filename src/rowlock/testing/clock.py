@@ -1,4 +1,4 @@
-"""A clock that stands still, and moves forward when the test says so."""
+"""A frozen clock that the test advances."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Parts(TypedDict, total=False):
 
 
 class StandingClock:
-    """A clock that stands at `now`, an aware datetime, until it is moved. The default is the real time."""
+    """A clock that is frozen at `now`, an aware datetime, until it is moved. The default is the real time."""
 
     def __init__(self, now: datetime | None = None) -> None:
         self._now = datetime.now(UTC) if now is None else _aware(now)
@@ -42,7 +42,7 @@ class StandingClock:
         self._now = moment
 
     def target(self, delta: Duration | None, parts: Parts) -> datetime:
-        """Return where a step leads. Raises `KitValueError` if it is negative or too long."""
+        """Return the time after a step. Raises `KitValueError` if it is negative or too long."""
         if (delta is None) == (not parts):
             raise KitValueError(
                 "advance() takes how far the clock moves: a timedelta, a number of seconds, or the arguments of a "
@@ -62,7 +62,7 @@ class StandingClock:
         try:
             return self._now + step
         except OverflowError:
-            raise KitValueError(f"the clock stands at {self._now}, and {step} later is after the year 9999") from None
+            raise KitValueError(f"the clock is at {self._now}, and {step} later is after the year 9999") from None
 
 
 def _aware(now: object) -> datetime:

@@ -1,4 +1,4 @@
-"""The points at which a handler's process can die, and a handler that dies at one of them.
+"""Simulate a process crash at a chosen point of a handler.
 
 A dead handler raises `Crash` at its next step, and can't do anything in the database any more. Its job then runs
 again, as after the death of a real process.
@@ -41,7 +41,7 @@ _attempt: ContextVar[Attempt | None] = ContextVar("rowlock_crashes", default=Non
 
 
 class Crashes:
-    """Counts the points that the handler of `job` passes, and lets it die at the one with the number `at`."""
+    """A crash injector. It counts the crash points that the handler of `job` passes, and crashes at number `at`."""
 
     def __init__(self, job: Job[Any, Any], at: int = 0) -> None:
         self._handler = job.handler
@@ -64,7 +64,7 @@ class Crashes:
 
     @contextmanager
     def middleware(self, ctx: Context) -> Generator[None]:
-        """Let the job die. This is the outermost middleware, so what the others commit counts, too."""
+        """Inject the crash. This is the outermost middleware, so what the others commit counts, too."""
         if ctx.job != self._name:
             yield
             return
@@ -78,14 +78,14 @@ class Crashes:
             if attempt.dead:
                 for conn in attempt.connections:
                     _roll_back(conn)
-                raise Retry from None  # it has spent an attempt, and nobody is told of a failure
+                raise Retry from None  # like a real crash: spends an attempt, and calls no failure hook
             raise
         finally:
             _attempt.reset(token)
 
     @types.coroutine
     def _steps(self, handling: Coroutine[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        """Await the handler. It can die after each suspension: what it waited for has happened, and it never knows."""
+        """Await the handler, with a crash point after each suspension, before the handler gets the result."""
         step: Callable[[Any], Any] = handling.send
         value: Any = None
         while True:
@@ -96,7 +96,7 @@ class Crashes:
             try:
                 step, value = handling.send, (yield waits_for)
                 self._pass("after an await", again=False)
-            except BaseException as error:  # noqa: BLE001 - a cancellation, too, is for the handler
+            except BaseException as error:  # noqa: BLE001 - forward cancellations, too
                 step, value = handling.throw, error
 
     def _pass(self, what: str, *, again: bool = True) -> None:

@@ -1,7 +1,7 @@
 """The databases of a test case: SQLite files, the test's own engine, or the transaction of one connection.
 
 They use no event loop. Statements of coroutines run on one thread of the library, as always on SQLite. So nothing is
-bound to a loop that may close before the case ends.
+bound to a loop that may close before the test ends.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ Engines = Engine | AsyncEngine | Mapping[str, Engine | AsyncEngine]
 
 
 class CaseDatabase(Database):
-    """A database that only this case uses. It is migrated on first use.
+    """A database that only this test uses. It is migrated on first use.
 
-    A `temporary` one is a SQLite file that goes with the case, so its commits need not survive a power failure.
+    A `temporary` one is a SQLite file that is deleted after the test, so its commits need not survive a power failure.
     """
 
     wrong_database_advice = "in a test, use t.engine(), or give the test kit your engine: TestApp(app, engine=engine)"
@@ -77,7 +77,7 @@ class CaseDatabase(Database):
 
     @asynccontextmanager
     async def abegin(self) -> AsyncGenerator[AsyncConnection]:
-        """`begin` for coroutines."""
+        """`begin` for async code."""
         self.engine()
         async with super().abegin() as conn:
             yield conn
@@ -92,9 +92,9 @@ class CaseDatabase(Database):
 
 
 class ConnectionDatabase(Database):
-    """Everything happens in the transaction of one connection, and each function of the store in its own savepoint.
+    """A test database that runs in one connection's transaction, with a savepoint for each store call.
 
-    The case itself is a savepoint, too. At its end, everything that happened on the connection since is rolled back.
+    The whole test is a savepoint, too. At its end, everything that happened on the connection since is rolled back.
     Inside a savepoint, SQLAlchemy's sessions make further savepoints, so a commit in the code under test doesn't end
     the caller's transaction.
     """
@@ -119,7 +119,7 @@ class ConnectionDatabase(Database):
         if self.dialect.one_writer and not begun:
             # The driver begins only before a row is written, and a savepoint before that is a transaction of its own.
             connection.exec_driver_sql("BEGIN")
-        # A pooled connection remembers the tables that it saw, and those of an earlier case are rolled back.
+        # A pooled connection remembers the tables that it saw, and those of an earlier test are rolled back.
         connection.info.pop("rowlock_installation", None)
         self._case = connection.begin_nested()
         try:
@@ -130,7 +130,7 @@ class ConnectionDatabase(Database):
 
     @property
     def holds_by_session(self) -> bool:
-        """False: the case has only one session, so it keeps its locks in memory."""
+        """False: the test has only one session, so it keeps its locks in memory."""
         return False
 
     @property
@@ -139,15 +139,15 @@ class ConnectionDatabase(Database):
         return True
 
     def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
-        """Wait for nobody: other cases would have their turn until they end, and don't see these records."""
+        """Skip the limit lock. Other tests would hold it until they end, and can't see these jobs anyway."""
         return self.transaction(conn)
 
     def take_limit_lock(self, conn: Connection) -> None:
-        """Wait for nobody, as in `limit_lock`."""
+        """Skip the limit lock, as `limit_lock` does."""
 
     @contextmanager
     def snapshot(self, conn: Connection) -> Generator[None]:
-        """Do nothing: only this connection changes the jobs of the case."""
+        """Do nothing: only this connection changes the jobs of the test."""
         yield
 
     def _prepare(self, raw: Any) -> None:
@@ -160,13 +160,13 @@ class ConnectionDatabase(Database):
         try:
             self.run(verify)
         except NotMigrated:
-            if not self.dialect.catalog.transactional_ddl:  # making the tables would commit the caller's transaction
+            if not self.dialect.catalog.transactional_ddl:  # creating the tables would commit the caller's transaction
                 raise
             self.run(migrate)
         self.run(_empty)
 
     def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        """Run `function(conn, db, …)` on the case's connection, in this thread, one at a time."""
+        """Run `function(conn, db, …)` on the test's connection, in this thread, one at a time."""
         with self._turn, translated(self), qualifying(self.connection, self), self.connection.begin_nested():
             return function(self.connection, self, *args, **kwargs)
 
@@ -180,7 +180,7 @@ class ConnectionDatabase(Database):
 
     @contextmanager
     def begin(self) -> Generator[Connection]:
-        """Open a savepoint on the case's connection."""
+        """Open a savepoint on the test's connection."""
         with self.connection.begin_nested():
             yield self.connection
 
@@ -196,13 +196,13 @@ class ConnectionDatabase(Database):
         raise KitError(f"database {self.name!r} of this case is one connection; it has no engine")
 
     def close(self) -> None:
-        """Do nothing before the case ends."""
+        """Do nothing before the test ends."""
 
     async def aclose(self) -> None:
-        """Do nothing before the case ends."""
+        """Do nothing before the test ends."""
 
     def finish(self) -> None:
-        """Undo the case."""
+        """Roll back everything that the test wrote."""
         if not self.connection.closed:
             self.connection.info.pop("rowlock_installation", None)
         if self._case.is_active:  # otherwise the test has ended the whole transaction
@@ -210,7 +210,7 @@ class ConnectionDatabase(Database):
 
 
 def handlers_of(db: Database, size: int) -> Handlers:
-    """The transactions of a case's handlers. In a case of one connection they are savepoints of its transaction."""
+    """The transactions of a test's handlers. With `TestApp(connection=…)`, they are savepoints of its transaction."""
     return CaseHandlers(db, db.connection) if isinstance(db, ConnectionDatabase) else Handlers(db, size)
 
 
@@ -221,7 +221,7 @@ def make_databases(
     ending: ExitStack,
     schemas: Mapping[str, str | None],
 ) -> Mapping[str, Database]:
-    """Make the databases of a case: from what was given, and as SQLite files. `ending` closes them."""
+    """Create the databases of a test: from what was given, and as SQLite files. `ending` closes them."""
     folder = Path(tempfile.gettempdir()) / f"rowlock-case-{secrets.token_hex(8)}"
     ending.callback(shutil.rmtree, folder, ignore_errors=True)
     targets = _by_name(names, given)
@@ -264,8 +264,8 @@ def _commit_without_waiting(dbapi_connection: Any, _record: Any) -> None:
 
 
 def _empty(conn: Connection, _db: Database) -> None:
-    """Delete the rows that earlier cases have left."""
+    """Delete the rows that earlier tests have left."""
     for table in reversed(schema.metadata.sorted_tables):
-        # Look first: a DELETE that finds nothing can lock a whole index, in which another case inserts.
+        # SELECT first: a DELETE that finds nothing can lock a whole index, in which another case inserts.
         if table is not schema.meta and conn.execute(select(1).select_from(table).limit(1)).first() is not None:
             conn.execute(table.delete())

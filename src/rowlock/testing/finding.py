@@ -49,7 +49,7 @@ class EnqueuedJob:
         return _get(self.input, name) if self._job._parameters.is_field(name) else self.arguments.get(name)
 
     def shown_input(self) -> str:
-        """Return the input as text, or say that it can't be read."""
+        """Format the arguments for a message, or explain that they can't be decoded."""
         try:
             arguments = self.arguments
             return repr(self.input) if len(arguments) <= 1 else ", ".join(f"{n}={v!r}" for n, v in arguments.items())
@@ -59,7 +59,7 @@ class EnqueuedJob:
 
 @dataclass(frozen=True)
 class Wanted:
-    """What a test asks for. None means anything."""
+    """The filters of an assertion. None matches anything."""
 
     where: Mapping[str, Any]
     """Arguments, or fields of the first one."""
@@ -68,7 +68,7 @@ class Wanted:
     state: str | None
 
     def differences(self, found: EnqueuedJob) -> list[str]:
-        """Say where a job differs. Empty if it matches."""
+        """Return how a job differs from the filters. Empty if it matches."""
         record = found.record
         own = {"key": record.key, "queue": record.queue, "state": str(record.state)}
         differences = [
@@ -95,7 +95,7 @@ class Wanted:
 def wanted(
     job: Job[Any, Any], where: Mapping[str, Any] | None, key: str | None, queue: str | None, state: State | str | None
 ) -> Wanted:
-    """Check what a test asks for: a misspelt field must not make `refute_enqueued` pass. Raises `KitValueError`."""
+    """Validate the filters: a misspelt field must not make `refute_enqueued` pass. Raises `KitValueError`."""
     names = job._template_fields
     for name in where or {}:
         if name not in names:
@@ -107,7 +107,7 @@ def wanted(
 
 
 def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedJob]:
-    """Return the records of a job, under its name or an alias, in the order of their enqueueing."""
+    """Return all enqueued calls of a job, including its aliases, oldest first."""
 
     def read(conn: Connection, db: Database) -> list[EnqueuedJob]:
         rows = [record for name in job.names for record in _all(conn, db, Filter(job=name))]

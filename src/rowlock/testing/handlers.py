@@ -23,7 +23,7 @@ def context(
     run_at: datetime | None = None, headers: Mapping[str, str] | None = None, stop_reason: StopReason | None = None,
     stopping: bool = False, connection: Given | None = None, state: Any = None, batch: Batch | None = None,
 ) -> Context:  # fmt: skip
-    """Make a `Context`, to call the `handler` of a job or a subscription in a unit test.
+    """Create a `Context`, to call the `handler` of a job or a subscription in a unit test.
 
     Args:
         job: The job, the subscription, or a plain name. It gives the defaults.
@@ -47,7 +47,7 @@ def context(
     """
     declared = None if isinstance(job, str) else job
     if max_attempts is None:
-        # Rows without max_attempts are tried for ever.
+        # Rows without max_attempts are tried forever.
         max_attempts = max(attempt, 1 if declared is None else declared.max_attempts or NO_CAP)
     if not 1 <= attempt <= max_attempts:
         raise KitValueError(f"attempt={attempt} must be 1..max_attempts, which is {max_attempts}")
@@ -63,9 +63,9 @@ def context(
         database="default" if batch is None else batch.database,
     )  # fmt: skip
     if connection is not None:
-        made._join(GivenTransaction(connection))  # noqa: SLF001 - in place of the worker
+        made._join(GivenTransaction(connection))  # noqa: SLF001 - normally the worker's job
     if stopping or stop_reason is not None:
-        made._stop(stop_reason)  # noqa: SLF001 - in place of the worker
+        made._stop(stop_reason)  # noqa: SLF001 - normally the worker's job
     return made
 
 
@@ -73,8 +73,8 @@ def context(
 def fault(point: str, exc: BaseException, times: int = 1) -> Generator[None]:
     """Make Rowlock raise `exc` the next time that it passes `point`, or the next `times`. This works in a worker, too.
 
-    The points are claiming, claimed, cursor-advanced, settling, rescuer, announcer, scheduler, sweeper, closer, renewer
-    and listener. After the block, nothing is raised any more. Raises ValueError for another point.
+    The points are claiming, claimed, cursor-advanced, settling, rescuer, announcer, scheduler, sweeper, batches,
+    renewer and listener. After the block, nothing is raised any more. Raises ValueError for another point.
     """
     fault_points.arm(point, exc, times)
     try:

@@ -1,4 +1,4 @@
-"""`assert_idempotent`: lets a handler die at each point, and compares what is left in the end."""
+"""`assert_idempotent`: crash a handler at each possible point, and compare the final effects."""
 
 from __future__ import annotations
 
@@ -23,18 +23,21 @@ ROUNDS = 100
 
 
 def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], object]) -> None:
-    """Assert that a crash during the handler changes nothing in the end.
+    """Assert that a job has the same effects if its handler crashes and is retried.
 
-    First, the job runs once without a crash. Then it runs again and again, and each time the handler dies at another
-    point: before a statement or a commit, after an `await`, or at its end. Each time the job is run to its end, and
-    what `observe()` returns must equal what it returned after the first run.
+    The job first runs without a crash. Then it runs once for each crash point: before each statement and commit, after
+    each `await`, and at the end. The test's tables are restored before each run. Call this from a sync test, also for
+    an async handler.
 
-    Use it inside a test case, whose tables have the same rows at the beginning of each run. What the handler does
-    elsewhere isn't undone, so let `observe` return it and clear it. Leave out times and generated ids. `input` is the
-    job's first argument, `job.prepare(…)` for several, or None for a job without any.
+    Args:
+        job: The declared job.
+        input: The job's first argument, `job.prepare(…)` for several, or None for a job without any.
+        observe: Returns the effects to compare after each run. Leave out timestamps and generated ids. It must also
+            reset effects outside the database.
 
-    Call it from a sync test, also for an async handler. Raises an AssertionError with each point
-    that makes a difference.
+    Raises:
+        AssertionError: The effects differ. The message lists the crash points.
+        KitError: The job doesn't succeed without a crash, or is still pending after 100 delays.
     """
     require_job(job)
     with ExitStack() as stack:
@@ -44,7 +47,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
         clean, points = Crashes(job), list[str]()
         expected = _run(t, job, id_, clean, observe)
         if expected[0] is not State.SUCCEEDED:
-            raise KitError(f"job {job.name!r} is {expected[0]} without a crash, too; mend that first")
+            raise KitError(f"job {job.name!r} is {expected[0]} without a crash, too; fix that first")
         for at in range(1, clean.passed + 1):
             for restore in restores:
                 restore()
@@ -54,7 +57,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
             found = _run(t, job, id_, crashes, observe)
             if found != expected:
                 points.append(f"  {crashes.where}: {_told(found)}")
-        assert t.failures is not None  # those after a crash are in the message, if they matter
+        assert t.failures is not None  # mark them as read: failures after a crash are expected
     if points:
         more = [f"  … and {len(points) - MAX_SHOWN} more"] if len(points) > MAX_SHOWN else []
         raise AssertionError(
@@ -67,7 +70,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
 
 def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:
     """Return the open case of the job's application, or open one."""
-    app = job._app()  # noqa: SLF001 - made for the kit
+    app = job._app()  # noqa: SLF001 - shared with the test kit
     assert isinstance(app, App)
     case = routing.current(app)
     if case is None:
@@ -80,7 +83,7 @@ def _run(
     t: TestApp, job: Job[Any, Any], id: int, crashes: Crashes, observe: Callable[[], object]
 ) -> tuple[State, object]:
     """Run the job to its end. Return its state, and what can be observed."""
-    own = job._handler  # noqa: SLF001 - replaced for a while
+    own = job._handler  # noqa: SLF001 - restored below
     job._handler = crashes.handler()  # noqa: SLF001
     t.app._hooks.middleware.insert(0, crashes.middleware)
     try:
@@ -94,7 +97,7 @@ def _run(
     finally:
         t.app._hooks.middleware.remove(crashes.middleware)
         job._handler = own  # noqa: SLF001
-    raise KitError(f"job {job.name!r} was put off {ROUNDS} times, and has not ended")
+    raise KitError(f"job {job.name!r} was postponed {ROUNDS} times, and has not ended")
 
 
 def _told(found: tuple[State, object]) -> str:

@@ -32,7 +32,7 @@ def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
     for name, db in case.databases.items():
         if isinstance(db, ConnectionDatabase):
             raise KitError("a worker needs connections of its own, and this case lives in one; give the case an engine")
-        db.engine()  # makes the file and its tables
+        db.engine()  # creates the file and its tables
         databases[name] = Database(name, db.target, features=db.features)
         databases[name].schema = db.schema
         ending.callback(databases[name].close)
@@ -41,7 +41,7 @@ def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
 
 @contextmanager
 def worker(program: CaseProgram, timeout: float) -> Generator[None]:
-    """Run a worker while the block lasts, and then until no record and no row of a queue table is due or in work.
+    """Run a worker during the block, and then until no record and no row of a queue table is due or running.
 
     Raises an AssertionError if that takes longer than `timeout` seconds.
     """
@@ -57,12 +57,12 @@ def worker(program: CaseProgram, timeout: float) -> Generator[None]:
         until = monotonic() + timeout
         while left := _left(program):
             if monotonic() > until:
-                raise AssertionError(f"after {timeout:g} s, the worker has not done all: {', '.join(left)}")
+                raise AssertionError(f"after {timeout:g} s, the worker still has work left: {', '.join(left)}")
             sleep(POLL_MS / 1000)
 
 
 def _left(program: CaseProgram) -> list[str]:
-    """Say how many records and rows are due or in work."""
+    """Return descriptions of the jobs and rows that are due or running."""
     records = [
         f"{number} {count.state} in queue {count.queue!r}"
         for db in program.databases.values()

@@ -33,7 +33,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    """Let the test itself fail if a handler failed unseen. A fixture that fails at its end is an error after a pass."""
+    """Fail the test for unchecked handler failures. In fixture teardown, pytest would report a pass and an error."""
     __tracebackhide__ = True
     cases = [each for each in getattr(item, "funcargs", dict[str, Any]()).values() if isinstance(each, TestApp)]
     try:
@@ -48,7 +48,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    """Say in red what was not tested, so that nobody takes a skipped test for a passed one."""
+    """List the missing servers in red, so that skipped tests aren't mistaken for passed ones."""
     for server, why in config.stash.get(_missing, dict[str, str]()).items():
         terminalreporter.write_line(f"NOT TESTED on {server}: {why}", red=True, bold=True)
 
@@ -68,7 +68,7 @@ def rowlock_app(pytestconfig: pytest.Config) -> App:
 @pytest.fixture
 def rowlock_test(request: pytest.FixtureRequest, rowlock_app: App) -> Iterator[TestApp]:
     """A test case: see `rowlock.testing.TestApp`."""
-    marker: pytest.Mark | None = request.node.get_closest_marker("rowlock")  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # pytest leaves it open
+    marker: pytest.Mark | None = request.node.get_closest_marker("rowlock")  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType]  # untyped in pytest
     options = dict[str, Any]() if marker is None else dict(marker.kwargs)
     servers_named = () if marker is None else marker.args
     if len(servers_named) > 1 or set(options) - {"now", "leases", "allow_failures"}:
@@ -101,7 +101,7 @@ def load(named: str) -> App:
 
 
 def _engines(request: pytest.FixtureRequest, stack: ExitStack, server: str, app: App) -> dict[str, Any]:
-    """Make a new database for each one of the application. Skip the test if there is no server."""
+    """Create a temporary database for each configured one. Skip the test if there is no server."""
     engines: dict[str, Any] = {}
     try:
         for name in routing.names_of(app):

@@ -1,4 +1,4 @@
-"""Keeps tests away from the engine that an application was given, which usually leads to production."""
+"""Stop tests from using the application's own engine, which may point to production."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from rowlock.store.targets import given_engines
 
 @contextmanager
 def kept_away(own: Databases, in_cases: Callable[[], Iterable[Database]]) -> Generator[None]:
-    """While the block lasts, refuse connections of the application's own engines, unless a case was given the engine.
+    """During the block, refuse connections of the application's own engines, unless a case was given the engine.
 
-    Rowlock itself uses the databases of the case. This is for handlers and tests that use the engine directly.
+    Rowlock itself uses the databases of the test. This is for handlers and tests that use the engine directly.
     """
     guards: list[tuple[Engine, Callable[..., None]]] = []
     with suppress(RowlockError):  # the secrets of production can be missing here

@@ -23,7 +23,7 @@ from rowlock.worker.monitoring.metrics import Meter
 
 @dataclass(frozen=True, eq=False)
 class CaseProgram:
-    """What a worker asks of an application."""
+    """The view of the application that the test kit passes to a worker."""
 
     declared_jobs: Mapping[str, Job[Any, Any]]
     subscriptions: Sequence[Subscription[Any]]
@@ -44,12 +44,12 @@ class CaseProgram:
 
 
 def program_of(case: routing.OpenCase, at_work: AtWork) -> CaseProgram:
-    """Describe the application as it is declared now."""
+    """Return the application's current declarations, with the test's databases and hooks."""
     app = case.app
 
     @contextmanager
     def in_case(context: Context) -> Generator[None]:
-        # This runs on the handler's own thread or task, so what the handler enqueues belongs to this case.
+        # This runs on the handler's own thread or task, so what the handler enqueues belongs to this test.
         routing.make_current(case)
         at_work.begin(context)
         try:

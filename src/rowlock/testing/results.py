@@ -22,12 +22,12 @@ class Drains(Protocol):
         ...
 
     async def adrain(self) -> int:
-        """`drain` for coroutines."""
+        """`drain` for async code."""
         ...
 
 
 class CaseResults(Results):
-    """The results of the current case. `idle_case` returns it, or None while a drain or a worker runs its jobs."""
+    """The results of the current test case. `idle_case` returns it, or None while a drain or a worker runs its jobs."""
 
     def __init__(self, program: AppView, idle_case: Callable[[], Drains | None]) -> None:
         super().__init__(program)

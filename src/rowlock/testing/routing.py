@@ -1,4 +1,4 @@
-"""Sends what an application enqueues to the right test case, also when several cases are open at once.
+"""Route enqueues to the right test case, also when several are open at once.
 
 While a case is open, the application's databases are a `Router`. It leads to the case of the current context: of the
 block, the drain or the handler that is running. Elsewhere, as in a thread of the test, it leads to the newest case.
@@ -41,25 +41,25 @@ _routers: weakref.WeakKeyDictionary[App, Router] = weakref.WeakKeyDictionary()
 
 
 class Router(Mapping[str, Database]):
-    """The databases of the current case. It lasts from an application's first open case to its last."""
+    """The databases of the current test case. It lasts from an application's first open case to its last."""
 
     def __init__(self, app: App) -> None:
         self._names = names_of(app)
         self.open: list[OpenCase] = []
         self._ending = ExitStack()
-        own = app._parts.databases  # noqa: SLF001 - made for the kit
+        own = app._parts.databases  # noqa: SLF001 - shared with the test kit
         self._ending.enter_context(kept_away(own, lambda: (db for case in self.open for db in case.databases.values())))
         self._ending.enter_context(other_parts(app, self, settings_of(app)))
         self._ending.callback(setattr, app, "_results", app._results)
         app._results = CaseResults(app, self._idle_case)
 
     def end(self) -> None:
-        """Give the application its own parts back."""
+        """Restore the application's settings, databases and workers."""
         self._ending.close()
 
     @property
     def current(self) -> OpenCase:
-        """The case that an enqueue belongs to here."""
+        """The test case that receives enqueues in the current context."""
         return next((case for case in reversed(_entered.get()) if case in self.open), self.open[-1])
 
     def _idle_case(self) -> Drains | None:
@@ -77,28 +77,28 @@ class Router(Mapping[str, Database]):
 
 @contextmanager
 def other_parts(app: App, databases: Mapping[str, Database], settings: Settings) -> Generator[None]:
-    """Let an application run on other databases and settings, and start no workers, while the block lasts."""
-    own = app._parts  # noqa: SLF001 - made for the kit
-    app._parts = Parts(  # noqa: SLF001 - made for the kit
+    """Let an application run on other databases and settings, and start no workers, during the block."""
+    own = app._parts  # noqa: SLF001 - shared with the test kit
+    app._parts = Parts(  # noqa: SLF001 - shared with the test kit
         settings, Databases(own.databases.names, lambda: databases), worker=_refuse, worker_thread=_refuse,
         lifespan=lambda _: nullcontext(),
     )  # fmt: skip
     try:
         yield
     finally:
-        app._parts = own  # noqa: SLF001 - made for the kit
+        app._parts = own  # noqa: SLF001 - shared with the test kit
 
 
 def _refuse(_app: App, *, queues: Collection[str] | None = None) -> Any:
     raise KitError(
-        "app.worker() and app.worker_thread() can't be used in a test case, which has no serve() and no worker; "
+        "app.worker() and app.worker_thread() can't be used in a test case, which starts no worker by itself; "
         "run the due jobs with drain() or await adrain(), or with a real worker: with t.worker()"
     )
 
 
 def names_of(app: App) -> tuple[str, ...]:
     """Return the names of the configured databases, without reading the secrets in their URLs."""
-    return app._parts.databases.names  # noqa: SLF001 - made for the kit
+    return app._parts.databases.names  # noqa: SLF001 - shared with the test kit
 
 
 def settings_of(app: App) -> Settings:
@@ -108,7 +108,7 @@ def settings_of(app: App) -> Settings:
 
 
 def enter(case: OpenCase) -> None:
-    """Open a case, and make it the current one."""
+    """Open a test case, and make it the current one."""
     with _lock:
         router = _routers.get(case.app)
         if router is None:
@@ -118,8 +118,8 @@ def enter(case: OpenCase) -> None:
 
 
 def leave(case: OpenCase) -> None:
-    """Close a case."""
-    # Not by the variable's token: a fixture may end in another context than it began in.
+    """Close a test case."""
+    # Not `ContextVar.reset`: a fixture may end in another context than it began in.
     _entered.set(tuple(other for other in _entered.get() if other is not case))
     with _lock:
         router = _routers[case.app]
@@ -130,13 +130,13 @@ def leave(case: OpenCase) -> None:
 
 
 def current(app: App) -> OpenCase | None:
-    """Return the application's current case."""
+    """Return the application's current test case, or None."""
     router = _routers.get(app)
     return None if router is None else router.current
 
 
 def make_current(case: OpenCase) -> None:
-    """From here on, what this context enqueues belongs to this case."""
+    """Route enqueues in the current context to this test case."""
     _entered.set((*(other for other in _entered.get() if other is not case), case))
 
 

@@ -23,7 +23,7 @@ from rowlock.testing.databases import ConnectionDatabase
 
 
 def with_tables(conn: Connection, db: Database, subscriptions: Sequence[Subscription[Any]]) -> list[Subscription[Any]]:
-    """Return those whose table exists. A test about other things needs no queue tables. Raises `KitError`."""
+    """Return the subscriptions whose table exists, so that unrelated tests need no queue tables. Raises `KitError`."""
     return [each for each in subscriptions if has_table(conn, db, each)]
 
 
@@ -49,7 +49,7 @@ def has_table(conn: Connection, db: Database, subscription: Subscription[Any]) -
 
 
 def unfinished(conn: Connection, db: Database, subscription: Subscription[Any]) -> int:
-    """Return how many rows are due or in work."""
+    """Return how many rows are due or running."""
     queue = _queue(db, subscription)
     return conn.execute(sa.select(sa.func.count()).select_from(queue.table).where(*queue.ready(db))).scalar_one()
 

@@ -36,7 +36,7 @@ class NoServerError(KitError):
 
 @contextmanager
 def new_database(kind: str) -> Generator[URL]:
-    """Make an empty database, and drop it at the end. Raises `NoServerError`, and `KitValueError` for another kind."""
+    """Create an empty database, and drop it at the end. Raises `NoServerError` or `KitValueError`."""
     server = server_of(kind)
     name = f"rowlock_case_{os.getpid()}_{secrets.token_hex(4)}"
     encoding = "TEMPLATE template0 ENCODING 'UTF8'" if kind == "postgresql" else "CHARACTER SET utf8mb4"
@@ -59,7 +59,7 @@ def server_of(kind: str) -> URL:
 
 @lru_cache  # a server that doesn't answer costs seconds
 def _find(kind: str, named: str | None) -> URL | str:
-    """Return the server, or say what was tried."""
+    """Return the server's URL, or an error message that lists what was tried."""
     if named:
         refusal = _refusal(url := url_of(named, kind))
         return url if refusal is None else f"{VARIABLES[kind]} names {masked(named)}, which does not answer: {refusal}"
@@ -98,7 +98,7 @@ def _run(server: URL, statement: str) -> None:
 
 
 def _refusal(url: URL, *, real_mysql: bool = False) -> str | None:
-    """Say why this server can't be used. None if it can."""
+    """Return why this server can't be used, or None if it can."""
     try:
         with _engine(url).connect() as conn:
             version = str(conn.scalar(text("SELECT version()")))

@@ -1,4 +1,4 @@
-"""A copy of all tables of a database, to begin from the same rows again."""
+"""Snapshot and restore all tables of a test database."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def snapshot(engine: sa.Engine) -> Generator[Callable[[], None]]:
     """Copy all tables inside the database. Yield a function that restores their rows."""
     found = sa.MetaData()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of types and indexes that can't be described, which aren't needed
+        warnings.simplefilter("ignore")  # reflection warns about unknown types and indexes
         found.reflect(engine)
     tables = found.sorted_tables
     columns = {table: [column for column in table.c if column.computed is None] for table in tables}

@@ -1,4 +1,4 @@
-"""Retention in a test case: the worker's own sweeper, on the case's clock and in the test's thread."""
+"""Retention in a test case: the worker's own sweeper, on the test's clock and in the test's thread."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
 OWNER = "test case"
-"""The same for all sweeps of a case, so that one that was cut off by a fault doesn't keep the next one waiting."""
+"""The lease token of all sweeps in a test, so that an interrupted sweep doesn't block the next one."""
 
 
 async def sweep(program: CaseProgram) -> SweepReport:
@@ -24,7 +24,7 @@ async def sweep(program: CaseProgram) -> SweepReport:
         sweeper = Sweeper(program, db, health, events, blocking=_here, token=OWNER, paced=False)
         while True:
             report = await sweeper.sweep()
-            assert report is not None  # no other process sweeps the databases of a case
+            assert report is not None  # no other process sweeps the databases of a test
             total = total.plus(report)
             if report.finished or not (report.swept or report.skipped):
                 break

@@ -25,7 +25,7 @@ Given: TypeAlias = Connection | Session | AsyncConnection | AsyncSession
 
 
 class CaseTransaction(HandlerTransaction):
-    """A savepoint on the case's connection. Other statements of the case share that connection."""
+    """A savepoint on the test's connection. Other statements of the test share that connection."""
 
     def __init__(self, db: Database, source: PooledSource, conn: Connection) -> None:
         super().__init__(db, source, conn)
@@ -33,7 +33,7 @@ class CaseTransaction(HandlerTransaction):
 
     @property
     def keeps_writers_out(self) -> bool:
-        """False: all of the case uses one connection."""
+        """False: all of the test uses one connection."""
         return False
 
     def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
@@ -41,7 +41,7 @@ class CaseTransaction(HandlerTransaction):
             return super()._settle(settlements)
 
     def commit(self) -> None:
-        """End the savepoint. The case's transaction goes on."""
+        """End the savepoint. The test's transaction goes on."""
         self._ours = self._ended = True
         self._savepoint.commit()
 
@@ -52,14 +52,14 @@ class CaseTransaction(HandlerTransaction):
             self._savepoint.rollback()
 
     def close(self) -> None:
-        """Leave the connection to the case."""
+        """Clean up, but keep the test's connection open."""
         self.forget()
         self.quiet()
         self.sync.info.pop(INITIAL_STATE, None)
 
 
 class CaseHandlers(Handlers):
-    """Gives every handler a savepoint on the case's one connection."""
+    """Gives every handler a savepoint on the test's one connection."""
 
     def __init__(self, db: Database, conn: Connection) -> None:
         super().__init__(db, 1)

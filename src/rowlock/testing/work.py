@@ -1,6 +1,6 @@
-"""What happens to running attempts when a handler moves the case's clock.
+"""Simulate lease renewal and timeouts when a handler advances the test clock.
 
-The clock stands still, so no lease becomes due by itself, and no deadline passes. When a handler moves the clock, this
+The clock is frozen, so no lease becomes due by itself, and no deadline passes. When a handler moves the clock, this
 renews the leases that have become due, and times out the attempts whose deadlines have passed.
 """
 
@@ -50,7 +50,7 @@ class AtWork:
         """Add the current attempt. Called on its thread or task, just before its handler."""
         attempt = cast("Attempt", current.get())
         for part in attempt.parts:
-            part.renewed(math.inf)  # only the case's clock ends its lease
+            part.renewed(math.inf)  # only the test's clock ends its lease
         self._running[attempt.token] = _Running(attempt, context, self._clock.now())
 
     def end(self, _context: Context) -> None:
@@ -79,7 +79,7 @@ class AtWork:
         """Renew an attempt's leases if they are due by then. Return its records that have lost theirs.
 
         One renewal stands for all that would have happened on the way, and lasts as long as the last of them. Unlike in
-        a worker, it doesn't end with the overrun: nobody else works on the case's records.
+        a worker, it doesn't end with the overrun: nobody else works on the test's records.
         """
         attempt, db = running.attempt, running.attempt.owner.db
         settler = cast("Slots", attempt.owner).settler
@@ -103,7 +103,7 @@ class AtWork:
 
 
 def _poll_cancel(attempt: Attempt) -> None:
-    """Tell the attempt if somebody has asked to cancel its record. Rows of queue tables can't be cancelled."""
+    """Cancel the attempt if its job has a cancel request. Rows of queue tables can't be cancelled."""
     slots = cast("Slots", attempt.owner)
     if isinstance(slots.registry, RowRegistry) or attempt.cancelled or not slots.db.run(cancel_requested, [attempt.id]):
         return
@@ -116,7 +116,7 @@ def _poll_cancel(attempt: Attempt) -> None:
 
 def _time_out(attempt: Attempt) -> None:
     """Do what a worker's timer does at the deadline, from any thread."""
-    attempt.expire()  # so the handler is late, even if it ends before the loop hears of this
+    attempt.expire()  # mark the timeout now, in case the handler ends before the loop runs the callback
     resources = attempt.owner.resources
     if threading.get_ident() == resources.thread:
         attempt.on_deadline()

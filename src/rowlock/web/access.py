@@ -1,4 +1,4 @@
-"""What somebody may do in the dashboard."""
+"""Dashboard permissions."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from typing import Any, TypeAlias
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """What somebody may do in the dashboard. Everybody who has one may read all pages.
+    """A user's permissions in the dashboard. Every `Access` allows reading all pages, including job keys.
 
-    Arguments: `name` is kept in the audit with each action, and has at most 255 bytes. With `act`, they may replay,
-    purge, cancel, pause and run. With `payloads`, they may see arguments and results, and all that can contain
-    them: lock and limit names, headers, error texts and progress notes. Keys are visible to everybody.
+    Args:
+        name: The user's name for the audit log, at most 255 bytes.
+        act: Also allow changes, such as replay, purge, cancel, pause and run.
+        payloads: Also show arguments, results, and all that can contain them: lock and limit names, headers, error
+            messages and progress notes.
     """
 
     name: str
@@ -22,7 +24,7 @@ class Access:
 
 
 Authorize: TypeAlias = Callable[[Any], Access | Awaitable[Access | None] | None]
-"""Decide about a request (`starlette.requests.Request`). Anything but an `Access` refuses it.
+"""Authorize a request (`starlette.requests.Request`). Anything but an `Access` refuses it.
 
 A plain function runs on a thread.
 """

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rowlock.store.history import Quarter
 
 LEAST = 3.0
-"""The height of a single attempt, in percent. Beside thousands, nobody would see it."""
+"""The minimum height of a bar in percent, so that one attempt is visible beside thousands."""
 
 
 class Bar(NamedTuple):

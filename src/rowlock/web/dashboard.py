@@ -1,4 +1,4 @@
-"""The dashboard as an ASGI application: its addresses, who may open them, and what happens to errors."""
+"""The dashboard as an ASGI application: routes, authorization and error handling."""
 
 from __future__ import annotations
 
@@ -37,14 +37,14 @@ _HEADERS = {
     ),
     "X-Frame-Options": "DENY",
     "X-Content-Type-Options": "nosniff",
-    "Referrer-Policy": "same-origin",  # without any, browsers would hide where a form comes from
+    "Referrer-Policy": "same-origin",  # with no-referrer, browsers would send forms with `Origin: null`
     "Cross-Origin-Opener-Policy": "same-origin",
 }
 Show = Callable[[Page], Response]
 
 
 def dashboard(program: AppView, authorize: Authorize | None = None) -> Starlette:
-    """Return the dashboard of a program. Raises DeclarationError if nothing says who may open it."""
+    """Return the dashboard of a program. Raises DeclarationError without `authorize` or a password."""
     password = program.settings.web.password
     if authorize is None and password is not None:
         authorize = PasswordGuard(password)
@@ -124,7 +124,7 @@ class _Dashboard:
         return found if isinstance(found, Access) else None  # `user.is_staff and Access(…)` can be False
 
     def _store_token(self, request: Request, guard: TokenGuard) -> Response:
-        """Move the token from the address into a cookie, so that it isn't in links that people copy."""
+        """Move the token from the URL into a cookie, so that it isn't in links that people copy."""
         page = Page(self._views, request)
         response = RedirectResponse(page.url(), 303)
         page.set_cookie(response, guard.cookie, guard.token, None)
@@ -139,7 +139,7 @@ class _Dashboard:
             )
         if not isinstance(self._authorize, PasswordGuard):
             raise HTTPException(403, "You may not open this dashboard. Its program decides who may.")
-        if "hx-request" in request.headers:  # the login has ended; the browser loads the page anew
+        if "hx-request" in request.headers:  # the login has expired, so reload the whole page
             return Response(status_code=204, headers={"HX-Refresh": "true"})
         page = Page(self._views, request)
         here = request.url.path.removeprefix(page.base)
@@ -155,7 +155,7 @@ class _Dashboard:
         form = await _form_of(request)
         name, password = form.get("name", [""])[0].strip()[:60], form.get("password", [""])[0]
         if not name:
-            return page.draw("login.html", 400, then=then, wrong="Say your name, too. It is kept with what you do.")
+            return page.draw("login.html", 400, then=then, wrong="Enter your name, too. The audit log records it.")
         try:
             cookie = await run_in_threadpool(guard.log_in, name, password)
         except HTTPException as error:
@@ -172,7 +172,7 @@ class _Dashboard:
         return response
 
     def _failed(self, request: Request, error: Exception) -> Response:
-        """Show an error as a page. A page that only refreshes itself keeps what it has."""
+        """Show an error as a page. An automatic refresh leaves the current page in place."""
         status, said = 400, f"{str(error)[:1].upper()}{str(error)[1:]}"
         match error:
             case HTTPException():
@@ -192,7 +192,7 @@ class _Dashboard:
 
 
 async def _form_of(request: Request) -> dict[str, list[str]]:
-    """Return the fields of a form that one of the dashboard's pages has sent. Raises HTTPException."""
+    """Parse a submitted form, and check its CSRF token. Raises HTTPException."""
     body = b""
     async for part in request.stream():
         body += part
@@ -204,7 +204,7 @@ async def _form_of(request: Request) -> dict[str, list[str]]:
 
 
 class _SafeHeaders:
-    """Let browsers run no script but the dashboard's own, and show it in no frame."""
+    """ASGI middleware that adds security headers, which forbid foreign scripts and framing."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app

@@ -1,7 +1,4 @@
-"""Who may open the dashboard, if the program doesn't decide that itself: people with the password or the token.
-
-And the check that a form was sent from one of the dashboard's own pages.
-"""
+"""The dashboard's built-in authentication, by password or token, and its CSRF check."""
 
 from __future__ import annotations
 
@@ -23,18 +20,18 @@ from rowlock.model.settings.url import Password
 from rowlock.web.access import Access
 
 SHORTEST = 12
-"""The fewest characters of a password."""
+"""The minimum length of the password."""
 LOGIN_S = 7 * 86_400
 """How long a login lasts."""
 WRONG = 10
-"""The most wrong passwords in a minute, all visitors together."""
+"""The maximum number of wrong passwords in a minute, all visitors together."""
 LOGIN, TOKEN = "rowlock_login", "rowlock_token"
 
 
 class PasswordGuard:
-    """One password for all. They say their name when they log in, for the audit.
+    """Authentication by one shared password. Users enter their name at login, for the audit log.
 
-    The cookie is signed with a key that is made of the password. So there are no sessions to store, every process
+    The cookie is signed with a key that is derived from the password. So there are no sessions to store, every process
     accepts it, and a new password ends all logins.
     """
 
@@ -68,7 +65,7 @@ class PasswordGuard:
             raise HTTPException(429, "There were too many wrong passwords. Wait a minute, and try again.")
         if not hmac.compare_digest(password.encode(), self._password):
             self._wrong.append(monotonic())
-            raise HTTPException(403, "This isn't the password.")
+            raise HTTPException(403, "The password is wrong.")
         said = f"{int(time()) + LOGIN_S}.{urlsafe_b64encode(name.encode()).decode()}"
         return f"{said}.{self._signature(said).decode()}"
 
@@ -77,7 +74,7 @@ class PasswordGuard:
 
 
 class TokenGuard:
-    """A random token, which `rowlock web` prints in its address if there is no password.
+    """A random token, which `rowlock web` prints in its URL if there is no password.
 
     Listening on loopback isn't enough: other users of the machine can connect, and a request through a reverse proxy
     can look exactly like a local one.
@@ -111,12 +108,12 @@ def is_loopback(host: str) -> bool:
 
 
 def token_of(request: Request) -> str:
-    """Return the token that forms send back: the visitor's own, or a new one."""
+    """Return the visitor's CSRF token, or a new one."""
     return request.cookies.get(TOKEN) or secrets.token_urlsafe(32)
 
 
 def check_sender(request: Request, token: str) -> None:
-    """Check that a form comes from the dashboard's own page. Another site can neither read nor guess the token.
+    """Check a form's origin and CSRF token.
 
     Raises HTTPException.
     """

@@ -1,4 +1,4 @@
-"""One request for a page: who asks, for which database, and how the answer is drawn."""
+"""The context of a dashboard request: the user, the database, and helpers to render the response."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def _as_ids(strings: list[str]) -> list[int]:
 
 
 class Views:
-    """What all pages share."""
+    """The templates and admin APIs that all pages share."""
 
     def __init__(self, program: AppView, environment: Environment, *, can_log_out: bool) -> None:
         self.program = program
@@ -49,7 +49,7 @@ class Views:
 
 
 class Page:
-    """A request, and what its answer needs. Without `access`, the visitor isn't known yet."""
+    """A request, with helpers to render its response. `access` is None before authentication."""
 
     def __init__(
         self, views: Views, request: Request, access: Access | None = None, form: Mapping[str, list[str]] | None = None
@@ -64,10 +64,10 @@ class Page:
         self.database: str | None = self.path.get("database")
         self.by = self.access.name
 
-    # --- what was asked -----------------------------------------------------------------------------------
+    # --- request values -----------------------------------------------------------------------------------
 
     def asked(self, name: str) -> str | None:
-        """Return a value from the form, or else from the address. Blank ones don't count."""
+        """Return a value from the form, or else from the URL. Blank ones don't count."""
         found = self._form.get(name) or self._request.query_params.getlist(name)
         return (found[0].strip() or None) if found else None
 
@@ -85,15 +85,15 @@ class Page:
     # --- addresses ----------------------------------------------------------------------------------------
 
     def url(self, path: str = "/", **query: object) -> str:
-        """Return the address of a page, for the same database."""
+        """Return the URL of a page, for the same database."""
         inside = "" if self.database is None else f"/in/{quote(self.database, safe='')}"
         given = {name: value for name, value in query.items() if value not in {None, ""}}
         return f"{self.base}{inside}{path}{'?' if given else ''}{urlencode(given, doseq=True)}"
 
-    # --- the answer ---------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------
 
     def draw(self, template: str, status: int = 200, **values: Any) -> Response:
-        """Return the page."""
+        """Render a template as the response."""
         token = token_of(self._request)
         said = self._request.cookies.get(SAID)
         frame = {"page": self, "url": self.url, "token": token, "notice": unquote(said or "")}
@@ -106,13 +106,13 @@ class Page:
         return response
 
     def back(self, path: str, said: str, **query: object) -> Response:
-        """Go to a page after a change, and say there what has happened."""
+        """Redirect after a change, with a flash message."""
         response = RedirectResponse(self.url(path, **query), 303)
         self.set_cookie(response, SAID, quote(said), 60)
         return response
 
     def set_cookie(self, response: Response, name: str, value: str, max_age: int | None) -> None:
-        """Set a cookie that no script can read and no other site can send with a form."""
+        """Set an HttpOnly, SameSite=Lax cookie."""
         response.set_cookie(
             name, value, max_age=max_age, path=f"{self.base}/", httponly=True, samesite="lax",
             secure=self._request.url.scheme == "https",
@@ -122,12 +122,12 @@ class Page:
 
     @property
     def here(self) -> str:
-        """The address of this page, which refreshes itself."""
+        """The URL of this page, which refreshes itself."""
         return str(self._request.url.path) + (f"?{self._request.url.query}" if self._request.url.query else "")
 
     @property
     def databases(self) -> list[tuple[str, str]]:
-        """The names and addresses of the databases, if there are several."""
+        """The names and URLs of the databases, if there are several."""
         names = list(self.views.program.databases)
         return [(name, f"{self.base}/in/{quote(name, safe='')}/") for name in names] if len(names) > 1 else []
 
@@ -143,5 +143,5 @@ class Page:
 
     @cached_property
     def failed(self) -> int:
-        """How many records need somebody. A page that has counted them sets it."""
+        """The number of dead and blocked jobs. A view that has already counted them sets it."""
         return sum(each.count for each in self.views.jobs.counts(states=FAILED, database=self.database))

@@ -1,4 +1,4 @@
-"""The pages, and what their buttons do."""
+"""The dashboard's views and form handlers."""
 
 from __future__ import annotations
 
@@ -32,17 +32,17 @@ from rowlock.web.words import explained, headers, job_count, readable
 
 LIVE = (State.PENDING, State.RUNNING, *FAILED)
 PAGE = 50
-"""The most rows of a list."""
+"""The maximum number of rows of a list."""
 SEARCHED = 100_000
-"""How many of the newest records a filter looks at. No index has what filters ask for."""
+"""How many of the newest jobs a filter scans. The filter columns have no index."""
 QUARTERS = 96
-"""The length of the history on the overview: a day."""
+"""The number of 15-minute intervals in the overview's chart: one day."""
 DESERTED = timedelta(seconds=10)
-"""If records wait for this long, and no worker is known, the page says that none runs."""
+"""The overview warns if jobs are overdue by this much and no worker is alive."""
 MAX_CHANGED = 10_000
-"""The most records that one click changes."""
+"""The maximum number of jobs that one click changes."""
 TRIED = 1_000
-"""The most records of which a preview leaves out those that can't be changed. It would take too long for more."""
+"""Up to this many jobs, a preview uses an exact dry run. For more, that would be too slow."""
 FILTERS = ("state", "job", "queue", "category", "error", "key", "older_than")
 ACTIONS = {
     State.PENDING: ("cancel",),
@@ -50,7 +50,7 @@ ACTIONS = {
     State.DEAD: ("replay", "purge"),
     State.BLOCKED: ("release", "replay", "purge"),
 }
-"""What can be done to the records of a state. The first is the one that most people want."""
+"""The actions for jobs in each state, the most common first."""
 DONE = {
     "replay": "replayed",
     "release": "will run",
@@ -64,7 +64,7 @@ DONE = {
 
 @dataclass(frozen=True)
 class QueueRow:
-    """A queue with its numbers."""
+    """A queue with its job counts."""
 
     info: QueueInfo
     due: int
@@ -95,7 +95,7 @@ def _schedules(page: Page) -> list[ScheduleInfo]:
 
 
 def overview(page: Page) -> Response:
-    """Show what needs somebody, and then how much there is to do."""
+    """Show the overview: failures first, then the backlog of each queue."""
     queues = _queue_rows(page)
     quarters = page.db.run(history, QUARTERS)
     oldest = min((queue.oldest for queue in queues if queue.oldest), default=None)
@@ -110,7 +110,7 @@ def overview(page: Page) -> Response:
         running=sum(queue.running for queue in queues),
         oldest=oldest,
         workers=workers,
-        # Workers of the version before don't say that they are there, but they leave nothing due for long.
+        # A heartbeat can be missing for a moment, so warn only if jobs are overdue, too.
         deserted=not workers and oldest is not None and datetime.now(UTC) - oldest > DESERTED,
         failures=_failures(page),
         changed=[info for info in _schedules(page) if info.state is ScheduleState.CHANGED],
@@ -132,7 +132,7 @@ def _filter(page: Page) -> JobFilter:
 
 
 def jobs(page: Page) -> Response:
-    """List records. The filters are in the address, so that a link shows the same to others."""
+    """List records. The filters are in the URL, so that a link shows the same to others."""
     filter, after, db = _filter(page), _whole(page.asked("after")), page.db
     wanted, floor = checked_filter(**filter), 0
     if filter.keys() - {"state"} and wanted.state in {None, State.SUCCEEDED} and not page.asked("all"):
@@ -272,7 +272,7 @@ def _action(page: Page) -> str:
 
 
 def preview(page: Page) -> Response:
-    """Say how many records a change is about, before it is made."""
+    """Show how many jobs an action would change, and ask for confirmation."""
     if not page.access.act:
         raise HTTPException(403, f"{page.access.name} may read the dashboard, but not change anything.")
     action, ids, filter = _action(page), page.asked_ids(), _filter(page)
@@ -339,12 +339,12 @@ def change_queue(page: Page) -> Response:
     name, pausing = page.asked("name") or "", page.asked("action") == "pause"
     change = page.views.queues.pause if pausing else page.views.queues.resume
     change(name, by=page.by, database=page.database)
-    said = "is paused. Attempts in work go on to their end" if pausing else "goes on"
+    said = "is paused. Running jobs will finish" if pausing else "goes on"
     return page.back("/queues", f"Queue {name} {said}.")
 
 
 def change_limit(page: Page) -> Response:
-    """Change a limit's numbers, or let those count again that the program declares."""
+    """Override a limit, or reset it to its declared values."""
     name, does = page.asked("name") or "", page.views.limits
     if page.asked("action") == "reset":
         does.reset(name, by=page.by, database=page.database)

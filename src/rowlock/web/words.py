@@ -1,4 +1,4 @@
-"""How pages say times, spans and numbers."""
+"""Format times, durations, numbers and explanations for the dashboard."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
 
 SHOWN = 100_000
-"""The most characters of an input or result that a page shows."""
+"""The maximum length of a payload or result that a page shows."""
 STATES = (State.PENDING, State.RUNNING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
 CATEGORIES = {
     ErrorCategory.FAILED: "failed",
@@ -39,7 +39,7 @@ FIELDS = {
 
 
 def ago(then: datetime) -> str:
-    """Return how long ago that was, or in how long it will be."""
+    """Return a relative time, such as "5 min ago" or "in 3 h"."""
     passed = datetime.now(UTC) - then
     if abs(passed) < timedelta(seconds=2):
         return "just now"
@@ -51,12 +51,12 @@ def _whole(time: timedelta) -> timedelta:
 
 
 def since(then: datetime) -> str:
-    """Return how long that has lasted."""
+    """Return the time elapsed since `then`, such as "5 min"."""
     return about(_whole(datetime.now(UTC) - then))
 
 
 def exact(then: datetime) -> str:
-    """Return the time in full."""
+    """Return the full timestamp in UTC."""
     return f"{then.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
@@ -73,7 +73,7 @@ def job_count(count: int) -> str:
 
 
 def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
-    """Return what happened to a record and what will happen next, and then the details."""
+    """Return a summary of a job's state, and the details."""
     if why.reason is Reason.DEAD:
         how = "It failed" if record.max_attempts == 1 else f"It failed {record.attempt} of {record.max_attempts} times"
         if record.error_category not in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}:
@@ -99,7 +99,7 @@ def headers(record: JobRecord) -> dict[str, str]:
 
 
 def readable(stored: bytes) -> str:
-    """Return an input or a result for people, with line breaks if it is JSON."""
+    """Format a payload or a result for display. JSON is indented."""
     text = stored.decode("utf-8", "backslashreplace")
     if len(text) <= SHOWN:
         try:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class _Callback(msgspec.Struct):
-    """All that the enqueue needs, because the worker that ends the batch may not know the job."""
+    """A stored callback. It is self-contained, because the worker that ends the batch may not know the job."""
 
     name: str
     names: tuple[str, ...]
@@ -35,7 +35,7 @@ class _Callback(msgspec.Struct):
     templates: dict[str, str]
     """The job's "lock" and "limit". They can name fields of the BatchEnded, so they are filled again at the end."""
     values: dict[str, Any]
-    """The other values of the templates."""
+    """The template values that are known when the batch begins."""
     dedupe_ms: int = 0
 
 

@@ -18,14 +18,14 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 LONGEST_PAUSE_S = 5.0
-"""A batch can also end without this worker: by an operator, or because another worker died just before it looked."""
+"""The fallback poll interval. It covers cancelled jobs, and workers that died before they closed a batch."""
 SOON_S = 0.1
 REST = 20
-"""A look reads every open batch. So after each, the closer rests for this many times as long as it took."""
+"""Each poll reads every open batch, so the closer then sleeps this many times as long as the poll took."""
 
 
 class Closer(Service):
-    """One for each database of a worker. It looks soon after a record of a batch has ended here, and every 5 s.
+    """The service that ends finished batches. It polls soon after a batch's job ends here, and every 5 s.
 
     `on_made` gets the queues of new records.
     """
@@ -43,7 +43,7 @@ class Closer(Service):
         self._soon_s = SOON_S
 
     def poll_soon(self) -> None:
-        """Look in a moment, since a record of a batch has ended. Records that end until then need no further look."""
+        """Schedule a poll, because a job of a batch has ended. Calls before that poll are coalesced."""
         if self._soon is None:
             self._soon = asyncio.get_running_loop().call_later(self._soon_s, self.wake)
 

@@ -1,4 +1,4 @@
-"""What operators ask about batches: `app.batches`."""
+"""Query batches: `app.batches`."""
 
 from __future__ import annotations
 
@@ -28,5 +28,5 @@ class Batches:
         return pick(self._program.databases, database).run(in_snapshot(get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> BatchStatus:
-        """`get` from a coroutine."""
+        """`get` for async code, with the same arguments, result and errors."""
         return await pick(self._program.databases, database).aread(in_snapshot(get), checked_id(id))

@@ -2,7 +2,7 @@
 
 Each job of a batch has a row in `rowlock_batch_job`. Whether it has ended is read from the job itself. So nothing
 has to be written when one ends, and no number can be wrong after a crash. An open batch names one job that it waits
-for. While that one hasn't ended, nobody looks at the others.
+for. While that one hasn't ended, the others aren't read.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 PAGE = 100
-"""The most batches that one look ends."""
+"""The maximum number of batches that one poll ends."""
 CHUNK = 1_000
-"""The most rows in one INSERT."""
+"""The maximum number of rows in one INSERT."""
 ENDED = (State.SUCCEEDED, State.DEAD, State.CANCELLED)
 NOT_ENDED = (State.PENDING, State.RUNNING, State.BLOCKED)
 PURGED = "purged"
 
 
 class Then(NamedTuple):
-    """The job that the end of a batch has enqueued."""
+    """The callback job that was enqueued when a batch ended."""
 
     batch: int
     job: str
@@ -49,7 +49,7 @@ EnqueueCallback = Callable[[Connection, "SqlContext", str, BatchEnded], Then]
 
 
 class EndedPage(NamedTuple):
-    """The batches that were ended, and what to pass as `after` for the next page. 0 begins anew."""
+    """The batches that were ended, and what to pass as `after` for the next page. 0 starts over."""
 
     ended: list[Then]
     next: int
@@ -125,7 +125,7 @@ def keep_open(conn: Connection, db: SqlContext, batches: Iterable[int]) -> None:
 
 
 def add(conn: Connection, db: SqlContext, members: Collection[tuple[Batch, int]]) -> None:
-    """Add jobs to batches. `members` are pairs of a batch and an id. A job that is there stays as it is."""
+    """Add jobs to batches. `members` are pairs of a batch and an id. Existing members are unchanged."""
     added_by = {(batch.id, id): "NULL" if batch.member is None else int(batch.member) for batch, id in members}
     pairs = sorted(added_by)
     for start in range(0, len(pairs), CHUNK):
@@ -185,7 +185,7 @@ def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) ->
         conn.execute(schema.batch.update().where(c.id == id).values(waits_for=waits_for))
         return None
     counts = _counts(conn, id)
-    if any(state in counts for state in NOT_ENDED):  # replayed just now, or added by one that has ended since
+    if any(state in counts for state in NOT_ENDED):  # a job was replayed or added since the first query
         return None
     if _adopt_children(conn, id):
         return _end(conn, db, id, enqueue)
@@ -233,7 +233,7 @@ def _counts(conn: Connection, id: int) -> dict[str, _Count]:
 
 
 def let_go(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
-    """Call this before jobs are deleted, in the same transaction. Open batches then know how each has ended."""
+    """Record the outcomes of jobs in their open batches. Call it in the transaction that deletes the jobs."""
     these = f"job_id {db.dialect.in_ids(records)}"
     conn.execute(
         text(
@@ -251,13 +251,13 @@ def let_go(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
 
 
 def forget(conn: Connection, db: SqlContext, batches: Sequence[int]) -> None:
-    """Call this when ended batches are deleted, to delete what `let_go` has noted. The rest goes with its jobs."""
+    """Delete the outcomes recorded for these batches. Other membership rows are deleted with their jobs."""
     conn.execute(
         text(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
     )
 
 
-# --- looking ------------------------------------------------------------------------------------------------------
+# --- queries ------------------------------------------------------------------------------------------------------
 
 
 def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
@@ -281,7 +281,7 @@ def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
 
 
 class Summary(NamedTuple):
-    """What a batch's own row says. The jobs of an open one aren't counted, which can take long."""
+    """A batch's row. An open batch has no counts here, because counting its jobs can be slow."""
 
     id: int
     job: str

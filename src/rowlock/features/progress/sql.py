@@ -1,4 +1,4 @@
-"""How far handlers are. Each record has at most one row, of the last attempt that said something."""
+"""Progress reports. Each job has at most one row, from the last attempt that reported any."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def save(conn: Connection, db: SqlContext, reports: Sequence[Attached]) -> None:
 
 
 def of(conn: Connection, id: int) -> Progress | None:
-    """Return how far the record's last attempt has got. None if it hasn't said so."""
+    """Return the progress of the job's last attempt, or None if it reported none."""
     job, c = schema.job.c, schema.progress.c
     own = and_(job.id == c.job_id, job.token == c.token)
     row = conn.execute(

@@ -1,4 +1,4 @@
-"""What a job keeps of what its handler returns: the type, for how long, and how it is encoded."""
+"""The `keep_result` option: a result's type, lifetime and encoding."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ def result_attachment(json: str, keep_ms: int) -> Attachment:
 
 
 class KeptResult:
-    """The result of a job. `tp` is its type, and `keep` how long it is there after the job has succeeded.
+    """The codec of a job's results. `tp` is their type, and `keep` is how long they are stored.
 
-    `job` begins each message. Raises `DeclarationError` if values of this type can't be stored.
+    `job` is the message prefix. Raises `DeclarationError` if values of this type can't be stored.
     """
 
     def __init__(self, tp: Any, keep: timedelta, *, job: str, names: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""What jobs have returned. Programs call `job.result` and `job.wait_result`, which are typed."""
+"""Read and wait for results. This implements `job.result` and `job.wait_result`."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Results:
         )
 
     def _answer(self, db: Database, job: Job[Any, Any], id: int, found: Found, explain: bool) -> Any:
-        """Return the result that was found, or raise why there is none. A failure is always explained."""
+        """Return the result, or raise an error that explains its absence. `explain` adds details to NotFinished."""
         while _own(job, id, found).state not in (State.SUCCEEDED, None):
             if found.state in UNFINISHED and not explain:
                 raise NotFinished(f"job {id} ({job.name!r}) is {found.state}, so it has no result yet")
@@ -79,13 +79,13 @@ class Results:
                 f"{job.where} is declared without a handler, so this program doesn't know "
                 f"what it returns; import the job from the module that has its handler"
             )
-        if not 0 <= checked_id(id) <= MAX_ID:  # no driver could send it
+        if not 0 <= checked_id(id) <= MAX_ID:  # out of range for BIGINT
             raise _not_found(job, id)
         return pick(self._program.databases, job.database)
 
 
 def _own(job: Job[Any, Any], id: int, found: Found) -> Found:
-    """Return what was found, if it belongs to this declaration. Raises NotFound."""
+    """Return `found`. Raises NotFound if the id doesn't exist, or belongs to a job with another name."""
     if found.job is not None and found.job not in job.names:
         raise NotFound(f"job {id} is a call of {found.job!r}, not of {job.name!r}; ask that job")
     if found.state is None and found.value is None:
@@ -98,7 +98,7 @@ def _value(job: Job[Any, Any], id: int, found: Found) -> Any:
         return None
     if found.value is None:
         raise ResultExpired(
-            f"job {id} ({job.name!r}) has succeeded, but there is no result: its time is over, or the handler "
+            f"job {id} ({job.name!r}) has succeeded, but there is no result: it has expired, or the handler "
             f"returned an outcome, or it ran in a program without keep_result"
         )
     return job._kept_result.decode(found.value)

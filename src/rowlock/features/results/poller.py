@@ -20,9 +20,9 @@ from rowlock.store.database import Database
 from rowlock.store.types import Claimed
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 1 / 256, 1.0
-"""Between two polls for one waiter. Each pause is twice as long as the one before."""
+"""The shortest and longest poll interval of a waiter. It doubles after each poll."""
 MIN_GAP_S = 0.002
-"""Between any two polls, so that waiters that arrive together share one."""
+"""The minimum time between polls, so that waiters that arrive together share one."""
 MAX_EXPLAINED = 10
 """How many timeouts one poll explains. An explanation takes several statements, and the other waiters wait for it."""
 
@@ -50,7 +50,7 @@ class ResultPoller:
 
     @contextmanager
     def waiting(self, id: int, timeout_s: float, answer: Callable[[Found, bool], Any]) -> Generator[Future[Any]]:
-        """Poll a job while the block lasts. Yield a future with what `answer` returns or raises.
+        """Poll a job during the block. Yield a future with what `answer` returns or raises.
 
         `answer` gets each read, and whether to explain an unfinished job. Polling goes on until the timeout as long as
         it raises NotFinished, and while the database is unavailable.

@@ -1,4 +1,4 @@
-"""What handlers have returned. A result is written with the settlement, and read until it expires."""
+"""Stored results. A result is written with the settlement, and can be read until it expires."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class Found(NamedTuple):
-    """What is there of a record and its result."""
+    """A job's name, state and result. Each is None if its row doesn't exist."""
 
     job: str | None
     """None if there is no record with this id, or none any more."""
@@ -38,17 +38,17 @@ def save(conn: Connection, db: SqlContext, results: Sequence[Attached]) -> None:
         expires_at = db.dialect.to_db(now + timedelta(milliseconds=keep_ms))
         rows.append({"job_id": each.job_id, "value": json, "expires_at": expires_at})
     statement = "INSERT INTO rowlock_result (job_id, value, expires_at) VALUES (:job_id, :value, :expires_at)"
-    # A row that is there already is of another record: somebody has emptied the job table, and its ids began anew.
+    # Overwrite a stale result. One can exist if the job table was truncated and its ids restarted.
     conn.execute(text(f"{statement} {db.dialect.or_update('job_id', 'value', 'expires_at')}"), rows)
 
 
 def find(conn: Connection, db: SqlContext, id: int) -> Found:
-    """Return what is there of a record and its result. The record may be gone before its result."""
+    """Return a job's state and result. The job may have been deleted before its result expires."""
     return find_many(conn, db, [id])[id]
 
 
 def find_many(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, Found]:
-    """`find` for each id. One statement reads both the state and the result of a job, so they fit together."""
+    """`find` for each id. One statement reads both the state and the result of a job, so they are consistent."""
     found, wanted, dialect = dict.fromkeys(ids, Found(None, None, None)), sorted(ids), db.dialect
     for start in range(0, len(wanted), dialect.max_batch):
         these = dialect.in_ids(wanted[start : start + dialect.max_batch])

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 
-class TargetFailed(Exception):  # noqa: N818 - it tells what happened
+class TargetFailed(Exception):  # noqa: N818 - named after the event
     """The archive's database refused the copy. Nothing was deleted. The cause says why."""
 
 
@@ -75,7 +75,7 @@ def copy(conn: Connection, db: Database, subject: SweptTable, rows: Sequence[Any
 def _replaced(
     conn: Connection, db: Database, subject: SweptTable, archive: ArchiveTarget, rows: dict[Key, Any]
 ) -> set[Key]:
-    """Delete copies that an interrupted move left. Keep other rows: same key, another age."""
+    """Delete copies left by an interrupted move. Return the keys that conflict with different archived rows."""
     targets = dict(archive.columns)
     assert subject.time is not None
     keys = tuple(targets[column] for column in subject.keys)

@@ -1,4 +1,4 @@
-"""How a program declares how long rows stay: `app.lifecycle` and its companions."""
+"""The retention methods of `App`: `lifecycle`, `retention_floor` and `retention_guard`."""
 
 from __future__ import annotations
 
@@ -41,10 +41,17 @@ class Retaining:
         self._lifecycles.declare(table, lifecycle, database)
 
     def retention_floor(self, table: Any, at_least: Duration, *, who: str, why: str, remedy: str) -> None:
-        """Ask for the rows of a table to be kept `at_least` this long, because some code reads them.
+        """Require a minimum retention for a table, because some code depends on its rows.
 
-        `table` is what `lifecycle` takes, or "rowlock_job". If a shorter time is refused, the message says `who` needs
-        the rows, `why`, and the `remedy`. Raises DeclarationError if a shorter time is declared already.
+        Args:
+            table: A SQLAlchemy Table, a mapped class, or "rowlock_job".
+            at_least: The minimum, up to 100 years: seconds, a timedelta or a string such as "7d".
+            who: The code that needs the rows. Shown if a shorter retention is refused. 1..1,000 bytes.
+            why: Why it needs them, 1..1,000 bytes.
+            remedy: What to do instead, 1..1,000 bytes.
+
+        Raises:
+            DeclarationError: An argument is invalid, or a shorter retention is already declared.
         """
         self._lifecycles.floor(table, at_least, who=who, why=why, remedy=remedy)
 

@@ -1,4 +1,4 @@
-"""How long rows stay: the lifecycle of a table, the minimum that its readers need, and overrides in the settings."""
+"""Retention policies, minimum retention (floors), and overrides from the settings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def window(value: object, *, what: str) -> timedelta:
     """Return a retention window, given as a timedelta, seconds, or a string such as "7d".
 
     A window deletes data, so what may be meant as days or months (30, "30", "6m") is refused if it is under an hour.
-    `what` begins each message. Raises `DeclarationError`.
+    `what` is the message prefix. Raises `DeclarationError`.
     """
     span = check_span(value, what=what, low=timedelta.resolution, high=LONGEST)
     if span < timedelta(hours=1) and _AMBIGUOUS.fullmatch(str(value)):
@@ -58,7 +58,8 @@ class Retention:
 class Ttl:
     """Rows are deleted when `expire_after` has passed since the instant in `column`, and never if that is NULL.
 
-    `expire_after` is seconds, a timedelta or a string such as "7d". `only_when` is as for `Retention`.
+    `expire_after` is seconds, a timedelta or a string such as "7d", up to 100 years. `only_when` is as for `Retention`.
+    Raises `DeclarationError` for an invalid argument.
     """
 
     __slots__ = ("column", "expire_after", "only_when")
@@ -85,7 +86,7 @@ class Archive:
 
     `to` is a table or model with the same columns. Rows move at the age `after`, or else at the retention's `max_age`.
     The copies are deleted at the age `keep`, or else never. `database` names the database of `to`, if it is another
-    one. Raises `DeclarationError`.
+    one. Ages are seconds, a timedelta or a string such as "90d", up to 100 years. Raises `DeclarationError`.
     """
 
     __slots__ = ("after", "database", "keep", "to")
@@ -110,7 +111,7 @@ class Archive:
 
 
 class Lifecycle:
-    """How long the rows of a table stay.
+    """The retention policy of a table.
 
     Args:
         kind: The class of the rows. A "record" is kept forever, and takes nothing else. "audit" needs an archive or a

@@ -1,4 +1,4 @@
-"""Retention: how an application declares it, and what operators see of it."""
+"""Preview retention: `app.retention`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rowlock.worker.application import AppView
 
 
 class RetentionView:
-    """What retention will do. `database` is the name of a configured database, or None for all of them."""
+    """A read-only view of the retention policies: `app.retention`."""
 
     def __init__(self, program: AppView) -> None:
         self._program = program
@@ -31,14 +31,14 @@ class RetentionView:
         return found
 
     async def aplan(self, *, dry_run: bool = False, database: str | None = None) -> list[RetentionPlan]:
-        """`plan` from a coroutine."""
+        """`plan` for async code, with the same arguments, result and errors."""
         found: list[RetentionPlan] = []
         for db in self._wanted(database):
             found += await db.aread(plan, self._subjects(db), EVERY, dry_run=dry_run)
         return found
 
     def violations(self) -> list[str]:
-        """Return a sentence for each override in the settings that is rejected."""
+        """Return a message for each override in the settings that is rejected."""
         found = lifecycles_of(self._program).unknown_overrides(self._program.settings.retention.overrides)
         for db in self._program.databases.values():
             found += [each.violation for each, _ in self._subjects(db) if each.violation is not None]

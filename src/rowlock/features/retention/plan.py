@@ -60,7 +60,7 @@ def _counted(conn: Connection, db: SqlContext, subject: SweptTable) -> tuple[int
     except Exception as error:
         if isinstance(error, DBAPIError) and is_outage(db, error):
             raise
-        # Also an error of a column type of the user's own, that can't read a value.
+        # This includes errors of a custom column type that can't read a value.
         return None, None, f"it can't be read: {error_class(error)}"
 
 

@@ -1,4 +1,4 @@
-"""All life cycles that an application knows: those of Rowlock's own tables, and those that it declares."""
+"""All lifecycles that an application knows: those of Rowlock's own tables, and those that it declares."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ _ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_known_job": Lifecycle("transient", ttl=Ttl("announced_at", "30d")),
     "rowlock_version_set": Lifecycle("transient", ttl=Ttl("stored_at", "30d")),
     "rowlock_audit": Lifecycle("audit", retention=Retention("90d")),
-    "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # of records that are gone
-    "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # of records that nobody tried again
+    "rowlock_cancel": Lifecycle("transient", ttl=Ttl("asked_at", "90d")),  # requests for deleted jobs
+    "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # rows that were never retried
     "rowlock_worker": Lifecycle("transient", ttl=Ttl("seen_at", "1d")),
     "rowlock_history": Lifecycle("transient", ttl=Ttl("at", "7d")),
     "rowlock_attempt": _RECORD,  # deleted with its record
@@ -53,12 +53,12 @@ _ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_meta": _RECORD,
     "rowlock_pause": _RECORD,
 }
-"""The engine's tables. A test fails if one is missing here, because it would grow for ever."""
+"""The engine's tables. A test fails if one is missing here, because it would grow forever."""
 _AGED_BY = {"rowlock_audit": "at"}
 
 
 def own_tables(features: Iterable[StoreFeature]) -> dict[str, Lifecycle]:
-    """Return the life cycles of all of Rowlock's tables: those of the engine, and those of `features`."""
+    """Return the lifecycles of all of Rowlock's tables: those of the engine, and those of `features`."""
     own = dict(_ENGINE_TABLES)
     for feature in features:
         for table, expiry in feature.tables.items():
@@ -67,12 +67,12 @@ def own_tables(features: Iterable[StoreFeature]) -> dict[str, Lifecycle]:
 
 
 def lifecycles_of(app: AppView) -> Lifecycles:
-    """Return the life cycles of an application. The engine's `AppView` protocol doesn't list this attribute."""
+    """Return the lifecycles of an application. The engine's `AppView` protocol doesn't list this attribute."""
     return cast("Any", app)._lifecycles
 
 
 class Lifecycles:
-    """The life cycles of one application. `databases` returns the names of its databases."""
+    """The lifecycles of one application. `databases` returns the names of its databases."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Lifecycles:
     # --- declaring ----------------------------------------------------------------------------------------
 
     def declare(self, given: object, lifecycle: Lifecycle, database: str) -> None:
-        """Declare one table's life cycle. Raises DeclarationError."""
+        """Declare one table's lifecycle. Raises DeclarationError."""
         if not isinstance(lifecycle, Lifecycle):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
             raise DeclarationError(f"app.lifecycle: {shown(lifecycle)} isn't a Lifecycle; give Lifecycle(…)")
         table = table_of(given, what="app.lifecycle")
@@ -111,7 +111,7 @@ class Lifecycles:
         self._declared[database, table.fullname] = subject
 
     def floor(self, given: object, at_least: Any, *, who: str, why: str, remedy: str) -> None:
-        """Set the shortest window that a reader of the table can work with. Raises DeclarationError."""
+        """Register a minimum retention for a table. Raises DeclarationError."""
         own = isinstance(given, str) and given in self._own_tables
         name = str(given) if own else table_of(given, what="app.retention_floor").fullname
         what = f"app.retention_floor of table {name!r}"
@@ -142,7 +142,7 @@ class Lifecycles:
         found = {key: subject for key, subject in self._declared.items() if key[1] == table.fullname}
         if not found:
             raise DeclarationError(
-                f"app.retention_guard: table {table.fullname!r} has no life cycle; declare it first with app.lifecycle"
+                f"app.retention_guard: table {table.fullname!r} has no lifecycle; declare it first with app.lifecycle"
             )
         self._declared |= {key: replace(subject, guards=(*subject.guards, guard)) for key, subject in found.items()}
 
@@ -158,7 +158,7 @@ class Lifecycles:
     def subjects(
         self, db: SqlContext, overrides: Mapping[str, str], subscriptions: Iterable[SubscriptionView]
     ) -> list[SweptTable]:
-        """Return all declared tables of this database, also those kept for ever, with the windows that apply.
+        """Return all declared tables of this database, also those kept forever, with the windows that apply.
 
         If a table has one of these `subscriptions`, only its rows that are done are deleted.
         """
@@ -177,18 +177,18 @@ class Lifecycles:
         return [self._running(subject, overrides) for subject in found]
 
     def endangers(self, subscription: SubscriptionView) -> str | None:
-        """Say why a subscription can't have a table whose rows are deleted by age. None if it can."""
+        """Return an error message if retention could delete this subscription's unprocessed rows, else None."""
         declared = self._declared.get((subscription.database, subscription.table.name))
         if declared is None or declared.window is None or subscription.table.done is not None:
             return None
         return (
             f"app.lifecycle deletes old rows of table {subscription.table.name!r}, and nothing tells whether they are "
-            f"done; name the column that does in the QueueTable, as processed_at or status, or remove the life cycle, "
+            f"done; name the column that does in the QueueTable, as processed_at or status, or remove the lifecycle, "
             f"because Rowlock deletes rows that are done"
         )
 
     def __bool__(self) -> bool:
-        """Return whether the application declares any."""
+        """Return whether the application declares any lifecycle."""
         return bool(self._declared)
 
     def highest(self, name: str) -> MinimumRetention | None:
@@ -196,11 +196,11 @@ class Lifecycles:
         return highest(self._floors.get(name, ()))
 
     def unknown_overrides(self, overrides: Mapping[str, str]) -> list[str]:
-        """Return a sentence for each override of a table that isn't declared."""
+        """Return a message for each override of a table that isn't declared."""
         known = {name for _, name in self._declared} | set(self._own_tables)
         known |= {each.archive.table.fullname for each in self._declared.values() if each.archive}
         return [
-            f"retention.overrides.{name} names a table without a life cycle; there are {', '.join(sorted(known))}"
+            f"retention.overrides.{name} names a table without a lifecycle; there are {', '.join(sorted(known))}"
             for name in overrides
             if name not in known
         ]
@@ -236,7 +236,7 @@ def _subject(
 
 
 def _kept(source: SweptTable) -> SweptTable:
-    """Return the archive itself as a table that is swept."""
+    """Return the archive table with its own retention, `keep`."""
     archive = source.archive
     assert archive is not None
     assert archive.keep is not None

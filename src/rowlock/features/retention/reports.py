@@ -1,4 +1,4 @@
-"""Values about retention: minimum windows, plans and reports."""
+"""Data classes for retention: minimum windows, plans and reports."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FINISHED_SINCE = timedelta(hours=1)
 
 @dataclass(frozen=True, slots=True)
 class MinimumRetention:
-    """The shortest window that a reader of a table can work with."""
+    """The minimum retention that some code needs for a table, with the reason."""
 
     at_least: timedelta
     who: str
@@ -48,7 +48,7 @@ class SweepReport:
     errors: tuple[str, ...] = ()
     """One sentence for each failure."""
     violations: tuple[str, ...] = ()
-    """Rejected overrides, and rows that were left behind."""
+    """Warnings about rejected overrides, and about old rows that weren't moved to the telemetry database."""
     reclaimed: int = 0
     """Bytes by which an SQLite file shrank."""
     finished: bool = True
@@ -84,9 +84,9 @@ class RetentionPlan:
     window: timedelta | None
     """The window that applies: the declared one, or an accepted override."""
     at_least: timedelta | None
-    """The longest window that a reader of the table needs."""
+    """The highest minimum retention that `retention_floor` or `dedupe_for` requires."""
     who: str | None
-    """The reader that needs it."""
+    """The code that requires `at_least`."""
     archive: str | None
     violation: str | None
     """Why an override is rejected."""

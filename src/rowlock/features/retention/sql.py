@@ -22,13 +22,13 @@ from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import Key
 
 BATCH = 500
-"""Rows of one deletion."""
+"""The number of rows in one batch."""
 PAGE_SIZE = 5_000
-"""Keys that one query finds. There are many, because without an index each query reads the whole table."""
+"""The number of keys per query. It is large, because without an index each query scans the whole table."""
 
 
 class Place(NamedTuple):
-    """The end of a page: the last row's time as the database has it, and its key if it is known."""
+    """A pagination cursor: the last row's raw timestamp, and its key if known."""
 
     at: Any
     key: Key | None
@@ -40,17 +40,17 @@ class Page(NamedTuple):
     keys: list[Key]
     places: list[Any]
     full: bool
-    """There may be more."""
+    """Whether more rows may follow."""
 
     def place(self, number: int) -> Place:
-        """Return the place after the first `number` rows, where the next query begins."""
+        """Return the cursor after the first `number` rows, where the next query begins."""
         return Place(self.places[number - 1], self.keys[number - 1])
 
 
 def find_due(
     conn: Connection, db: SqlContext, subject: SweptTable, branch: int, after: Place | None, limit: int = PAGE_SIZE
 ) -> Page:
-    """Return the oldest due rows of one branch, after the place `after`. This locks nothing, and waits for no lock."""
+    """Return the oldest due rows of one branch, after the cursor `after`. This locks nothing, and waits for no lock."""
     time = subject.time
     assert time is not None
     due = _due(db, subject, branch, database_now(conn, db))
@@ -147,7 +147,7 @@ def _due(db: SqlContext, subject: SweptTable, branch: int, now: datetime) -> lis
 
 
 def _behind(db: SqlContext, subject: SweptTable, after: Place) -> list[ColumnElement[bool]]:
-    """Return the condition for rows after a place. It begins with a range of the index."""
+    """Return the condition for rows after a cursor. It begins with a range of the index."""
     time = subject.time
     assert time is not None
     at = db.dialect.aging.at_place(time, after.at)
@@ -159,7 +159,7 @@ def _behind(db: SqlContext, subject: SweptTable, after: Place) -> list[ColumnEle
 
 
 PAGES = 200
-"""Pages that one step gives back. It holds the write lock for a few milliseconds."""
+"""The number of SQLite pages that one vacuum step frees. It holds the write lock for a few milliseconds."""
 
 
 def reclaim(conn: Connection, db: SqlContext) -> tuple[int, bool]:

@@ -30,26 +30,26 @@ Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs code that may take long (a user's guard, a copy to another database) outside of the event loop."""
 
 PIECE = 100
-"""Rows of one deleting statement. It lasts a few milliseconds, so that claims go on beside it."""
+"""The number of rows per DELETE. It takes a few milliseconds, so it doesn't hold up claims."""
 FASTEST, SLOWEST = 3_000, 2_200
-"""Rows a second. After each piece the sweep rests three times as long as it worked, within these bounds."""
+"""Rows per second. Within these bounds, the sweep sleeps three times as long as each DELETE took."""
 TRIES = 3
-"""How often a piece is tried as a whole when it meets a deadlock."""
+"""How often a DELETE is tried if it deadlocks."""
 MAX_REFUSED = 20
 PATIENCE_S = 60.0
-"""For one statement. Looking for due rows takes long in a table without an index."""
+"""The statement timeout. Finding due rows is slow in a table without an index."""
 
 
-class TableFailed(Exception):  # noqa: N818 - it tells what happened
+class TableFailed(Exception):  # noqa: N818 - named after the event
     """The whole table can't be swept, because it is gone or read-only."""
 
 
-class GuardFailed(Exception):  # noqa: N818 - it tells what happened
+class GuardFailed(Exception):  # noqa: N818 - named after the event
     """A user's guard raised an exception, or returned something that isn't allowed."""
 
 
 class Walk:
-    """The way of a sweep through one table, or through one branch of its rows."""
+    """A sweep's progress in one table, or in one branch of its rows."""
 
     def __init__(self, subject: SweptTable, branch: int, position: Mapping[str, Any]) -> None:
         self.subject = subject
@@ -59,7 +59,7 @@ class Walk:
         self.after = None if at is None else Place(at, None)
         self.ended = False
         self.refused = 0
-        """How many rows in a row were refused, but not because of a constraint."""
+        """The number of consecutive rows that failed, not counting constraint violations."""
         self.swept = 0
         self.skipped = 0
 
@@ -112,7 +112,7 @@ class Sweep:
         )
 
     def position(self) -> dict[str, Any]:
-        """Return where the next sweep goes on. Empty if this one is finished."""
+        """Return where the next sweep resumes. Empty if this one is finished."""
         places = {walk.name: walk.after.at for walk in self._walks if walk.after is not None and not walk.ended}
         return {name: at for name, at in places.items() if isinstance(at, str | int | float)}
 
@@ -172,7 +172,7 @@ class Sweep:
         return [key_of(walk.subject, row) for row in rows]
 
     async def _take(self, walk: Walk, keys: Sequence[Key]) -> int:
-        """Delete or archive a piece. If a row is refused, try the halves of the piece, until only that row stays."""
+        """Delete or archive these rows. On an error, bisect them, so that only the failing row stays."""
         for left in reversed(range(TRIES)):
             try:
                 gone = await self._take_all(walk, keys)
@@ -219,7 +219,7 @@ class Sweep:
             )
         return moved.moved
 
-    # --- inside ---------------------------------------------------------------------------------------------
+    # --- helpers --------------------------------------------------------------------------------------------
 
     async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
         fault_points.hit("sweeper")

@@ -38,7 +38,7 @@ class SweepLease:
 
 
 def peek(conn: Connection, db: SqlContext, every: timedelta) -> tuple[float, datetime | None]:
-    """Return the seconds until a sweep is due, 0 for now, and the time of it. This only reads."""
+    """Return the seconds until the next sweep (0 if it is due), and its scheduled time. Read-only."""
     row = conn.execute(select(schema.sweep).where(schema.sweep.c.name == NAME)).first()
     if row is None:
         return 0.0, None
@@ -87,7 +87,7 @@ def renew(conn: Connection, db: SqlContext, turn: SweepLease) -> None:
 def give_back(
     conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta, position: Mapping[str, Any]
 ) -> None:
-    """Give the lease back. The next sweep is due after `pause`, and goes on at `position`."""
+    """Release the lease. The next sweep is due after `pause`, and resumes at `position`."""
     now = db.dialect.now(db)
     statement = text(
         f"UPDATE rowlock_sweep SET token = NULL, lease_expires_at = NULL, position = :position,"
@@ -100,7 +100,7 @@ def give_back(
 def _make(conn: Connection) -> None:
     if conn.execute(select(schema.sweep.c.name).where(schema.sweep.c.name == NAME)).first() is not None:
         return
-    with suppress(IntegrityError):  # another process made it in between
+    with suppress(IntegrityError):  # another process created it first
         conn.execute(schema.sweep.insert().values(name=NAME))
 
 
@@ -115,7 +115,7 @@ def _read(stored: str | None) -> Mapping[str, Any]:
         return {}
     try:
         return msgspec.json.decode(stored, type=dict[str, Any])
-    except (msgspec.MsgspecError, RecursionError):  # somebody else wrote it: begin from the start
+    except (msgspec.MsgspecError, RecursionError):  # invalid JSON: start from the beginning
         return {}
 
 

@@ -1,4 +1,4 @@
-"""Deletes the rows whose retention is over. It runs hourly, in one process at a time, and is the only clean-up."""
+"""Delete expired rows. The sweeper runs hourly, in one process at a time."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ EVERY = timedelta(hours=1)
 FIRST_S = 60.0
 """The first sweep comes this long after the start."""
 LONGEST_PAUSE_S = 300.0
-"""A sweeper looks this often, because the process whose turn it is may have been killed."""
+"""The maximum poll interval, because the process that holds the sweep lease may have been killed."""
 RECLAIM_S = 5.0
 
 
 class Sweeper(Service):
-    """One for each database of a program. `blocking` runs what may take long outside of the event loop."""
+    """The service that deletes a database's expired rows. `blocking` runs slow calls off the event loop."""
 
     def __init__(
         self,
@@ -65,14 +65,14 @@ class Sweeper(Service):
         await super().run()
 
     async def work(self) -> float:
-        """Sweep if it is time. Return the seconds until the next look."""
+        """Sweep if it is time. Return the seconds until the next poll."""
         wait, _ = await self.ask(self.db.aread(peek, EVERY))
         if not wait and await self.sweep(early=False) is not None:
             wait, _ = await self.ask(self.db.aread(peek, EVERY))
         return min(max(wait, 0.05), LONGEST_PAUSE_S)
 
     async def sweep(self, *, early: bool = True) -> SweepReport | None:
-        """Sweep once. Return None if another process is at it, or if it isn't time yet and `early` is False."""
+        """Sweep once. Return None if another process is sweeping, or if it isn't time yet and `early` is False."""
         db, program = self.db, self._program
         fault_points.hit("sweeper")
         turn = await self.ask(db.arun(take, self._token, EVERY, early=early))
@@ -107,7 +107,7 @@ class Sweeper(Service):
         return report
 
     async def _reclaim(self) -> int:
-        """Give space back to the file system, in small steps, because each of them keeps other writers waiting."""
+        """Vacuum the SQLite file in small steps, because each step blocks other writers."""
         until = monotonic() + RECLAIM_S
         total, more = 0, True
         while more and monotonic() < until:
@@ -139,7 +139,7 @@ class Sweeper(Service):
 
 
 def sweepers(program: AppView, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:
-    """Make a sweeper for each database of a program, served or not. `outages` are those of the served ones."""
+    """Create a sweeper for each database, even without queues. `outages` has the existing outage trackers."""
     made: list[Sweeper] = []
     for name, db in program.databases.items():
         beat = resources.health.beat("sweeper" if len(program.databases) == 1 else f"sweeper@{name}")

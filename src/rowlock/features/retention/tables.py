@@ -33,12 +33,12 @@ class SweptTable:
     lifecycle: Lifecycle
     keys: tuple[Column[Any], ...]
     time: Column[Any] | None
-    """The column that ages rows. None if they are kept for ever."""
+    """The timestamp column that determines a row's age. None if they are kept forever."""
     window: timedelta | None
     when: tuple[ColumnElement[bool], ...] = ()
     branches: tuple[tuple[ColumnElement[bool], ...], ...] = ((),)
     ended: tuple[Column[Any], timedelta] | None = None
-    """A second column, and how long ago its time must be at least."""
+    """A second timestamp column, and its minimum age."""
     guards: tuple[Guard, ...] = ()
     archive: ArchiveTarget | None = None
     declared: timedelta | None = None
@@ -49,7 +49,7 @@ class SweptTable:
     @property
     def name(self) -> str:
         """Return the table's name, with its schema if it is declared with one."""
-        return f"{self.table.fullname}"  # a plain str, of whatever kind the name is
+        return f"{self.table.fullname}"  # convert SQLAlchemy's str subclass
 
     def in_keys(self, db: SqlContext, keys: Sequence[Key]) -> ColumnElement[bool]:
         """Return the condition "is one of these rows"."""
@@ -84,7 +84,7 @@ class ArchiveTarget:
     database: str
     table: Table
     columns: tuple[tuple[Column[Any], Column[Any]], ...]
-    """(of the source, of the target)"""
+    """Pairs of source column and archive column."""
     keep: timedelta | None
 
 
@@ -103,7 +103,7 @@ column_of = declared.column_of
 
 
 def time_of(given: object, table: Table[Any], name: object, *, what: str) -> Column[Any]:
-    """Return the column that ages rows. Raises DeclarationError if it doesn't hold times."""
+    """Return the timestamp column that determines a row's age. Raises DeclarationError if it doesn't hold times."""
     column = column_of(given, table, name, what=what)
     if not declared.holds_instants(column):
         raise DeclarationError(

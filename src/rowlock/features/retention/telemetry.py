@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def left_behind(conn: Connection, db: Database, names: Iterable[str]) -> list[str]:
-    """Return a sentence for each table with rows here that the telemetry database holds now."""
+    """Return a message for each table with rows here that the telemetry database holds now."""
     if holder(names, db.name) == db.name:
         return []
     found: list[str] = []

@@ -1,4 +1,4 @@
-"""The minutes for which a pass of the scheduler makes records, and what happens to those that were missed."""
+"""Decide which scheduled runs to enqueue, and which missed ones to skip."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from rowlock.features.schedules.cron import MINUTE
 from rowlock.features.schedules.schedule import Schedule, floor_minute
 
 WINDOW = 256
-"""One pass looks at no more than this many minutes."""
+"""The maximum number of minutes that one scheduler pass covers."""
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Plan(NamedTuple):
-    """One pass: the minutes that get a record, the cursor's new place, and how many minutes are skipped for good."""
+    """One scheduler pass: the times to enqueue, the new cursor position, and the number of skipped runs."""
 
     minutes: list[datetime]
     cursor: datetime
@@ -22,7 +22,7 @@ class Plan(NamedTuple):
 
 
 def plan(schedule: Schedule, last: datetime, now: datetime) -> Plan | None:
-    """Return what a pass at `now` does if the cursor stands at `last`. None means nothing, not even a write.
+    """Return what a pass at `now` does if the cursor is at `last`. None means nothing, not even a write.
 
     While no minute matches, the cursor stays: moving it would cost a write each minute for each schedule. If the clock
     is behind the cursor, nothing happens.
@@ -39,7 +39,7 @@ def plan(schedule: Schedule, last: datetime, now: datetime) -> Plan | None:
 
 
 def _all(schedule: Schedule, last: datetime, current: datetime) -> Plan:
-    """Plan the first stretch of 256 minutes, counted from the cursor, in which something matches."""
+    """Plan the first 256-minute window after the cursor that has a scheduled run."""
     cron = schedule.cron
     back = EPOCH if current - EPOCH < schedule.catch_up_max else floor_minute(current - schedule.catch_up_max)
     start = max(last, back)

@@ -32,7 +32,7 @@ From = Annotated[
     ),
 ]
 Zone = Annotated[str, typer.Option("--timezone", metavar="NAME", help="The time zone, for example Europe/Berlin.")]
-CountOption = Annotated[int, typer.Option("--count", "-n", min=1, max=MAX_COUNT, help="How many minutes to show.")]
+CountOption = Annotated[int, typer.Option("--count", "-n", min=1, max=MAX_COUNT, help="How many runs to show.")]
 
 
 def bare(context: typer.Context) -> None:
@@ -43,11 +43,11 @@ def bare(context: typer.Context) -> None:
 
 @sentences
 def list_(app: Application = None, json: Json = False) -> None:
-    """Show each schedule: its cron text, its last and next run, and how late that is.
+    """Show each schedule: its cron expression, its last and next run, and how late that is.
 
-    The state is one of: ok. New: no worker has seen it yet. Changed: its cron text has changed, and no worker starts
-    before you accept it. Paused: it makes no jobs before you resume it. Gone: this application
-    has no such schedule any more.
+    The state is one of: ok. New: no worker has seen it yet. Changed: its cron expression has changed, and no worker
+    starts before you accept it. Paused: it enqueues no jobs until you resume it. Gone: this application has no such
+    schedule any more.
 
     \b
     Examples:
@@ -67,7 +67,7 @@ def list_(app: Application = None, json: Json = False) -> None:
 
 @sentences
 def run(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
-    """Make one extra run of a scheduled job now. The schedule goes on as before.
+    """Enqueue one extra run of a scheduled job now. The schedule is unaffected.
 
     \b
     Examples:
@@ -80,7 +80,7 @@ def run(name: Name, app: Application = None, by: By = None, json: Json = False) 
 
 @sentences
 def pause(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
-    """Stop a schedule for all workers, until it is resumed. Jobs that are there already still run.
+    """Stop a schedule for all workers, until it is resumed. Jobs already enqueued still run.
 
     \b
     Examples:
@@ -94,7 +94,7 @@ def pause(name: Name, app: Application = None, by: By = None, json: Json = False
 
 @sentences
 def resume(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
-    """End the pause of a schedule. It goes on from this minute, and the minutes of the pause are skipped.
+    """Resume a paused schedule. Runs that fell into the pause are skipped.
 
     \b
     Examples:
@@ -108,7 +108,7 @@ def resume(name: Name, app: Application = None, by: By = None, json: Json = Fals
 
 @sentences
 def accept(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
-    """Accept a schedule's changed cron text. It applies from this minute on, and earlier minutes are skipped.
+    """Accept a schedule's changed cron expression. It applies from now on, and missed runs are skipped.
 
     Workers don't start before that.
 
@@ -128,7 +128,7 @@ def forget(
 ) -> None:
     """Forget a schedule that the application no longer has.
 
-    If it comes back, it begins anew in the minute in which a worker sees it.
+    If it comes back, it starts over in the minute in which a worker sees it.
 
     \b
     Examples:
@@ -143,7 +143,7 @@ def forget(
 def explain(
     expr: Expression, start: From = None, timezone: Zone = "UTC", count: CountOption = 5, json: Json = False
 ) -> None:
-    """Explain a cron text in words, and show its next runs. Needs no application and no database.
+    """Explain a cron expression in words, and show its next runs. Needs no application and no database.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""Cron texts: five fields that stand for minutes, in UTC or in a time zone."""
+"""Cron expressions with five fields, in UTC or in a time zone."""
 
 from __future__ import annotations
 
@@ -28,25 +28,25 @@ class Cron:
     """A cron expression. `text` has exactly five fields: minute, hour, day of month, month, day of week (Sunday is 0).
 
     A field is `*`, a number, a range such as `1-5`, a step such as `*/15` or `1-5/2`, or a list of these. If both day
-    fields leave out some days, a day matches if one of the two admits it. The text has at most 512 bytes.
+    fields are restricted, a day must match either one. The expression has at most 512 bytes.
 
     Times are in UTC, or in `timezone`, for example "Europe/Berlin". On the day when its clock goes forward, a time that
     is skipped runs at the first minute after the gap. When the clock goes back, a time that occurs twice runs at the
     first. If the minute or the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs once
     in each hour that passes.
 
-    Two crons are equal if they have the same zone and their fields admit the same values. Raises `CronError` for a text
-    that isn't a cron text or never occurs and for an unknown zone, and for anything but a text.
+    Two crons are equal if they have the same zone and their fields match the same values. Raises `CronError` if the
+    expression is invalid or never occurs, or the time zone is unknown.
     """
 
     __slots__ = ("_follows_elapsed_time", "_hours", "_minutes", "_zone", "fields", "fingerprint", "text", "timezone")
 
     def __init__(self, text: str, timezone: str = "UTC") -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
-            raise CronError(f'cron is {shown(text)}, not a text; give five fields, for example "0 9 * * 1-5"')
+            raise CronError(f'cron is {shown(text)}, not a string; give five fields, for example "0 9 * * 1-5"')
         self.text = text
         self.fields: tuple[frozenset[int], ...] = read_fields(text)
-        """The values that each field admits."""
+        """The values that each field matches."""
         self._minutes, self._hours = sorted(self.fields[0]), sorted(self.fields[1])
         self._refuse_never()
         self.timezone = timezone
@@ -57,7 +57,7 @@ class Cron:
         if self._zone is not None:
             parsed += f"\n{timezone}\n{self._follows_elapsed_time}"
         self.fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
-        """The SHA-256 of the admitted values and the zone, 64 hexadecimal digits: the same for every spelling."""
+        """The SHA-256 of the matching values and the zone, 64 hexadecimal digits: the same for every spelling."""
 
     def __repr__(self) -> str:
         return f"Cron({self.text!r})" if self._zone is None else f"Cron({self.text!r}, timezone={self.timezone!r})"
@@ -72,11 +72,14 @@ class Cron:
         return hash(self.fingerprint)
 
     def describe(self) -> str:
-        """Return it in words, for example "at 09:00 on Monday to Friday (UTC)"."""
+        """Return an English description, for example "at 09:00 on Monday to Friday (UTC)"."""
         return describe(self.fields, self.timezone)
 
     def matches(self, minute: datetime) -> bool:
-        """Return whether `minute`, an aware datetime, matches. Its seconds are ignored."""
+        """Return whether `minute`, an aware datetime, matches. Its seconds are ignored.
+
+        Raises `CronError` for a naive datetime.
+        """
         at = _utc(minute, "minute").replace(second=0, microsecond=0)
         day = self._day(at)
         return self._on(day) and at in self._minutes_of(day)
@@ -86,7 +89,7 @@ class Cron:
     @overload
     def next(self, after: datetime, n: int) -> list[datetime]: ...
     def next(self, after: datetime, n: int | None = None) -> datetime | list[datetime]:
-        """Return the first minute that begins after `after`, or with `n` the first `n` (1..10,000) as a list.
+        """Return the first scheduled time after `after`, or with `n` the first `n` (1..10,000) as a list.
 
         `after` must be aware, and the result is in UTC. Raises `CronError` for a naive datetime, and if no minute is
         left before the year 10000. A list is shorter then.
@@ -101,7 +104,7 @@ class Cron:
         return first
 
     def previous(self, before: datetime) -> datetime:
-        """Return the last minute that begins before `before`, which must be aware. Raises `CronError` like `next`."""
+        """Return the last scheduled time before `before`, which must be aware. Raises `CronError` like `next`."""
         until = _utc(before, "before")
         for day in self._days(self._day(until), date.min):
             earlier = [at for at in self._minutes_of(day) if at < until]
@@ -110,7 +113,7 @@ class Cron:
         raise CronError(f"cron {self.text!r} has no minute before {before.isoformat()}: the calendar begins")
 
     def between(self, after: datetime, until: datetime | None = None) -> Iterator[datetime]:
-        """Yield the minutes that begin after `after` and not after `until`, in order. All are in UTC."""
+        """Yield the scheduled times after `after` and not after `until`, in order. All are in UTC."""
         end = datetime.max.replace(tzinfo=UTC) if until is None else until
         if end <= after:
             return
@@ -122,7 +125,7 @@ class Cron:
                     yield at
 
     def count(self, after: datetime, until: datetime) -> int:
-        """Return how many minutes `between` yields, without making them all. `after` and `until` are in UTC."""
+        """Return how many minutes `between` yields, without generating them. `after` and `until` are in UTC."""
         first, last = self._day(after), self._day(until)
         each_day = len(self._hours) * len(self._minutes)
         return sum(
@@ -135,14 +138,14 @@ class Cron:
     # --- days, and the minutes of a day ---------------------------------------------------------------------
 
     def _day(self, at: datetime) -> date:
-        """Return the day that the zone has at this instant."""
+        """Return the local date at this time."""
         try:
             return at.astimezone(self._zone or UTC).date()
         except OverflowError:  # at an end of the calendar
             return at.date()
 
     def _minutes_of(self, day: date, after: datetime | None = None) -> Iterator[datetime]:
-        """Yield the minutes of a matching day in order, in UTC. Hours that are over at `after` may be left out."""
+        """Yield a day's scheduled times in order, in UTC. Hours before `after` may be skipped."""
         if self._zone is not None and day in (date.min, date.max):
             return  # in UTC, some of its minutes would be outside the calendar
         if self._changes_clock(day):
@@ -200,10 +203,10 @@ class Cron:
         of_month, of_week = day.day in days, day.isoweekday() % 7 in weekdays
         if len(days) < FIELDS[2].size and len(weekdays) < FIELDS[4].size:
             return of_month or of_week
-        return of_month and of_week  # one of them admits every day
+        return of_month and of_week  # one of them matches every day
 
     def _refuse_never(self) -> None:
-        """Refuse a day that none of the months has. A day of the week occurs in every month."""
+        """Reject dates that never occur, such as 31 February. With a day of the week, there is always a match."""
         _, _, days, months, weekdays = self.fields
         longest = max(monthrange(_LEAP_YEAR, month)[1] for month in months)
         if len(weekdays) == FIELDS[4].size and min(days) > longest:
@@ -215,7 +218,7 @@ class Cron:
 
 def _zone_info(name: object) -> ZoneInfo:
     if not isinstance(name, str):
-        raise CronError(f'Cron: timezone is {shown(name)}, not a text; give a name, for example "Europe/Berlin"')
+        raise CronError(f'Cron: timezone is {shown(name)}, not a string; give a name, for example "Europe/Berlin"')
     try:
         return ZoneInfo(name)
     except (OSError, ValueError, KeyError):  # not a name, a folder of names, or unknown

@@ -1,4 +1,4 @@
-"""A cron text in words."""
+"""Describe a cron expression in English."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from itertools import product
 from rowlock.features.schedules.cron_parser import FIELDS, Field
 
 MAX_TIMES = 6
-"""The most times of day that are listed one by one."""
+"""The maximum number of times of day that are listed one by one."""
 _MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY = FIELDS
 
 
 def describe(fields: Sequence[frozenset[int]], zone: str) -> str:
-    """Describe in words the minutes that match, given the values that each field admits, and the time zone."""
+    """Return an English description of parsed cron fields and their time zone."""
     minutes, hours, days, months, weekdays = (sorted(values) for values in fields)
     parts = [_times(minutes, hours), _days(days, weekdays)]
     if len(months) < _MONTH.size:

@@ -1,4 +1,4 @@
-"""Read the five fields of a cron text strictly. A refusal says which text to write instead."""
+"""Parse a cron expression strictly. Each error suggests what to write instead."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ _ITEM = re.compile(r"(?:(?P<any>\*)|(?P<first>[0-9]+)(?:-(?P<last>[0-9]+))?)(?:/
 
 
 def read_fields(text: str) -> tuple[frozenset[int], ...]:
-    """Return the values that each field admits, in the order of `FIELDS`. Raises `CronError`."""
+    """Return the values that each field matches, in the order of `FIELDS`. Raises `CronError`."""
     quoted = _quoted(text)
-    # Every legal character is ASCII, so a text with too many characters has too many bytes.
+    # Every legal character is ASCII, so a string with too many characters has too many bytes.
     if len(text) > TEXT_BYTES or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES:
         raise CronError(f"cron {quoted} has more than {TEXT_BYTES} bytes; write ranges and steps, not long lists")
     parts = [part for part in re.split(r"[ \t]+", text) if part]
@@ -91,7 +91,7 @@ class _Item(NamedTuple):
             raise self._refusal("a range goes upwards", f"write {first}-{field.high},{rest}")
         step = int(match["step"] or 1)
         if step < 1:
-            raise self._refusal("a step is at least 1", "leave the step out to admit every value")
+            raise self._refusal("a step is at least 1", "leave the step out to match every value")
         if match["step"] and step > last - first + 1:
             few = f"a range of {last - first + 1} values has no step of {match['step']}"
             raise self._refusal(few, f"write {first} alone if you mean that, or a smaller step")

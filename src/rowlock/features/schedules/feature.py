@@ -52,7 +52,7 @@ def _scheduled(jobs: Sequence[Job[Any, Any]]) -> list[Job[Any, Any]]:
 
 
 def _changed(jobs: Sequence[Job[Any, Any]], snapshot: sql.CursorSnapshot) -> list[str]:
-    """Return a sentence for each schedule that has changed since it last ran."""
+    """Return a message for each schedule that has changed since it last ran."""
     return [
         f"{job.where}: schedule={str(job.schedule.cron)!r} differs from the schedule that "
         f"database {job.database!r} knows, so no worker starts; run `rowlock schedules accept {job.name}`, or in the "

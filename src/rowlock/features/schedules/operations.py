@@ -1,4 +1,4 @@
-"""What operators ask about schedules, and do to them: `app.schedules`."""
+"""List, run, pause and resume schedules: `app.schedules`."""
 
 from __future__ import annotations
 
@@ -28,15 +28,15 @@ T = TypeVar("T")
 
 
 class ScheduleState(StrEnum):
-    """Whether a schedule agrees with its cursor, the row that says up to which minute its jobs were made."""
+    """The state of a schedule, compared with its cursor (the row that stores its position)."""
 
     OK = "ok"
     NEW = "new"
     """No worker has seen it yet. It begins in the minute in which the first worker sees it."""
     CHANGED = "changed"
-    """Its cron text has changed. No worker starts before the new one is accepted."""
+    """Its cron expression has changed. No worker starts before the new one is accepted."""
     PAUSED = "paused"
-    """It makes no jobs until somebody resumes it."""
+    """It enqueues no jobs until somebody resumes it."""
     GONE = "gone"
     """Only its cursor is left. The schedule was removed, or belongs to another program."""
 
@@ -50,17 +50,17 @@ class ScheduleInfo:
     database: str
     state: ScheduleState
     cron: str | None
-    """Its cron text, or None if it is gone."""
+    """Its cron expression, or None if it is gone."""
     last: datetime | None
-    """The minute of its last job, or None."""
+    """The scheduled time of its last job, or None."""
     next: datetime | None
-    """The minute of its next job, or None if it is gone, changed or paused."""
+    """The scheduled time of its next job, or None if it is gone, changed or paused."""
     lag: timedelta
     """How late its next job is. Zero, or a few milliseconds, while a worker runs."""
     last_minute: datetime | None
-    """Every minute up to this one is done: its job was made, or it was skipped."""
+    """Every minute up to this one is done: its job was enqueued, or it was skipped."""
     timezone: str = "UTC"
-    """The time zone of its cron text."""
+    """The time zone of its cron expression."""
 
 
 class Schedules:
@@ -75,12 +75,12 @@ class Schedules:
         return [info for db in databases for info in self._infos(db, db.run(schedules.read))]
 
     async def alist(self) -> list[ScheduleInfo]:
-        """`list` from a coroutine."""
+        """`list` for async code, with the same arguments, result and errors."""
         databases = self._program.databases.values()
         return [info for db in databases for info in self._infos(db, await db.aread(schedules.read))]
 
     def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
-        """Accept the changed cron text of a schedule. It applies from this minute on, and earlier minutes are skipped.
+        """Accept a schedule's changed cron expression. It applies from now on, and missed runs are skipped.
 
         Args:
             name: The name of the scheduled job.
@@ -96,11 +96,11 @@ class Schedules:
         return run(*self._change(schedules.accept, name, by), connection, who="schedules.accept")
 
     async def aaccept(self, name: str, *, by: str | None = None, connection: Async | None = None) -> bool:
-        """`accept` from a coroutine."""
+        """`accept` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(schedules.accept, name, by), connection, who="schedules.aaccept")
 
     def forget(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
-        """Delete the cursor of a schedule that the application no longer has. If it comes back, it begins anew.
+        """Delete the cursor of a schedule that the application no longer has. If it comes back, it starts over.
 
         Args:
             name: The name that the scheduled job had.
@@ -114,11 +114,11 @@ class Schedules:
         run(*self._forget(name, **options), connection, who="schedules.forget")
 
     async def aforget(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> None:
-        """`forget` from a coroutine."""
+        """`forget` for async code, with the same arguments, result and errors."""
         await arun(*self._forget(name, **options), connection, who="schedules.aforget")
 
     def run(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> int:
-        """Enqueue one extra run of a scheduled job now. The schedule goes on as before.
+        """Enqueue one extra run of a scheduled job now. The schedule is unaffected.
 
         With `overlap="skip"`, this run counts like a scheduled one.
 
@@ -137,11 +137,11 @@ class Schedules:
         return run(*self._change(self._run_now, name, by), connection, who="schedules.run")
 
     async def arun(self, name: str, *, by: str | None = None, connection: Async | None = None) -> int:
-        """`run` from a coroutine."""
+        """`run` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(self._run_now, name, by), connection, who="schedules.arun")
 
     def pause(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
-        """Stop a schedule for all workers, until it is resumed. Jobs that are there already still run.
+        """Stop a schedule for all workers, until it is resumed. Jobs already enqueued still run.
 
         Args:
             name: The name of the scheduled job.
@@ -157,11 +157,11 @@ class Schedules:
         return run(*self._change(schedules.pause, name, by), connection, who="schedules.pause")
 
     async def apause(self, name: str, *, by: str | None = None, connection: Async | None = None) -> bool:
-        """`pause` from a coroutine."""
+        """`pause` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(schedules.pause, name, by), connection, who="schedules.apause")
 
     def resume(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
-        """End the pause of a schedule. It goes on from this minute, and the minutes of the pause are skipped.
+        """Resume a paused schedule. Runs that fell into the pause are skipped.
 
         Args:
             name: The name of the scheduled job.
@@ -177,10 +177,10 @@ class Schedules:
         return run(*self._change(schedules.resume, name, by), connection, who="schedules.resume")
 
     async def aresume(self, name: str, *, by: str | None = None, connection: Async | None = None) -> bool:
-        """`resume` from a coroutine."""
+        """`resume` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(schedules.resume, name, by), connection, who="schedules.aresume")
 
-    # --- inside -------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------
 
     def _run_now(self, db: Database, job: Job[Any, Any], by: str | None) -> Operation[int]:
         events = Events(self._program._hooks)

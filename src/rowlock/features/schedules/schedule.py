@@ -1,4 +1,4 @@
-"""A job's schedule, and the options beside it."""
+"""A job's schedule, with its catch-up and overlap options."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OPTIONS = ("schedule", "catch_up", "catch_up_max", "overlap")
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """A job's schedule: its minutes, and what happens to those that were missed."""
+    """A job's cron expression, and how missed and overlapping runs are handled."""
 
     cron: Cron
     catch_up: str
@@ -32,9 +32,9 @@ class Schedule:
 
 
 def read_schedule(options: Mapping[str, object], *, job: str) -> Schedule | None:
-    """Check a job's schedule and the options beside it, and return None if it has none.
+    """Check a job's schedule and related options, and return None if it has none.
 
-    `job` begins each message. Raises `DeclarationError`.
+    `job` is the message prefix. Raises `DeclarationError`.
     """
     given = {option: value for option in OPTIONS if (value := options.get(option)) is not None}
     if not given:

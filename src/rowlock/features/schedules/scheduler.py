@@ -1,4 +1,4 @@
-"""Makes the records of schedules when their minute has come."""
+"""Enqueue scheduled jobs when they are due."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 LONGEST_PAUSE_S = 60.0
-"""Somebody can set the clock or delete a cursor, so the scheduler looks at least this often."""
+"""The maximum poll interval, because the clock can change or a cursor can be deleted."""
 BUSY_PAUSE_S = 0.5
 """The pause after a pass in which another process had locked a cursor."""
 _JUST_AFTER_S = 0.001  # a timer may be early by its resolution
 
 
 class Scheduler(Service):
-    """One for each database with schedules. It wakes up for the next minute that is due, by the database's clock.
+    """The service that enqueues a database's scheduled jobs. It sleeps until the next run, by the database's clock.
 
     An idle pass is one statement, however many schedules there are. Each of `jobs` has a schedule. `on_made` gets the
-    queues of new records. Once `is_draining` returns True, the scheduler makes no more records.
+    queues of new records. Once `is_draining` returns True, the scheduler enqueues nothing more.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Scheduler(Service):
         self._due_at = lru_cache(len(jobs))(due_at)
 
     async def work(self) -> float:
-        """Make records for at most 256 minutes of each schedule. Return 0 if there may be more to make."""
+        """Enqueue the runs of up to 256 minutes for each schedule. Return the pause in seconds, 0 if more is due."""
         fault_points.hit("scheduler")
         sent = monotonic()
         snapshot = await self._read_cursors()
@@ -76,7 +76,7 @@ class Scheduler(Service):
         return min(max(pause_s, _JUST_AFTER_S), LONGEST_PAUSE_S)
 
     async def catch_up(self) -> None:
-        """Make all records that are due. For the test kit, where the clock stands still."""
+        """Enqueue all due runs. The test kit uses this, because its clock is frozen."""
         while await self.work() == 0.0:
             pass
 
@@ -89,14 +89,14 @@ class Scheduler(Service):
         return snapshot
 
     def _next_minute(self, job: Job[Any, Any], snapshot: CursorSnapshot) -> datetime | None:
-        """Return the first minute without a record. None if there is none, or the schedule was changed or paused."""
+        """Return the next scheduled time to enqueue. None if there is none, or the schedule is changed or paused."""
         found = snapshot.of(job)
         assert job.schedule is not None
         if schedules.is_changed(job, found):
             if job.name not in self._warned:
                 self._warned.add(job.name)
                 log.warning(
-                    "job %r: somebody accepted another schedule than %r, so this program makes no more jobs for it; "
+                    "job %r: somebody accepted another schedule than %r, so this program no longer enqueues it; "
                     "restart it with the accepted schedule", job.name, str(job.schedule.cron),
                 )  # fmt: skip
             return None

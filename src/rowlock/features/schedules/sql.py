@@ -1,4 +1,4 @@
-"""Schedules' cursors, and the records that are made as they advance.
+"""Schedule cursors, which store each schedule's position, and the jobs enqueued as they advance.
 
 One transaction locks a cursor, inserts the records of its due minutes, and moves it on. So each minute makes at most
 one record, however many workers run. If a job was renamed, each of its names has a cursor. They are locked and moved
@@ -42,10 +42,10 @@ class Cursor(NamedTuple):
     name: str
     fingerprint: str
     last_minute: datetime
-    """Every minute up to this one has its record, or was skipped for good."""
+    """All runs up to this time have been enqueued or skipped."""
     updated_at: datetime
     last_run_at: datetime | None
-    """The minute of the last record."""
+    """The scheduled time of the last run."""
     last_id: int | None
     """The id of that record, which may be deleted by now."""
     paused_at: datetime | None
@@ -67,17 +67,17 @@ class Made(NamedTuple):
 
     requests: list[EnqueueRequest]
     enqueued: list[Enqueued]
-    """The records that it made."""
+    """The records that it enqueued."""
     left_out: int
     """The number of missed minutes that `catch_up` skips."""
     skipped: int
     """The number of minutes that `overlap="skip"` skips, because the previous record hasn't ended."""
     since: datetime
-    """The minute at which the cursor stood before this pass."""
+    """The cursor's position before this pass."""
 
     @property
     def ids(self) -> list[int]:
-        """The ids of the records that it made."""
+        """The ids of the records that it enqueued."""
         return [each.id for each in self.enqueued]
 
 
@@ -101,7 +101,7 @@ def last_of(cursors: Iterable[Cursor]) -> Cursor:
 
 
 def is_changed(job: AnyJob, cursors: Iterable[Cursor]) -> bool:
-    """Return whether a cursor has another cron than the job. If so, no records are made until somebody accepts it."""
+    """Return whether a cursor has another cron than the job. If so, nothing is enqueued until somebody accepts it."""
     return any(cursor.fingerprint != _schedule(job).cron.fingerprint for cursor in cursors)
 
 
@@ -110,7 +110,7 @@ def is_paused(cursors: Iterable[Cursor]) -> bool:
     return any(cursor.paused_at is not None for cursor in cursors)
 
 
-# --- first sight (T4) -----------------------------------------------------------------------------------------
+# --- new schedules ---------------------------------------------------------------------------------------------
 
 
 def begin(
@@ -156,14 +156,14 @@ def _insert(conn: Connection, db: Database, rows: list[dict[str, Any]]) -> None:
         db.dialect.insert_new(conn, f"INSERT INTO rowlock_schedule ({names}) VALUES ({marks})", row)
 
 
-# --- a pass (T5, T6) ------------------------------------------------------------------------------------------
+# --- enqueueing ------------------------------------------------------------------------------------------------
 
 
 def materialise(
     conn: Connection, db: Database, job: AnyJob, snapshot: CursorSnapshot, advanced: Callable[[], None] = lambda: None,
     with_hooks: Callable[[Call], EnqueueRequest] = lambda call: call.request,
 ) -> Made | None:  # fmt: skip
-    """Make the due records of one schedule. `snapshot` has its cursors, and `advanced` is called before the commit.
+    """Enqueue the due runs of one schedule. `snapshot` has its cursors, and `advanced` is called before the commit.
 
     Returns None if another process has locked a cursor, if it was changed or deleted, or if nothing is due.
     """
@@ -216,11 +216,11 @@ def _advance(
     conn.execute(schema.schedule.update().where(_named(db, names)).values(values))
 
 
-# --- what an operator says (T7) -------------------------------------------------------------------------------
+# --- operator actions ------------------------------------------------------------------------------------------
 
 
 def accept(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
-    """Let the job's cron count from this minute on. Return False if it did. Raises NotFound without a cursor."""
+    """Accept the job's cron expression. Return False if it is unchanged. Raises NotFound without a cursor."""
     accepted: bool = yield Step(lambda conn: _accept(conn, db, job, by))
     return accepted
 
@@ -231,19 +231,19 @@ def forget(db: Database, name: str, by: str | None) -> Operation[None]:
 
 
 def run_now(db: Database, job: AnyJob, request: EnqueueRequest, by: str | None) -> Operation[Enqueued]:
-    """Make one extra record, due now. The cursor stays where it is."""
+    """Enqueue one extra run, due now. The cursor stays where it is."""
     made: Enqueued = yield Step(lambda conn: _run_now(conn, db, job, request, by))
     return made
 
 
 def pause(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
-    """Stop making records, until `resume`. Return False if the schedule was paused already."""
+    """Pause the schedule. Return False if it was already paused."""
     changed: bool = yield Step(lambda conn: _set_paused(conn, db, job, by, pause=True))
     return changed
 
 
 def resume(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
-    """Go on from this minute, without those of the pause. Return False if there was no pause."""
+    """Resume the schedule, skipping the runs of the pause. Return False if it wasn't paused."""
     changed: bool = yield Step(lambda conn: _set_paused(conn, db, job, by, pause=False))
     return changed
 
@@ -291,7 +291,7 @@ def _accept(conn: Connection, db: Database, job: AnyJob, by: str | None) -> bool
     if not is_changed(job, there):
         return False
     now = database_now(conn, db)
-    # The minutes before this one were never the new cron's, so that none of them is made.
+    # The new expression didn't apply before now, so don't catch up.
     minute = max(floor_minute(now), last_of(there).last_minute)
     values = {"fingerprint": _schedule(job).cron.fingerprint, "last_minute": minute, "updated_at": now}
     conn.execute(schema.schedule.update().where(_named(db, job.names)).values(values))
@@ -316,7 +316,7 @@ def _locked(conn: Connection, db: Database, names: Sequence[str]) -> list[Cursor
 
 
 def _named(db: Database, names: Sequence[str]) -> ColumnElement[bool]:
-    """Return the condition for cursors of these names, in words that keep the index."""
+    """Return the condition for cursors of these names, in a form that uses the index."""
     if db.dialect.name_hash is None:
         return schema.schedule.c.name.in_(names)
     # In hexadecimal digits, which no session's character set changes.

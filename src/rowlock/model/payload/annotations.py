@@ -13,18 +13,18 @@ from rowlock.errors import DeclarationError
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A place in a declaration. It makes the errors, which name the path to the field."""
+    """The path to a field in a declaration, for error messages."""
 
     where: str
     path: str
     depth: int = 0
 
     def under(self, part: str) -> Place:
-        """Return the place of a part of this one."""
+        """Return the path of a nested field or item."""
         return Place(self.where, self.path + part, self.depth + 1)
 
     def error(self, rule: str) -> DeclarationError:
-        """Return the error for this place."""
+        """Return an error whose message begins with this path."""
         return DeclarationError(f"{self.where}: {self.path}: {rule}")
 
 

@@ -49,7 +49,7 @@ def layout_of(tp: Any, cls: type, place: Place, localns: Locals) -> Layout | Non
 
 
 def _builder(make: Callable[..., Any], put: Callable[[Any, str, Any], None] | None) -> Callable[[dict[str, Any]], Any]:
-    """Return a function that makes an instance from the values of its fields.
+    """Return a function that creates an instance from the values of its fields.
 
     A constructor may change the values, for example count or hash them. It already did so before the record was
     enqueued, so `put` restores the stored values.

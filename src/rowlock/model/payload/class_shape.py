@@ -1,6 +1,6 @@
-"""The shape of a payload class, whatever kind of class it is."""
+"""The codec of a payload class, such as a dataclass, a TypedDict or a pydantic model."""
 
-# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Layout:
     cls: type
     hints: dict[str, Any]
     build: Callable[[dict[str, Any]], Any]
-    runs_code: bool = False  # making an instance runs the user's code, which may refuse the values
+    runs_code: bool = False  # creating an instance runs the user's code, which may refuse the values
     optional: frozenset[str] = frozenset()  # the keys that a TypedDict may lack
     defaults: frozenset[str] = frozenset()  # the fields that `build` doesn't need
     is_dict: bool = False
@@ -97,7 +97,7 @@ class ClassShape:
         try:
             return self._build(values)
         except MemoryError:
-            raise  # this is about the process, not about the payload
+            raise  # out of memory doesn't mean that the payload is corrupt
         except Exception as exc:  # noqa: BLE001  # a constructor of the user's may raise anything
             # Only the class: the text of the user's own error may contain the value.
             raise Misfit(
@@ -133,13 +133,13 @@ class ClassShape:
         for name in self._fields:
             if name not in values and name not in self.spare:
                 raise Misfit("is missing").under(f".{name}")
-        unknown = len(values.keys() - self._names)  # the names are data, so the message has only their number
+        unknown = len(values.keys() - self._names)  # names may be sensitive, so the message has only their number
         if unknown:
             raise Misfit(f"has {unknown} {'field' if unknown == 1 else 'fields'} that the schema doesn't know")
 
     def _schema(self, outer: Outer) -> Schema:
         if self in outer:
-            # Inside itself: how many classes up. The fingerprint doesn't depend on its name.
+            # A recursive reference is stored as a number of levels up, so the fingerprint ignores class names.
             return ["record above", len(outer) - outer.index(self)]
         inside = (*outer, self)
         fields: dict[str, Schema] = {name: shape.schema(inside) for name, shape in self._fields.items()}

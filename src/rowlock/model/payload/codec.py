@@ -1,4 +1,4 @@
-"""The codec of payloads: it compiles the input type of a job, encodes its values and decodes stored payloads.
+"""The codec of payloads: it compiles a declared type, encodes its values and decodes stored payloads.
 
 Each annotation is compiled once into a tree of shapes. Encoding goes from the value to plain JSON to text, and decoding
 goes back. It is strict: every field is written, only one with a default may be missing, and nothing else is allowed.
@@ -28,7 +28,7 @@ _from_json = msgspec.json.Decoder().decode
 
 
 class WireType(Generic[T]):
-    """The compiled codec of one input type. Made by `wire_type`. Any thread may use it.
+    """The compiled codec of one type. Created by `wire_type`. Any thread may use it.
 
     `payload_class` is None for a single value. `name` is its name in messages, and `fingerprint` that
     of its schema.
@@ -108,7 +108,7 @@ class WireType(Generic[T]):
 
 
 def bytes_of(payload: Any) -> bytes:
-    """Return a payload as a driver returned it. Raises `Misfit`, and `UnicodeError` for a lone surrogate.
+    """Convert a payload from the driver to bytes. Raises `Misfit`, or `UnicodeError` for a lone surrogate.
 
     If somebody has written a number into the column, SQLite returns a number.
     """
@@ -121,7 +121,7 @@ def bytes_of(payload: Any) -> bytes:
     raise Misfit("no text is stored")
 
 
-# Weak, so that a class that was made in a function can go together with its job.
+# Weak, so that a class that was defined in a function is garbage collected with its job.
 _compiled: WeakValueDictionary[Any, WireType[Any]] = WeakValueDictionary()
 
 
@@ -132,8 +132,8 @@ def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) 
 def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]:
     """Return the codec of a result, or of a queue table's payload. Each type is compiled once.
 
-    `tp` is a payload class, a closed generic of one, or the type of a single value. `where` begins
-    each message, as in "job news.publish". `localns` has names of an enclosing function that annotations use.
+    `tp` is a payload class, a closed generic of one, or the type of a single value. `where` is the message prefix, as
+    in "job news.publish". `localns` has names of an enclosing function that annotations use.
 
     Raises `DeclarationError`, with the path to the field.
     """

@@ -240,7 +240,7 @@ def _enum(cls: type[enum.Enum], members: abc.Sequence[enum.Enum], place: Place) 
 
 
 def _constant(value: Any, what: str, place: Place) -> Any:
-    """Check a value that stands in a declaration: of a literal, of an Enum's member, or a field's name."""
+    """Validate a constant in a declaration: a literal, an enum value or a field name."""
     if type(value) is not str and type(value) is not int:
         raise place.error(f"{what} has a value of type {type(value).__name__}; only str and int can be stored")
     if isinstance(value, int):

@@ -1,9 +1,9 @@
-"""The shapes of types with parts or fixed values: optional, list, tuple, set, dict, Enum, Literal and Id.
+"""Codecs (shapes) for containers and constants: optional, list, tuple, set, dict, Enum, Literal and Id.
 
 A path is built only if something doesn't fit: each level adds its part to the `Misfit` that passes through it.
 """
 
-# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from rowlock.model.payload.model_id import why_forbidden
 from rowlock.model.payload.scalars import SCALARS
 from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
 
-# The most levels of objects and arrays within each other in the payload of a recursive type. The limit is the same in
+# The maximum nesting depth of objects and arrays in the payload of a recursive type. The limit is the same in
 # both directions, so an accepted value can be decoded again, however full the caller's stack is.
 NESTING_LIMIT = 100
 
@@ -34,7 +34,7 @@ def refuse_forbidden(value: object) -> None:
 
 
 def optional_shape(inner: Shape) -> Shape:
-    """`X | None`. An optional optional is one optional."""
+    """`X | None`. Nested optionals are flattened."""
     if inner.kind in ("optional", "json"):
         return inner
     encode_inner, decode_inner = inner.encode, inner.decode
@@ -128,7 +128,7 @@ def each_item(convert: _Convert, values: Iterable[Any]) -> list[Any]:
 
 
 def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
-    """`dict[K, X]` or `Mapping[K, X]`. Its keys are data, so a path has the number of an entry and never its key."""
+    """`dict[K, X]` or `Mapping[K, X]`. Keys may be sensitive, so error paths show an entry's index instead."""
     encode_item, decode_item = item.encode, item.decode
 
     def encode(value: Any) -> Any:
@@ -217,7 +217,7 @@ def id_shape(identity: str, key: Shape) -> Shape:
 
 
 def recursive_shape(target: Callable[[], Shape]) -> Shape:
-    """A payload class inside itself. `target` is called later, when the whole type is compiled."""
+    """A recursive reference to a payload class. `target` is called after the whole type is compiled."""
     return Shape(
         "recursive",
         lambda value: target().encode(value),
@@ -227,7 +227,7 @@ def recursive_shape(target: Callable[[], Shape]) -> Shape:
 
 
 def refuse_depth(plain: Any) -> None:
-    """Raise `Misfit` if the JSON of a recursive type is nested too deeply. Looks at one level after the other."""
+    """Raise `Misfit` if the JSON of a recursive type is nested too deeply. Checks breadth-first."""
     level = [plain]
     for _ in range(NESTING_LIMIT):
         parts = (part for whole in level for part in (whole.values() if type(whole) is dict else whole))

@@ -1,6 +1,6 @@
 """The shape of a value without a declared type: any JSON value."""
 
-# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _SCALARS = {cls: SCALARS[cls].encode for cls in (bool, int, float, str)}
 
 
 class _NotJson(Misfit):
-    """A value isn't JSON. The advice is added at the top, where the whole value is known."""
+    """A value isn't JSON. `_encode` adds a suggested annotation, because it has the whole value."""
 
 
 def _encode(value: Any) -> Any:

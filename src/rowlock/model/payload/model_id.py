@@ -1,4 +1,4 @@
-"""`Id[Model]`, the id of a model's row, and `Secret`, a text that never gets into a payload."""
+"""`Id[Model]`, the id of a model's row, and `Secret`, a string that never gets into a payload."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _SECRETS = {("pydantic.types", "SecretStr"), ("pydantic.types", "SecretBytes"), 
 
 
 class Secret:
-    """A `text` that never shows itself in `str`, `repr`, formatting or pickles.
+    """A string, `text`, that is masked in `str`, `repr` and formatting, and can't be pickled.
 
     `Secret("…").reveal()` returns the text. Payloads are stored readable, so they can't have a secret in them. Pass a
     reference to it, for example a name or an id.
@@ -131,7 +131,7 @@ def resolve_key(model: type, given: type | None) -> type:
         )
     try:
         mapped: type | None = mapper.primary_key[0].type.python_type
-    except NotImplementedError:  # a type of the user's own that doesn't say
+    except NotImplementedError:  # a custom type without `python_type`
         mapped = None
     if mapped is object:  # SQLAlchemy 2.1 returns object where 2.0 raised
         mapped = None
@@ -164,7 +164,7 @@ def is_mapped(cls: type) -> bool:
 
 
 def why_forbidden(cls: type) -> str | None:
-    """Say why a secret or an ORM object is never stored. Return None for other classes."""
+    """Return an error message for a secret or an ORM class, which can't be stored. None for other classes."""
     bases = {(base.__module__, base.__name__) for base in cls.__mro__}
     if Secret in cls.__mro__ or bases & _SECRETS:
         name = f"{cls.__module__.partition('.')[0]}.{cls.__name__}"

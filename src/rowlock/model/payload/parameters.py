@@ -4,7 +4,7 @@ Only arguments that were given are stored. A default belongs to the function, an
 `*args` is stored as an array and `**kwargs` as an object, each under its own name.
 """
 
-# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
 from __future__ import annotations
@@ -210,7 +210,7 @@ class Parameters(WireType[Arguments]):
             raw = self._renamed(raw)
             if not self._required <= raw.keys():
                 raise Misfit("is missing").under(self._missing(raw))
-            if unknown := len(raw.keys() - shapes.keys()):  # the names are data, so only their number is told
+            if unknown := len(raw.keys() - shapes.keys()):  # names may be sensitive, so only their number is shown
                 raise Misfit(f"the job has no parameter for {counted(unknown, 'stored value')}")
             if self._var_kwargs and type(raw.get(self._var_kwargs)) is dict:
                 raw = self._with_promoted_keywords(raw, self._var_kwargs)
@@ -225,7 +225,7 @@ class Parameters(WireType[Arguments]):
         return arguments
 
     def _with_promoted_keywords(self, raw: Arguments, var_kwargs: str) -> Arguments:
-        """Move keywords that went to `**kwargs` at the enqueue to the parameters that they have by now."""
+        """Move values that were stored in `**kwargs` to named parameters that have been added since."""
         rest: Arguments = dict(raw[var_kwargs])
         if self.context in rest:
             raise Misfit(f"has the keyword {self.context!r}, which is now the Context").under(var_kwargs)

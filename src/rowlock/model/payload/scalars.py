@@ -1,4 +1,4 @@
-"""The scalars of a payload: for each type one strict way from a value to plain JSON and back.
+"""Strict JSON codecs for scalar types.
 
 A value of a subclass (an IntEnum member for an int, a driver's own UUID class) is stored as its plain value, if the two
 are equal. It comes back as the declared type.
@@ -29,7 +29,7 @@ _MINUTE = timedelta(minutes=1)
 
 
 def _plain(value: Any, base: type, needed: str, convert: Callable[[Any], Any]) -> Any:
-    """Return the value as a plain `base`, if it is one of a subclass."""
+    """Convert an instance of a subclass of `base` to `base` itself."""
     if not isinstance(value, base) or isinstance(value, bool):
         raise wrong_kind(needed, value)
     plain = convert(value)

@@ -1,4 +1,4 @@
-"""The shape of a payload's type, and the failure that finds its own path."""
+"""`Shape`, the compiled codec of a type, and `Misfit`, the error that it raises."""
 
 from __future__ import annotations
 
@@ -58,10 +58,10 @@ class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns
 
 
 def wrong_kind(needed: str, value: object) -> Misfit:
-    """Return the failure of a value that has another type than declared."""
+    """Return the error for a value that has another type than declared."""
     return Misfit(f"needs {needed}, not a value of type {type(value).__qualname__}")
 
 
 def wrong_json(needed: str, raw: object) -> Misfit:
-    """Return the failure of a piece of a payload that has another JSON type than the schema says."""
+    """Return the error for a piece of a payload that has another JSON type than the schema says."""
     return Misfit(f"needs {needed}, found {_JSON_NAMES.get(type(raw), 'something else')}")

@@ -4,7 +4,7 @@ If JSON alone tells the members apart (`int | str`), the payload has the plain v
 dataclasses) it also names the member, as in `{"UUID": "…"}`, so that the handler gets the type that was enqueued.
 """
 
-# This module checks values of any type, so pyright's "Unknown" is no finding here.
+# This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Read settings strictly, from a mapping, JSON or TOML. Each refusal names the setting, its value and the rule.
+"""Read settings strictly, from a mapping, JSON or TOML. Each error names the setting, its value and the rule.
 
 Types and bounds are the annotations in `settings.py`, and msgspec checks the values. It gets them one at a time,
 because its own messages can quote a secret, and lack the names of queues and databases.
@@ -29,7 +29,7 @@ _type_info = cache(type_info)
 
 
 class Node(NamedTuple):
-    """One value of the settings, and where it stands."""
+    """One value of the settings, with its path and origin."""
 
     value: object
     path: str
@@ -39,7 +39,7 @@ class Node(NamedTuple):
     """The environment variable that the value came from."""
 
     def refuse(self, rule: str) -> NoReturn:
-        """Refuse the value. The message shows it only if it can't be a secret: no texts of `database`, no URLs."""
+        """Refuse the value. The message shows it only if it can't be a secret: no strings under `database`, no URLs."""
         raise SettingsError(f"{self.origin}: {self.path or 'the top level'} is {self._shown()}; it must be {rule}")
 
     def child(self, key: str, value: object) -> Node:
@@ -55,7 +55,7 @@ class Node(NamedTuple):
             case int() if self.value.bit_length() > 64:  # Python prints no integer of more than 4,300 digits
                 return "a huge integer"
             case str() if self.path.startswith(("database", "web.password")) or "://" in self.value:
-                return "a text (not shown, because it may contain a secret)"
+                return "a string (not shown, because it may contain a secret)"
             case str() if len(self.value) > 60:
                 return json.dumps(f"{self.value[:59]}…", ensure_ascii=False)
             case None | bool() | int() | float() | str():
@@ -91,7 +91,7 @@ def fields_of(section: type[msgspec.Struct]) -> dict[str, Any]:
 
 
 def bounds_of(hint: Any, path: str = "") -> Iterator[tuple[str, IntType | LiteralType]]:
-    """Yield the bounds of the settings below `path`. In a path, `*` stands for a name of the user's own."""
+    """Yield the bounds of the settings below `path`. In a path, `*` stands for a user-defined name."""
     match _type_info(hint):
         case IntType() | LiteralType() as bound:
             yield path, bound
@@ -174,7 +174,7 @@ def _items(node: Node) -> list[tuple[str, object]]:
     items = list(cast("Mapping[object, object]", value).items())
     for name, _ in items:
         if not isinstance(name, str):
-            node.refuse(f"an object whose keys are texts, and one is of type {type(name).__name__}")
+            node.refuse(f"an object whose keys are strings, and one is of type {type(name).__name__}")
     return cast("list[tuple[str, object]]", items)
 
 
@@ -236,7 +236,7 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
     found: dict[str, object] = {}
     for name, value in pairs:
         if name in found:  # `json` alone would silently keep the last one
-            raise ValueError(f"{name[:60]!r} stands twice in the same object")
+            raise ValueError(f"{name[:60]!r} appears twice in the same object")
         found[name] = value
     return found
 

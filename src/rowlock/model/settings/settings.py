@@ -22,16 +22,16 @@ Mode = Literal["api", "worker", "all"]
 _Slots: TypeAlias = Annotated[int, Meta(ge=1, le=256)]
 # It is written into statements, and PostgreSQL cuts names at 63 bytes.
 _SchemaName: TypeAlias = Annotated[str, Meta(max_length=63, pattern=r"\A[\w -]+\Z")]
-_Port: TypeAlias = Annotated[int, Meta(ge=0, le=65_535)]  # 0 takes a free one
+_Port: TypeAlias = Annotated[int, Meta(ge=0, le=65_535)]  # 0 picks a free port
 
 
 class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """`database.<name>`."""
+    """The settings under `database.<name>`."""
 
     url: Url | None = None
-    """None: the program gives it in code."""
+    """The database's URL. None if it is passed to `App` instead."""
     pool: Annotated[int, Meta(ge=1, le=1_000)] | None = None
-    """The most connections. None: Rowlock decides."""
+    """The maximum number of connections. None: Rowlock decides."""
     schema: _SchemaName | None = None
     """The schema of Rowlock's tables; on MySQL and MariaDB, a database. None: where a new connection finds them."""
     auto_migrate: bool = True
@@ -39,13 +39,13 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     pooler: Literal["transaction"] | None = None
     """The kind of pooler in front of the database. It turns off prepared statements and LISTEN."""
     notify: bool = True
-    """Whether workers hear at once that another process has enqueued, where the database can tell them."""
+    """Whether workers are notified of enqueues by other processes, if the database supports it."""
     writers: Literal["one"] | None = None
     """Whether all programs write to one server of a cluster, so that its locks hold everywhere."""
 
 
 class RuntimeSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """`runtime`."""
+    """The settings under `runtime`."""
 
     mode: Mode | None = None
     shutdown_ms: Annotated[int, Meta(ge=1, le=300_000)] = 30_000
@@ -76,18 +76,18 @@ class WebSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """`job`."""
+    """The settings under `job`."""
 
     workers: _Slots = 4
     """The slots of each queue in one process."""
     queues: Mapping[Annotated[str, Meta(max_length=QUEUE_BYTES)], _Slots] = {}
-    """The same for single queues."""
+    """Overrides `workers` for individual queues."""
     poll_ms: Annotated[int, Meta(ge=1, le=60_000)] = 250
     timeout_max_ms: Annotated[int, Meta(ge=3_600_000, le=86_400_000)] = 3_600_000
     """The longest timeout that a job may have."""
     lease_ms: Annotated[int, Meta(ge=100, le=172_800_000)] = 60_000
     retry_base_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 1_000
-    """Not above `retry_max_ms`."""
+    """The first retry delay. At most `retry_max_ms`."""
     retry_max_ms: Annotated[int, Meta(ge=1, le=86_400_000)] = 300_000
     unknown_ms: Annotated[int, Meta(ge=0, le=604_800_000)] = 3_600_000
     """Jobs are blocked if no running program has known their name and signature for this long."""
@@ -110,7 +110,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def backoff(self) -> Backoff:
-        """The back-off of jobs that declare none."""
+        """The backoff of jobs that declare none."""
         return Backoff(timedelta(milliseconds=self.retry_base_ms), timedelta(milliseconds=self.retry_max_ms))
 
 
@@ -138,7 +138,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
     origin: str = "settings"
     """The file that they come from, or "settings" for an object."""
     paths: frozenset[str] = frozenset()
-    """Every path that was given."""
+    """The dotted paths of all settings that were set explicitly."""
 
     @classmethod
     def load(cls, source: Mapping[str, Any] | str | PathLike[str] | Settings | None = None) -> Settings:
@@ -187,7 +187,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
 
     @staticmethod
     def bounds() -> dict[str, IntType | LiteralType]:
-        """Return the bounds of each setting, by its path. `*` in a path stands for a name of the user's own."""
+        """Return the bounds of each setting, by its path. `*` in a path stands for a user-defined name."""
         return dict(bounds_of(_Sections))
 
     def as_effective(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""A database's URL in the settings, written there or referred to. It may contain a password, so it is never shown."""
+"""A database's URL in the settings, inline or as a reference. It may contain a password, so it is never shown."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SECRET_OPTION = re.compile(r"([?&;][^=&;]*(?:pass|pwd|secret|token|key|cred)[^=
 
 
 def masked(url: str) -> str:
-    """Return the URL without its password and its secret options. A text that isn't a URL is hidden altogether."""
+    """Return the URL without its password and its secret options. A string that isn't a URL is hidden altogether."""
     if "://" not in url:
         return "***"
     return _SECRET_OPTION.sub(r"\1=***", _PASSWORD.sub(r"\1:***@", url))
@@ -26,7 +26,7 @@ def masked(url: str) -> str:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Url:
-    """A URL, or the place where it is found. Exactly one of `text`, `env` and `file` is set."""
+    """A URL, or a reference to an environment variable or a file. Exactly one of `text`, `env` and `file` is set."""
 
     path: str
     """The path of the setting itself, for messages."""
@@ -66,7 +66,7 @@ class Url:
 
 
 class Password(Url):
-    """A password, or the place where it is found."""
+    """A password, or a reference to an environment variable or a file."""
 
     what: ClassVar[str] = "password"
 
