@@ -17,7 +17,7 @@ SERVERS = pytest.mark.databases(
 def test_long_blocking_and_burning_handlers_keep_their_leases(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         """
-    options = {"max_attempts": 3, "timeout": 60, "lease_expires_at": 1.5}
+    options = {"max_attempts": 3, "timeout": 60, "lease": 1.5}
 
     def burn(seconds: float) -> None:
         end = time.monotonic() + seconds
