@@ -59,7 +59,7 @@ def test_long_blocking_and_burning_handlers_keep_their_leases(kill_kit, engine: 
     assert {row.attempt for row in table.rows()} == {1}
     assert {one.pid for one in kit.effects("start")} == {worker.pid}
     assert len(kit.effects("start")) == 5
-    assert "job 'blocks'" in wait_logged(worker, "WARNING", "event loop blocked")
+    assert "job 5 ('blocks')" in wait_logged(worker, "WARNING", "event loop blocked")
     assert len(logged([worker], "WARNING")) == 1
     assert not logged([idle], "WARNING")
     assert not complaints(kit.workers)

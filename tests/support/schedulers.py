@@ -36,6 +36,7 @@ def scheduled() -> list[Any]:
         @jobs.job(max_attempts=1, timeout=1, name=name, schedule=cron)
         def tick() -> None: ...
 
+    App("sqlite:////nowhere/at/all.db").include(jobs)
     return jobs.jobs
 
 
