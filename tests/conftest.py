@@ -29,15 +29,15 @@ from support.leaks import LeakWatch
 SERVERS = ("postgresql", "mariadb", "mysql")
 DIALECTS = ("sqlite", *SERVERS)
 IN_CI = os.environ.get("CI") == "true"
-WATCHED = ("contract", "races")  # folders whose tests may leave nothing behind
+WATCHED = ("contract", "races")  # folders whose tests are checked for leaks
 
-# Deadlines measure the machine, not the code: two cores are shared with the servers.
+# Hypothesis deadlines would fail on a busy machine.
 hypothesis.settings.register_profile("rowlock", deadline=None, print_blob=True)
 hypothesis.settings.load_profile("rowlock")
 
 _servers: dict[str, servers.Server | servers.NoServer] = {}
 _told: dict[str, str] = {}
-"""What the last lines of the run say of each server."""
+"""The line about each server in the run's summary."""
 
 
 # --- databases -----------------------------------------------------------------------------------------------
@@ -45,9 +45,9 @@ _told: dict[str, str] = {}
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark each test with its database, and as `rest` what `make test` leaves to `make test-all`.
+    """Mark each test with its database, and as `rest` if only `make test-all` runs it.
 
-    That is what is in tests/kill, tests/races and tests/plans, and on the servers all that isn't marked as `core`.
+    `rest` covers tests/kill, tests/races, tests/plans, and server tests that aren't marked `core`.
     """
     dialects = {item: item.callspec.params.get("dialect") for item in items if hasattr(item, "callspec")}
     on_mariadb = {item.function for item, dialect in dialects.items() if dialect == "mariadb"}
@@ -86,7 +86,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 def server(dialect: str) -> servers.Server:
-    """The session's server for a dialect, found when first asked for. None to be had: a skip, under CI a failure."""
+    """Return the session's server for a dialect. If there is none, skip the test, or fail it under CI."""
     if dialect not in _servers:
         try:
             _servers[dialect] = servers.find(dialect)
@@ -100,7 +100,7 @@ def server(dialect: str) -> servers.Server:
 
 @pytest.fixture
 def database(dialect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Database]:
-    """The test's own empty database, with what the suite asks it (`sessions()`, `waiting()`)."""
+    """An empty database for this test."""
     if dialect in {"mariadb", "mysql"}:  # PyMySQL would parse the system's CA bundle for each connection: 30 ms
         monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     made = SQLite(tmp_path / "test.db") if dialect == "sqlite" else make_database(server(dialect), dialect)
@@ -110,7 +110,7 @@ def database(dialect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 @pytest.fixture
 def database_url(database: Database) -> str:
-    """Its URL as a user writes it, without a driver."""
+    """The database's URL, without a driver."""
     return database.url
 
 
@@ -151,7 +151,7 @@ def app_factory(database: Database) -> Iterator[Callable[..., Any]]:
         app = App(**options) if "settings" in options else App(url or database.url, **options)
         made.append(app)
         for group in groups:
-            group.app = None  # a module's group is in an application of its own in each test
+            group.app = None  # each test includes a module-level group in a new application
             app.include(group)
         if migrate and url is None and list(app.databases) == ["default"]:
             ready.migrate(database, app.migrate)
@@ -166,14 +166,14 @@ def app_factory(database: Database) -> Iterator[Callable[..., Any]]:
 
 @pytest.fixture
 def table(database: Database) -> Iterator[JobTable]:
-    """Its job table by the database's own clock, and the store's functions on it."""
+    """A `JobTable` on the test's database, with the real clock."""
     with JobTable(database, real_time=True) as opened:
         yield opened
 
 
 @pytest.fixture
 def jobs() -> Any:
-    """A group of the test's own."""
+    """A new job group."""
     from rowlock import JobGroup
 
     return JobGroup()
@@ -181,7 +181,7 @@ def jobs() -> Any:
 
 @pytest.fixture
 def ping(jobs: Any) -> Any:
-    """A job without input, of that group."""
+    """A job without arguments in the `jobs` group."""
 
     @jobs.job(max_attempts=3, timeout=30, name="ping")
     def ping() -> None: ...
@@ -191,7 +191,7 @@ def ping(jobs: Any) -> Any:
 
 @pytest.fixture
 def app(app_factory: Callable[..., Any], jobs: Any, ping: Any) -> Any:
-    """An application with that job, its tables made."""
+    """A migrated application with the `ping` job."""
     return app_factory(jobs)
 
 
@@ -243,7 +243,7 @@ def kill_kit(
 
 @pytest.fixture(autouse=True)
 def nothing_armed() -> Iterator[None]:
-    """What a test armed and did not hit fails no other test."""
+    """Disarm untriggered faults so that they can't fail another test."""
     from rowlock.worker import fault_points
 
     yield
@@ -256,7 +256,7 @@ def nothing_left_behind(request: pytest.FixtureRequest, monkeypatch: pytest.Monk
     if not set(WATCHED) & set(request.path.parts):
         yield
         return
-    # Asked for here, the database outlives this fixture's second half, and engines end before it.
+    # Requesting the database here makes it outlive the leak check. Engines are closed before the check.
     database = request.getfixturevalue("database") if "database" in request.fixturenames else None
     watch = LeakWatch(database, monkeypatch)
     yield
@@ -275,7 +275,7 @@ def no_mysql_warnings(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """A test that is a coroutine function runs on a loop of its own."""
+    """Run each async test on a new event loop."""
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     wanted = {name: pyfuncitem.funcargs[name] for name in pyfuncitem._fixtureinfo.argnames}
@@ -285,7 +285,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """What a test logged is sent to the run's main process, which takes valid text only."""
+    """Escape surrogates in captured output, which pytest-xdist can't serialize."""
     report = yield
     report.sections = [(name, text.encode(errors="backslashreplace").decode()) for name, text in report.sections]
     return report
@@ -304,7 +304,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """What a worker of pytest-xdist has tested on."""
+    """Collect the servers that a pytest-xdist worker used."""
     _told.update(getattr(node, "workeroutput", {}).get("servers", {}))
 
 

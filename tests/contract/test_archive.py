@@ -1,4 +1,4 @@
-"""Archives: nothing goes uncopied, in one database and between two, also when a move is cut off (N7)."""
+"""Archiving copies each row before deleting it, across databases and after interruptions (N7)."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def everything(engine: sa.Engine, made: sa.Table) -> list[Any]:
         return [tuple(row) for row in conn.execute(sa.select(*columns).order_by(made.c.id))]
 
 
-def test_old_rows_move_whole(case: Case) -> None:
+def test_old_rows_are_archived_with_all_columns(case: Case) -> None:
     # contract: N7
     t, source, target = case
     live, old = filled(case, [31 * DAY] * 600 + [29 * DAY] * 3)
@@ -88,7 +88,7 @@ def test_old_rows_move_whole(case: Case) -> None:
     assert count(source, live) == 0
 
 
-def test_copies_are_kept_as_long_as_is_said(case: Case) -> None:
+def test_archived_rows_are_kept_for_their_retention(case: Case) -> None:
     # contract: N7
     t, source, target = case
     live, old = filled(case, [31 * DAY, 89 * DAY, 91 * DAY], keep="90d")
@@ -115,7 +115,7 @@ def test_without_a_target_nothing_is_deleted(case: Case) -> None:
     assert values(target, old.c.id) == [1, 2, 3]
 
 
-def test_a_move_that_was_cut_off_behind_the_copy_converges(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_move_interrupted_after_the_copy_is_completed(case: Case, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: N7
     t, source, target = case
     live, old = filled(case, [31 * DAY] * 7)
@@ -162,7 +162,7 @@ def test_rows_are_held_until_their_copies_are_written(case: Case, database: Data
     assert free == [0]
 
 
-def test_a_key_that_was_used_anew_does_not_overwrite_the_copy_of_its_first_row(case: Case) -> None:
+def test_a_reused_key_does_not_overwrite_the_archived_row(case: Case) -> None:
     # contract: N7
     t, source, target = case
     live, old = filled(case, [90 * DAY, 90 * DAY])
@@ -176,7 +176,7 @@ def test_a_key_that_was_used_anew_does_not_overwrite_the_copy_of_its_first_row(c
     assert [row[1] for row in everything(target, old)] == ["ä'1", "ä'2", "third"]
 
 
-def test_a_row_that_the_archive_refuses_stays_alone(case: Case) -> None:
+def test_a_row_that_the_archive_refuses_blocks_no_other(case: Case) -> None:
     # contract: N3, N7
     t, source, target = case
     live = table("deed")

@@ -375,7 +375,7 @@ def test_work_that_was_returned_and_not_done_is_a_failure(case: TestApp, jobs: J
     assert len(case.failures) == 2
 
 
-def test_options_stand_apart_from_arguments(app: App, jobs: JobGroup, engine: sa.Engine) -> None:
+def test_options_are_separate_from_arguments(app: App, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: E1 E6 F1
     @jobs.job(name="send", lock="{key}:{region}")
     def send(key: list[int], region: str = "eu") -> None: ...

@@ -1,4 +1,4 @@
-"""Attempts of a live worker: time, exceptions that are none, and what a handler is told (R1, R3, R4, R7, H2)."""
+"""Attempts in a live worker: timeouts, unusual exceptions and the handler's context (R1, R3, R4, R7, H2)."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ async def test_jitter_shortens_the_wait_by_at_most_a_tenth(make: Callable[..., L
     await live.app.aclose()
 
 
-async def test_two_workers_of_one_kind_do_not_retry_in_step(make: Callable[..., Live]) -> None:
+async def test_two_workers_use_different_jitter(make: Callable[..., Live]) -> None:
     # contract: R1
     live = make()
 
@@ -77,7 +77,7 @@ async def test_two_workers_of_one_kind_do_not_retry_in_step(make: Callable[..., 
 # --- R3: time ---------------------------------------------------------------------------------------------------------
 
 
-async def test_at_the_deadline_an_async_handler_is_told_why_and_cancelled(make: Callable[..., Live]) -> None:
+async def test_an_async_handler_is_cancelled_at_its_deadline_with_a_reason(make: Callable[..., Live]) -> None:
     # contract: R3
     live, seen = make(), list[Any]()
 
@@ -101,7 +101,7 @@ async def test_at_the_deadline_an_async_handler_is_told_why_and_cancelled(make: 
     assert [event.outcome for event in live.told("settled")] == ["timed_out", "timed_out"]
 
 
-async def test_a_late_success_is_a_timeout_whatever_the_handler_says(make: Callable[..., Live]) -> None:
+async def test_a_late_success_counts_as_a_timeout(make: Callable[..., Live]) -> None:
     # contract: R3
     live, waits = make(), Signals()
 
@@ -134,7 +134,7 @@ async def test_a_late_success_is_a_timeout_whatever_the_handler_says(make: Calla
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
-async def test_past_the_overrun_it_is_settled_while_the_lease_is_held_and_its_slot_taken(
+async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(
     make: Callable[..., Live], kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: R3
@@ -291,7 +291,7 @@ async def test_a_cancellation_that_the_library_did_not_send_is_a_failure_of_the_
         assert (await live.ended(fine.enqueue())).state == "succeeded"
 
 
-async def test_hooks_that_fail_fail_no_record_and_end_nothing(
+async def test_a_failing_hook_affects_neither_job_nor_worker(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: H2, R4
@@ -364,7 +364,7 @@ async def test_a_failure_is_a_warning_while_there_are_attempts_left(
 # --- R7: what a handler is told ---------------------------------------------------------------------------------------
 
 
-async def test_the_context_says_what_the_record_is(make: Callable[..., Live]) -> None:
+async def test_the_context_describes_the_job(make: Callable[..., Live]) -> None:
     # contract: R7
     live, seen = make(), list[Context]()
 

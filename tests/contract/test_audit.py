@@ -1,4 +1,4 @@
-"""What operators did is kept: when, what, how many, by whom if said (O6)."""
+"""The audit log records each operator action with its time, count and actor (O6)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def told(app: App, **wanted: Any) -> list[tuple[str, dict[str, Any], int, str | 
     return [(each.action, dict(each.detail), each.count, each.by) for each in app.audit.list(**wanted).items]
 
 
-def test_each_deed_is_one_row_with_what_it_was_of(app: App, table: JobTable) -> None:  # contract: O6
+def test_each_action_is_one_row_with_its_target(app: App, table: JobTable) -> None:  # contract: O6
     [first, second] = table.dead(2)
     blocked = table.dead(
         1, state="blocked", error_category="unknown_job", fingerprint=app.declared_jobs["a"]._parameters.fingerprint
@@ -55,7 +55,7 @@ def test_each_deed_is_one_row_with_what_it_was_of(app: App, table: JobTable) -> 
     assert table.row(blocked[0]).state == "pending"
 
 
-def test_what_changed_nothing_leaves_nothing(app: App, table: JobTable) -> None:  # contract: O6
+def test_an_action_without_effect_is_not_audited(app: App, table: JobTable) -> None:  # contract: O6
     table.dead(3)
     app.jobs.replay(state="dead", dry_run=True, by="me")
     app.jobs.purge(state="blocked")
@@ -65,7 +65,7 @@ def test_what_changed_nothing_leaves_nothing(app: App, table: JobTable) -> None:
     assert told(app) == []
 
 
-def test_a_deed_of_many_transactions_is_one_row(app: App, table: JobTable) -> None:  # contract: O6
+def test_an_action_over_many_transactions_is_one_row(app: App, table: JobTable) -> None:  # contract: O6
     table.dead(450)
     app.jobs.replay(state="dead", older_than="1s", queue="default")
     assert told(app) == [("replay", {"state": "dead", "queue": "default", "older_than": 1.0}, 450, None)]
@@ -74,9 +74,7 @@ def test_a_deed_of_many_transactions_is_one_row(app: App, table: JobTable) -> No
 @pytest.mark.parametrize(
     ("what", "state"), [("replay", "dead"), ("purge", "dead"), ("release", "blocked"), ("cancel", "pending")]
 )
-def test_a_deed_that_is_cut_off_is_done_and_told_as_far_as_it_went(
-    app: App, table: JobTable, what: str, state: str
-) -> None:
+def test_an_interrupted_action_audits_its_completed_part(app: App, table: JobTable, what: str, state: str) -> None:
     # contract: O2, O3, O4, O6: what is many is done in bounded transactions
     known = {"fingerprint": app.declared_jobs["a"]._parameters.fingerprint, "error_category": "unknown_job"}
     ids = table.dead(450, state=state, **(known if what == "release" else {}))
@@ -93,7 +91,7 @@ def test_a_deed_that_is_cut_off_is_done_and_told_as_far_as_it_went(
     assert told(app) == [(what, {"queue": "default"}, 400, None)]
 
 
-def test_it_commits_and_rolls_back_with_the_deed(app: App, table: JobTable, engine: sa.Engine) -> None:
+def test_the_entry_commits_and_rolls_back_with_the_action(app: App, table: JobTable, engine: sa.Engine) -> None:
     # contract: O6, O2
     ids = table.dead(3)
     with Session(engine) as session:
@@ -109,7 +107,7 @@ def test_it_commits_and_rolls_back_with_the_deed(app: App, table: JobTable, engi
 @pytest.mark.databases(
     "mariadb", "mysql", reason="E2: elsewhere a session's character set has every character, or is converted"
 )
-def test_texts_stay_whole_in_a_session_of_an_older_character_set(app: App, table: JobTable, database: Database) -> None:
+def test_strings_survive_a_legacy_character_set(app: App, table: JobTable, database: Database) -> None:
     # contract: O6, O2
     [id_] = table.dead(job="Überweisung 支付", key="ключ")
     table.dead(job="?berweisung ??")
@@ -121,7 +119,7 @@ def test_texts_stay_whole_in_a_session_of_an_older_character_set(app: App, table
     assert told(app) == [("replay", {"job": "Überweisung 支付", "key": "ключ"}, 1, "Иван")]
 
 
-async def test_from_a_coroutine_and_in_pages(app: App, table: JobTable) -> None:  # contract: O6
+async def test_async_listing_and_pagination(app: App, table: JobTable) -> None:  # contract: O6
     for id_ in table.dead(5):
         await app.jobs.apurge(id_)
     page = await app.audit.alist(limit=2)
@@ -137,12 +135,12 @@ async def test_from_a_coroutine_and_in_pages(app: App, table: JobTable) -> None:
 @pytest.mark.parametrize(
     "wanted", [{"action": "destroy"}, {"by": ""}, {"by": "x" * 256}, {"by": 1}, {"limit": 0}, {"after": -1}], ids=repr
 )
-def test_what_is_no_filter_is_refused(app: App, wanted: dict[str, Any]) -> None:  # contract: O6, Z1
+def test_an_invalid_filter_is_refused(app: App, wanted: dict[str, Any]) -> None:  # contract: O6, Z1
     with pytest.raises(ArgumentError, match=next(iter(wanted))):
         app.audit.list(**wanted)
 
 
-def test_each_action_has_its_word(table: JobTable) -> None:  # contract: O6
+def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
     for action in Action:
         table.db.run(audit.note, action, count=2, detail={"queue": "a", "for": timedelta(seconds=90)}, by="me")
     found = table.db.run(audit.list_).items

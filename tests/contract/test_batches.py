@@ -1,4 +1,4 @@
-"""One more job when all records of a batch have ended: exactly once, with the right counts, on every database (P3)."""
+"""A batch's callback runs exactly once, with the right counts, after all its jobs end (P3)."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def rows(case: TestApp, table: sa.Table) -> list[Any]:
 # --- the end ------------------------------------------------------------------------------------------------------
 
 
-def test_the_last_job_runs_once_when_all_have_ended_in_whatever_way(case: TestApp, work: Work) -> None:
+def test_the_callback_runs_once_after_all_jobs_end_in_any_state(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:
         first = work.work.using(batch=batch).enqueue("more fail more")
@@ -124,7 +124,7 @@ def test_the_block_is_one_transaction(case: TestApp, work: Work) -> None:
     assert work.ends == [BatchEnded(batch.id, 1, 0, 0, 0)]
 
 
-async def test_in_coroutines(app_factory: Callable[..., App], database: Database) -> None:
+async def test_batches_work_in_coroutines(app_factory: Callable[..., App], database: Database) -> None:
     # contract: P3
     live = Live(app_factory, database)
     made = Work(live.jobs)
@@ -142,7 +142,7 @@ async def test_in_coroutines(app_factory: Callable[..., App], database: Database
 # --- what an operator does meanwhile --------------------------------------------------------------------------------
 
 
-def test_a_blocked_record_keeps_its_batch_open_and_says_so(case: TestApp, work: Work) -> None:
+def test_a_blocked_record_keeps_its_batch_open_and_reports_it(case: TestApp, work: Work) -> None:
     # contract: P3, H4
     with case.app.batch(then=work.last) as batch:
         record = work.work.using(batch=batch).enqueue("ok").id
@@ -206,7 +206,7 @@ def test_records_that_are_swept_meanwhile_still_count(case: TestApp, work: Work)
 # --- who belongs to a batch -----------------------------------------------------------------------------------------
 
 
-def test_a_duplicate_belongs_to_the_batch_that_met_it(case: TestApp, work: Work) -> None:
+def test_a_duplicate_joins_the_batch_that_enqueued_it(case: TestApp, work: Work) -> None:
     # contract: P3, E4
     there = work.work.using(key="k", delay=60).enqueue("ok")
     with case.app.batch(then=work.last) as batch:
@@ -259,7 +259,7 @@ def test_headers_that_a_handler_passes_on_add_nothing_to_its_batch(case: TestApp
 # --- together -------------------------------------------------------------------------------------------------------
 
 
-def test_two_workers_that_look_at_once_end_each_batch_once(case: TestApp, work: Work) -> None:
+def test_concurrent_workers_close_each_batch_once(case: TestApp, work: Work) -> None:
     # contract: P3
     batches: list[Batch] = []
     for _ in range(30):
@@ -312,7 +312,7 @@ def test_a_batch_waits_for_a_transaction_that_adds_to_it(case: TestApp, work: Wo
     assert work.ends == [BatchEnded(batch.id, succeeded=1, dead=1, cancelled=0, purged=0)]
 
 
-def test_on_connections_that_commit_each_statement(case: TestApp, work: Work) -> None:
+def test_batches_work_on_autocommit_connections(case: TestApp, work: Work) -> None:
     # contract: P3, E2
     with case.engine().connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         with (
@@ -334,7 +334,7 @@ def test_on_connections_that_commit_each_statement(case: TestApp, work: Work) ->
 
 
 @pytest.mark.databases("sqlite", reason="P3: here a transaction begins with the first change, not with the first read")
-def test_nobody_ends_a_batch_between_the_look_and_the_record(case: TestApp, work: Work) -> None:
+def test_a_batch_cannot_close_between_check_and_insert(case: TestApp, work: Work) -> None:
     # contract: P3
     with case.app.batch(then=work.last) as batch:
         work.work.using(batch=batch).enqueue("ok")
@@ -346,7 +346,7 @@ def test_nobody_ends_a_batch_between_the_look_and_the_record(case: TestApp, work
         assert raw.in_transaction
 
 
-def test_in_a_case_of_one_connection(
+def test_batches_work_in_a_single_connection_test_app(
     app_factory: Callable[..., App], jobs: JobGroup, work: Work, engine: sa.Engine
 ) -> None:
     # contract: P3, X1
@@ -358,7 +358,7 @@ def test_in_a_case_of_one_connection(
         assert work.ends == [BatchEnded(batch.id, 2, 0, 0, 0)]
 
 
-def test_a_handler_that_is_called_alone_adds_to_the_given_batch(case: TestApp, work: Work) -> None:
+def test_a_directly_called_handler_adds_to_the_given_batch(case: TestApp, work: Work) -> None:
     # contract: P3, X1
     with case.app.batch(then=work.last) as batch:
         work.work.using(delay=60, batch=batch).enqueue("ok")
@@ -367,7 +367,7 @@ def test_a_handler_that_is_called_alone_adds_to_the_given_batch(case: TestApp, w
     assert context(work.work).batch is None
 
 
-def test_a_record_without_a_batch_sends_no_statement_more(case: TestApp, work: Work) -> None:
+def test_a_record_without_a_batch_sends_no_extra_statement(case: TestApp, work: Work) -> None:
     # contract: P3
     work.work.enqueue("ok")
     with statements(case.databases["default"].engine()) as sent:

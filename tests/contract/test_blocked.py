@@ -1,4 +1,4 @@
-"""Records that this program must not run as they are: set aside, whole, their attempt unspent (S4, S7, W5)."""
+"""Jobs that can't run are blocked, with their data intact and no attempt spent (S4, S7, W5)."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ POLICY = {
 }
 
 
-def test_each_kind_is_set_aside_and_the_rest_of_the_queue_goes_on(post: Post) -> None:
+def test_unrunnable_jobs_are_blocked_and_the_queue_continues(post: Post) -> None:
     # contract: S4
     spoiled: dict[int, tuple[str, dict[str, Any]]] = {}
     good = [post.enqueue("first")]
@@ -158,7 +158,7 @@ def test_a_stored_timeout_that_outlasts_the_lease_is_an_invalid_policy(engine: s
         assert made.row(outlasting).attempt == 0
 
 
-def test_names_and_inputs_of_yesterday_still_run(post: Post) -> None:
+def test_old_names_and_inputs_still_run(post: Post) -> None:
     # contract: J4, J10
     old_fingerprint = post.post.fingerprints[1]
     by_alias, by_old_input, both = post.enqueue(), post.enqueue(), post.enqueue()
@@ -196,7 +196,7 @@ def test_a_blocked_record_frees_its_key(post: Post) -> None:
 # --- S7: who claims what ----------------------------------------------------------------------------------------------
 
 
-def test_a_worker_takes_only_pairs_that_it_knows_and_spends_no_attempt_of_others(database: Database) -> None:
+def test_a_worker_claims_only_job_versions_that_it_knows(database: Database) -> None:
     # contract: S7
     new = "e" * 64
     with JobTable(database) as jobs:
@@ -219,7 +219,7 @@ def test_a_worker_takes_only_pairs_that_it_knows_and_spends_no_attempt_of_others
 @pytest.mark.databases("sqlite", reason="W5: servers refuse text that is not UTF-8")
 @pytest.mark.parametrize("kind", ["TEXT", "BLOB"])
 @pytest.mark.parametrize("column", ["payload", "headers", "key", "job", "queue", "fingerprint", "error_class"])
-def test_bytes_that_are_no_text_fail_no_statement_of_others(database: Database, column: str, kind: str) -> None:
+def test_undecodable_bytes_do_not_affect_other_jobs(database: Database, column: str, kind: str) -> None:
     # contract: W5
     with JobTable(database) as jobs:
         bad = jobs.add(3)
@@ -243,9 +243,7 @@ def test_bytes_that_are_no_text_fail_no_statement_of_others(database: Database, 
 
 
 @pytest.mark.databases("sqlite", reason="W5: servers refuse text that is not UTF-8")
-async def test_a_worker_sets_records_aside_whose_names_are_no_text(
-    database: Database, app_factory: Callable[..., App]
-) -> None:
+async def test_jobs_with_undecodable_names_are_blocked(database: Database, app_factory: Callable[..., App]) -> None:
     # contract: W5, C5
     jobs, blocked = JobGroup(), list[Event]()
 

@@ -1,4 +1,4 @@
-"""Callers' transactions as the database sees them: one session, one fate, and nothing of Rowlock's own on it (E2)."""
+"""An enqueue uses the caller's session and transaction, and changes no session setting (E2)."""
 
 from __future__ import annotations
 
@@ -183,7 +183,7 @@ def refused(error: BaseException) -> None:
     assert "ping" in str(error) or "enqueue" in str(error)
 
 
-async def test_what_is_no_connection_is_refused_in_one_line(
+async def test_a_non_connection_is_refused_in_one_line(
     app: App, ping: Any, engine: sa.Engine, async_engine: Any
 ) -> None:
     # contract: E2, Z1
@@ -247,7 +247,7 @@ def lost(engine: sa.Engine) -> sa.Connection:
 
 
 @pytest.mark.parametrize("make", [failed_flush, lost])
-def test_a_transaction_that_is_lost_is_said_to_be(app: App, ping: Any, engine: sa.Engine, make: Case) -> None:
+def test_a_lost_transaction_is_reported(app: App, ping: Any, engine: sa.Engine, make: Case) -> None:
     # contract: E2, E4, Z1
     # case: C19
     given = make(engine)
@@ -262,7 +262,7 @@ def test_a_transaction_that_is_lost_is_said_to_be(app: App, ping: Any, engine: s
     assert counts(engine) == (0, 0)
 
 
-def test_what_has_ended_is_refused(app: App, ping: Any, engine: sa.Engine) -> None:
+def test_a_closed_transaction_or_connection_is_refused(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E2, Z1
     # case: C19
     ended = Session(engine, close_resets_only=False)
@@ -281,7 +281,7 @@ def test_what_has_ended_is_refused(app: App, ping: Any, engine: sa.Engine) -> No
     assert counts(engine) == (0, 0)
 
 
-async def test_what_has_ended_is_refused_in_a_coroutine(
+async def test_a_closed_async_transaction_or_connection_is_refused(
     app: App, ping: Any, engine: sa.Engine, async_engine: Any
 ) -> None:
     # contract: E2, Z1

@@ -1,4 +1,4 @@
-"""Cancelling what a live worker has in work: what the handler is told, and what the record ends as (O4, R7)."""
+"""Cancelling running jobs: what the handler sees, and the job's final state (O4, R7)."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
 @all_on_sqlite("way", ["returns", "acks", "drops", "is dead"])
-async def test_work_that_completed_all_the_same_is_what_it_says(
+async def test_completed_work_keeps_its_outcome_despite_a_cancel(
     make: Callable[..., Live], kind: str, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: O4; case: C71
@@ -131,7 +131,7 @@ async def test_work_that_completed_all_the_same_is_what_it_says(
 
 
 @all_on_sqlite("way", ["raises", "retries", "ignores it"])
-async def test_a_sync_handler_sees_it_on_its_context(make: Callable[..., Live], way: str) -> None:
+async def test_a_sync_handler_sees_the_cancel_on_its_context(make: Callable[..., Live], way: str) -> None:
     # contract: O4, R7
     live, signals = make(), Signals()
 
@@ -152,7 +152,7 @@ async def test_a_sync_handler_sees_it_on_its_context(make: Callable[..., Live], 
 
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
-async def test_a_handler_that_goes_on_past_its_time_is_cancelled_not_timed_out(
+async def test_a_handler_that_continues_past_its_time_is_cancelled_not_timed_out(
     make: Callable[..., Live], kind: str
 ) -> None:
     # contract: O4, R3; case: C68
@@ -181,7 +181,7 @@ async def test_a_handler_that_goes_on_past_its_time_is_cancelled_not_timed_out(
     assert end(live, done) == CANCELLED
 
 
-async def test_a_cancelled_record_is_not_handed_back_at_a_shutdown(make: Callable[..., Live]) -> None:
+async def test_a_cancelled_record_is_not_requeued_at_a_shutdown(make: Callable[..., Live]) -> None:
     # contract: O4, M6
     live, signals = make(runtime={"shutdown_ms": 50}), Signals()
 
@@ -206,7 +206,7 @@ async def test_a_cancelled_record_is_not_handed_back_at_a_shutdown(make: Callabl
     assert end(live, done) == CANCELLED
 
 
-async def test_it_can_be_cancelled_during_a_drain_too(make: Callable[..., Live]) -> None:
+async def test_a_job_can_be_cancelled_during_a_drain(make: Callable[..., Live]) -> None:
     # contract: O4, M6
     live, signals = make(), Signals()
 
@@ -270,7 +270,7 @@ def retried(make: Callable[..., Live]) -> tuple[Live, list[int]]:
     return live, runs
 
 
-async def test_what_came_back_to_the_queue_before_its_cancel_is_never_run(
+async def test_a_job_requeued_before_its_cancel_never_runs(
     retried: tuple[Live, list[int]], make: Callable[..., Live]
 ) -> None:
     # contract: O4
@@ -286,7 +286,7 @@ async def test_what_came_back_to_the_queue_before_its_cancel_is_never_run(
     assert not live.told("claimed")
 
 
-async def test_a_claim_settles_it_where_no_other_step_came_first(
+async def test_a_claim_settles_a_pending_cancel_request(
     retried: tuple[Live, list[int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: O4, C4
@@ -307,7 +307,7 @@ async def test_a_claim_settles_it_where_no_other_step_came_first(
     assert not live.told("claimed")
 
 
-async def test_a_cancel_of_an_earlier_life_does_not_hit_the_next(make: Callable[..., Live]) -> None:
+async def test_a_stale_cancel_does_not_affect_a_replayed_job(make: Callable[..., Live]) -> None:
     # contract: O4, O2
     live, signals = make(), Signals()
     fails = True
@@ -330,7 +330,7 @@ async def test_a_cancel_of_an_earlier_life_does_not_hit_the_next(make: Callable[
         assert (await live.ended(done)).state is State.SUCCEEDED
 
 
-async def test_nothing_is_read_while_nothing_is_in_work(make: Callable[..., Live], database: Database) -> None:
+async def test_an_idle_worker_does_not_poll_for_cancels(make: Callable[..., Live], database: Database) -> None:
     # contract: K3, O4
     live, signals, sent = make(), Signals(), list[str]()
 
@@ -355,7 +355,7 @@ async def test_nothing_is_read_while_nothing_is_in_work(make: Callable[..., Live
         sa.event.remove(sa.Engine, "before_cursor_execute", note)
 
 
-async def test_a_failing_look_is_tried_again(make: Callable[..., Live]) -> None:
+async def test_a_failed_cancel_poll_is_retried(make: Callable[..., Live]) -> None:
     # contract: O4, K2, H1
     live, signals = make(), Signals()
 

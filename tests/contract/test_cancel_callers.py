@@ -42,7 +42,7 @@ def app(app_factory: Callable[..., App]) -> App:
     return app_factory(jobs)
 
 
-def test_one_or_many(app: App, table: JobTable) -> None:  # contract: O4
+def test_cancel_takes_one_job_or_many(app: App, table: JobTable) -> None:  # contract: O4
     first, second, third = table.add(3, queue="a", key=None)
     other = post.using(key="k").enqueue()
     [hold] = table.running(queue="a")
@@ -58,7 +58,7 @@ def test_one_or_many(app: App, table: JobTable) -> None:  # contract: O4
     assert post.using(key="k").enqueue().created
 
 
-def test_what_is_wrong_is_refused_before_anything_is_done(app: App, table: JobTable) -> None:  # contract: O4
+def test_invalid_arguments_are_refused_before_any_change(app: App, table: JobTable) -> None:  # contract: O4
     [id_] = table.add()
     given: list[tuple[type[Exception], dict[str, Any]]] = [
         (ArgumentError, {}),
@@ -80,7 +80,9 @@ def test_what_is_wrong_is_refused_before_anything_is_done(app: App, table: JobTa
     assert app.audit.list().items == []
 
 
-def test_in_the_callers_transaction(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O4, E2
+def test_cancel_works_in_the_callers_transaction(
+    app: App, table: JobTable, engine: sa.Engine
+) -> None:  # contract: O4, E2
     ids, [hold] = table.add(3), table.running()
     with Session(engine) as session:
         assert app.jobs.cancel(state="pending", connection=session) == BulkResult(3, 0)
@@ -103,7 +105,7 @@ def test_in_the_callers_transaction(app: App, table: JobTable, engine: sa.Engine
     assert abs(table.now() - finished) < timedelta(minutes=1)
 
 
-def test_a_key_that_it_frees_is_free_in_the_same_transaction(
+def test_cancel_frees_the_key_in_the_same_transaction(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O4, E4
     for how in ("commits", "rolls back", "takes it back"):
@@ -122,7 +124,7 @@ def test_a_key_that_it_frees_is_free_in_the_same_transaction(
         assert (again.id, again.created) == (new.id if how == "commits" else old.id, False)
 
 
-async def test_a_key_that_it_frees_in_an_async_transaction(app: App, table: JobTable, async_engine: Any) -> None:
+async def test_cancel_frees_the_key_in_an_async_transaction(app: App, table: JobTable, async_engine: Any) -> None:
     # contract: O4, E4
     try:
         old = await post.using(key="k").aenqueue()
@@ -136,7 +138,7 @@ async def test_a_key_that_it_frees_in_an_async_transaction(app: App, table: JobT
 
 
 @pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
-def test_a_blind_snapshot_sees_what_is_in_work_by_now(app: App, table: JobTable, engine: sa.Engine) -> None:
+def test_cancel_from_a_stale_snapshot_sees_running_jobs(app: App, table: JobTable, engine: sa.Engine) -> None:
     # contract: O4, E4
     claimed, ended, replayed, gone = table.add(4)
     table.change(replayed, state="dead")
@@ -180,7 +182,9 @@ def test_a_replay_takes_a_cancel_back_that_its_snapshot_does_not_show(
     assert (table.states([hold.id]), table.cancels()) == (["pending"], {other.id: None})
 
 
-def test_on_a_connection_in_autocommit_mode(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O4, E2
+def test_cancel_works_on_a_connection_in_autocommit_mode(
+    app: App, table: JobTable, engine: sa.Engine
+) -> None:  # contract: O4, E2
     [id_], [hold] = table.add(), table.running()
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         assert app.jobs.cancel(id_, connection=connection) is State.CANCELLED
@@ -188,7 +192,7 @@ def test_on_a_connection_in_autocommit_mode(app: App, table: JobTable, engine: s
     assert (table.states([id_]), table.cancels()) == (["cancelled"], {hold.id: None})
 
 
-async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O4
+async def test_cancel_works_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O4
     ids, [hold] = table.add(3), table.running()
     try:
         async with async_engine() as engine:
@@ -217,7 +221,7 @@ def test_another_database_is_refused(app: App, table: JobTable) -> None:  # cont
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
-def test_it_waits_for_another_cancel_of_the_same_record_only_and_not_for_ever(
+def test_cancel_waits_only_for_a_cancel_of_the_same_job_with_a_timeout(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:
     # contract: O4
@@ -233,7 +237,7 @@ def test_it_waits_for_another_cancel_of_the_same_record_only_and_not_for_ever(
 
 
 @pytest.mark.databases("sqlite", reason="E4: servers have no lock of the whole database")
-def test_a_file_that_somebody_writes_to_is_busy_and_said_to_be(app: App, table: JobTable, database: Database) -> None:
+def test_a_locked_file_is_reported_as_busy(app: App, table: JobTable, database: Database) -> None:
     # contract: O4
     app.databases["default"].wait_ms = 100
     app.close()
@@ -245,7 +249,7 @@ def test_a_file_that_somebody_writes_to_is_busy_and_said_to_be(app: App, table: 
     assert app.jobs.cancel(hold.id) is State.RUNNING
 
 
-def test_the_audit_table_tells_of_it_once_a_deed(app: App, table: JobTable) -> None:  # contract: O4, O6
+def test_each_cancel_call_is_audited_once(app: App, table: JobTable) -> None:  # contract: O4, O6
     table.add(250, queue="a")
     [hold] = table.running()
     app.jobs.cancel(hold.id, by="ada")
@@ -300,7 +304,7 @@ def cli(
         yield lambda *arguments: run("jobs", "cancel", *arguments)
 
 
-def test_the_command(cli: Callable[..., Result], table: JobTable) -> None:  # contract: O4
+def test_the_cancel_command(cli: Callable[..., Result], table: JobTable) -> None:  # contract: O4
     ids, [hold], [ended] = table.add(4, queue="a"), table.running(), table.add(state="dead", finished_at=table.now())
     assert cli(str(ids[0]), "--dry-run").out == f"job {ids[0]} would be cancelled\n"
     assert cli(str(ids[0])).out == f"job {ids[0]} is cancelled\n"

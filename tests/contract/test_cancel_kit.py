@@ -1,4 +1,4 @@
-"""Cancelling in the test kit: a step of the clock stands for the polls that fall into it (X1, O4)."""
+"""Cancelling in the test kit, where advancing the clock simulates polls (X1, O4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cancelling in the database: what waits ends at once, what somebody holds is asked to, and nothing runs again (O4)."""
+"""Cancelling in the store: pending jobs end immediately, running jobs get a cancel request (O4)."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def test_a_pending_record_is_cancelled_at_once_and_frees_its_key(jobs: JobTable)
     jobs.add(key="k")  # the unique index would refuse it
 
 
-def test_a_running_record_is_asked_and_stays_as_it_is(jobs: JobTable) -> None:
+def test_a_running_job_only_gets_a_cancel_request(jobs: JobTable) -> None:
     # contract: O4
     [hold] = jobs.running()
     before = jobs.row(hold.id)
@@ -80,7 +80,7 @@ def test_a_running_record_is_asked_and_stays_as_it_is(jobs: JobTable) -> None:
 
 
 @pytest.mark.parametrize("state", ["succeeded", "dead", "blocked", "cancelled"])
-def test_what_ended_can_not_be_cancelled(jobs: JobTable, state: str) -> None:
+def test_a_finished_job_cannot_be_cancelled(jobs: JobTable, state: str) -> None:
     # contract: O4
     [id_] = jobs.add(state=state, finished_at=jobs.now())
     before = jobs.row(id_)
@@ -107,7 +107,7 @@ def test_a_dry_run_changes_nothing(jobs: JobTable) -> None:
     assert (jobs.rows(), jobs.cancels()) == (before, {})
 
 
-def test_by_filter_all_that_wait_or_run(jobs: JobTable) -> None:
+def test_a_filter_cancels_pending_and_running_jobs(jobs: JobTable) -> None:
     # contract: O4
     ids = jobs.add(450, queue="a")
     holds = jobs.running(3, queue="a")
@@ -148,7 +148,7 @@ def test_an_attempt_that_did_not_complete_settles_as_cancelled(
 
 
 @pytest.mark.parametrize(("state", "outcome", "values"), COMPLETE)
-def test_work_that_completed_all_the_same_is_what_it_says(
+def test_completed_work_keeps_its_outcome_despite_a_cancel(
     jobs: JobTable, state: State, outcome: str, values: dict[str, Any]
 ) -> None:
     # contract: O4; case: C71
@@ -195,7 +195,7 @@ def test_a_record_whose_worker_died_becomes_cancelled(jobs: JobTable) -> None:
 
 
 @pytest.mark.parametrize("attempt", [1, 5])
-def test_what_was_rescued_first_is_cancelled_all_the_same(jobs: JobTable, attempt: int) -> None:
+def test_a_rescued_job_is_still_cancelled(jobs: JobTable, attempt: int) -> None:
     # contract: O4, L7, C5
     [hold] = jobs.running()
     jobs.change(hold.id, attempt=attempt)
@@ -218,7 +218,7 @@ def test_a_claim_says_which_of_its_records_must_not_be_run(jobs: JobTable, limit
     assert [bool(record.cancelled) for record in jobs.claim(limit)] == [True, *[False] * (limit - 1)]
 
 
-def test_cancels_are_carried_out_in_bounded_pages_that_nothing_hides(jobs: JobTable) -> None:
+def test_cancel_requests_are_processed_in_bounded_pages_without_starvation(jobs: JobTable) -> None:
     # contract: O4, L7
     held = [hold.id for hold in jobs.running(250)]
     lost = [hold.id for hold in jobs.running(250, lease=timedelta(seconds=1))]
@@ -235,7 +235,7 @@ def test_cancels_are_carried_out_in_bounded_pages_that_nothing_hides(jobs: JobTa
     assert list(jobs.cancels()) == held
 
 
-def test_the_cancel_of_a_record_that_is_gone_goes_as_well(jobs: JobTable) -> None:
+def test_the_cancel_request_of_a_deleted_job_is_deleted(jobs: JobTable) -> None:
     # contract: O4
     [hold] = jobs.running()
     cancel(jobs, hold.id)

@@ -128,7 +128,7 @@ def run(folder: Path) -> Iterator[Callable[..., Running]]:
 # --- migrate -------------------------------------------------------------------------------------------------
 
 
-def test_migrate_says_what_it_made_and_check_what_is_missing(cli: Cli, engine: sa.Engine, database: Database) -> None:
+def test_migrate_reports_created_and_check_missing_objects(cli: Cli, engine: sa.Engine, database: Database) -> None:
     # contract: S1
     fresh = cli("migrate", "--check")
     assert fresh.code == 1
@@ -225,7 +225,7 @@ def test_counts_keep_due_and_future_apart(cli: Cli, news: Any) -> None:
     ("arguments", "says"),
     [(["list", "--older-than", "soon"], "--older-than is 'soon'"), (["list", "--database", "x"], "no database 'x' is")],
 )
-def test_a_wrong_filter_is_one_sentence(cli: Cli, news: Any, arguments: list[str], says: str) -> None:
+def test_a_wrong_filter_gives_a_one_line_error(cli: Cli, news: Any, arguments: list[str], says: str) -> None:
     assert says in cli("jobs", *arguments).sentence
 
 
@@ -257,7 +257,7 @@ def test_run_works_and_drains_and_shows_no_secret(
     ]
 
 
-def test_run_serves_the_queues_that_it_is_told_to(news: Any, run: Callable[..., Running], database: Database) -> None:
+def test_run_serves_only_the_given_queues(news: Any, run: Callable[..., Running], database: Database) -> None:
     # contract: M1
     left, done = news.publish.enqueue(news.Publish(2)).id, news.mail.enqueue(news.Publish(2)).id
     worker = run(database.url, "--queue", "mail", "--no-uvloop")
@@ -316,7 +316,7 @@ def test_run_fails_within_five_seconds_if_it_may_not_wait(
     assert took - (time.monotonic() - begun) < 5
 
 
-def test_run_waits_for_the_database_and_says_so_once(
+def test_run_waits_for_the_database_and_reports_it_once(
     database: Database, folder: Path, run: Callable[..., Running]
 ) -> None:
     # field report C24: working less than 5 s after the database is there
@@ -376,7 +376,7 @@ def test_run_refuses_tables_that_it_may_not_make_or_use(
 # --- a deploy ------------------------------------------------------------------------------------------------
 
 
-def test_what_a_deploy_leaves_behind_is_told_at_once(cli: Cli, folder: Path, database: Database) -> None:
+def test_jobs_orphaned_by_a_deploy_are_reported_immediately(cli: Cli, folder: Path, database: Database) -> None:
     # contract: J10, H4, O2, S1; case: U8, U13
     before = App(database.url)
 

@@ -115,7 +115,9 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
 
 
 @pytest.mark.parametrize("command", ["replay", "purge", "release", "cancel"])
-def test_nothing_to_do_is_no_question(cli: Cli, table: JobTable, command: str) -> None:  # contract: O2, O3, O4
+def test_no_confirmation_is_asked_when_nothing_matches(
+    cli: Cli, table: JobTable, command: str
+) -> None:  # contract: O2, O3, O4
     said = cli("jobs", command, "--job", "a")
     assert said.code == 0
     assert said.out.startswith("0 jobs ")
@@ -123,7 +125,7 @@ def test_nothing_to_do_is_no_question(cli: Cli, table: JobTable, command: str) -
 
 
 @pytest.mark.parametrize("command", ["replay", "purge", "release", "cancel"])
-def test_the_id_and_the_application_stand_side_by_side(
+def test_a_command_takes_both_an_id_and_an_application(
     cli: Cli, table: JobTable, folder_without: None, command: str
 ) -> None:  # contract: O2, Z1
     assert cli("jobs", command, "news:app", "--job", "a").out.startswith("0 jobs ")
@@ -132,7 +134,7 @@ def test_the_id_and_the_application_stand_side_by_side(
         assert "neither a job's ID" in cli("jobs", command, wrong, "news:app").sentence
 
 
-def test_what_is_named_stands_before_the_application(
+def test_names_precede_the_application_argument(
     cli: Cli, table: JobTable, folder_without: None
 ) -> None:  # contract: H4, O5
     [id_] = table.dead(job="a")
@@ -146,7 +148,7 @@ def test_what_is_named_stands_before_the_application(
     assert "nowhere" in cli("schedules", "accept", "nowhere", "news:app").sentence
 
 
-def test_a_conflict_is_told(cli: Cli, table: JobTable) -> None:  # contract: O2
+def test_a_conflict_is_reported(cli: Cli, table: JobTable) -> None:  # contract: O2
     [old] = table.dead(key="k")
     [holder] = table.add(key="k")
     assert cli("jobs", "replay", "--state", "dead", "--yes").out == (
@@ -155,7 +157,7 @@ def test_a_conflict_is_told(cli: Cli, table: JobTable) -> None:  # contract: O2
     assert f"job {holder}" in cli("jobs", "replay", str(old)).sentence
 
 
-def test_who_sits_before_a_terminal_is_asked(cli: Cli, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_terminal_user_is_asked_to_confirm(cli: Cli, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: O2
     table.dead(2)
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
@@ -193,7 +195,7 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
     ]  # fmt: skip
 
 
-def test_the_pause_of_a_name_that_no_queue_has_is_done_and_doubted(cli: Cli, table: JobTable) -> None:  # contract: O5
+def test_pausing_an_unknown_queue_works_with_a_warning(cli: Cli, table: JobTable) -> None:  # contract: O5
     table.add(1, queue="other")  # another program's
     assert cli("queues", "pause", "other").err == ""
     assert cli("queues", "pause", "mail").err == ""
@@ -203,7 +205,7 @@ def test_the_pause_of_a_name_that_no_queue_has_is_done_and_doubted(cli: Cli, tab
     assert "the known queues are 'default', 'mail', 'other'" in slip.err
 
 
-def test_a_filter_with_the_name_of_no_job_is_doubted(cli: Cli, table: JobTable) -> None:  # contract: O2, Z1
+def test_a_filter_with_an_unknown_job_name_warns(cli: Cli, table: JobTable) -> None:  # contract: O2, Z1
     table.dead(job="theirs")
     for command in (("list",), ("replay", "--state", "dead"), ("cancel",)):
         assert "this application has no job 'mial'; did you mean mail?" in cli("jobs", *command, "--job", "mial").err

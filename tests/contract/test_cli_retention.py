@@ -55,7 +55,7 @@ def fill(engine: sa.Engine) -> datetime:
     return now
 
 
-def test_it_shows_what_runs_what_would_go_and_when(
+def test_retention_shows_policies_and_planned_deletions(
     cli: Cli, tmp_path: Path, database_url: str, engine: sa.Engine
 ) -> None:
     # contract: N8
@@ -80,7 +80,7 @@ def test_it_shows_what_runs_what_would_go_and_when(
 
 
 @pytest.mark.databases("sqlite", reason="N5: the settings are judged without a database")
-def test_rejected_overrides_are_said_by_both_commands(cli: Cli, tmp_path: Path, database_url: str) -> None:
+def test_rejected_overrides_are_reported_by_both_commands(cli: Cli, tmp_path: Path, database_url: str) -> None:
     # contract: N5, J6
     program(tmp_path, database_url, message="23h", nobody="1d")
     assert cli("migrate", "mailing:app").code == 0
@@ -106,7 +106,7 @@ def test_a_window_below_a_floor_is_a_finding(cli: Cli, tmp_path: Path, database_
 
 
 @pytest.mark.databases("sqlite", reason="N8: the same on each")
-def test_a_table_that_can_not_be_read_is_said(cli: Cli, tmp_path: Path, database_url: str) -> None:
+def test_a_table_that_cannot_be_read_is_reported(cli: Cli, tmp_path: Path, database_url: str) -> None:
     # contract: N8
     program(tmp_path, database_url)
     assert cli("migrate", "mailing:app").code == 0

@@ -67,7 +67,7 @@ def seen(app_factory: Callable[..., App], engine: sa.Engine) -> datetime:
     return last
 
 
-def test_the_list_shows_each_with_its_text_its_times_and_its_lag(cli: Cli, seen: datetime) -> None:
+def test_list_shows_cron_expression_times_and_lag(cli: Cli, seen: datetime) -> None:
     # contract: T8
     told = cli("schedules", "list", "--json")
     assert told.code == 0
@@ -116,7 +116,7 @@ def test_run_pause_and_resume_say_what_they_did(cli: Cli, seen: datetime) -> Non
     assert cli("schedules", "resume", "hourly").out == "hourly: wasn't paused\n"
 
 
-def test_explain_says_it_in_words_and_dates(cli: Cli) -> None:
+def test_explain_prints_a_description_and_dates(cli: Cli) -> None:
     # contract: T8; case: C46
     told = cli("schedules", "explain", "0 9 1 * 1", "--from", "2027-03-01T09:00", "--count", "3")
     assert told.out.splitlines() == [
@@ -148,7 +148,7 @@ def test_explain_says_it_in_words_and_dates(cli: Cli) -> None:
     assert "--from 'soon'" in cli("schedules", "explain", "0 9 * * *", "--from", "soon").sentence
 
 
-def test_check_reports_a_cron_text_that_is_none(cli: Cli, folder: Path) -> None:
+def test_check_reports_an_invalid_cron_expression(cli: Cli, folder: Path) -> None:
     # contract: J6, T1
     (folder / "news.py").write_text(PROGRAM.replace("30 4 * * 1-5", "30 4 * * 1-7"))
     told = cli("check")

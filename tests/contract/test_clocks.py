@@ -1,4 +1,4 @@
-"""Which clock says when: attempts that end late, clients with a wrong clock, times as text (R1, R3, L2, E6, S5)."""
+"""The database clock decides: late attempts, client clock skew and timestamp formats (R1, R3, L2, E6, S5)."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_an_attempt_number_beyond_every_limit_runs_nothing_and_fails_nothing(
     assert case.ran == [last, behind]
 
 
-def test_a_retry_is_due_its_delay_after_the_end_of_a_long_run_and_jumps_no_queue(case: Case) -> None:
+def test_the_retry_delay_counts_from_the_end_of_the_attempt(case: Case) -> None:
     # contract: R1, C2
     # case: C67
     @case.jobs.job(max_attempts=3, timeout=60, backoff=Backoff(base=2, cap=2), name="fails")
@@ -97,7 +97,7 @@ def test_a_retry_is_due_its_delay_after_the_end_of_a_long_run_and_jumps_no_queue
     assert case.ran == [failing, *earlier, failing, later]
 
 
-async def test_by_the_databases_clock_the_gap_is_the_delay(app_factory: AppFactory, database: Database) -> None:
+async def test_the_retry_delay_uses_the_database_clock(app_factory: AppFactory, database: Database) -> None:
     # contract: R1, L2
     # case: C67
     live = Live(app_factory, database, retry_base_ms=400, retry_max_ms=400)
@@ -125,7 +125,7 @@ async def test_by_the_databases_clock_the_gap_is_the_delay(app_factory: AppFacto
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
 @pytest.mark.parametrize("lease", [10, 30, 90])
-def test_one_attempt_that_times_out_is_one_start(engine: sa.Engine, dialect: str, kind: str, lease: int) -> None:
+def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: str, lease: int) -> None:
     # contract: R2, R3, L4
     # case: C72
     if lease <= 30 and dialect == "sqlite":
@@ -223,7 +223,7 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
         assert found.claimed_at - found.run_at < timedelta(seconds=20)
 
 
-def test_in_a_long_transaction_now_is_the_enqueue(
+def test_now_is_the_enqueue_time_in_a_long_transaction(
     app_factory: AppFactory, engine: sa.Engine, jobs: JobGroup, ping: Any
 ) -> None:
     # contract: E6, C2
@@ -248,7 +248,7 @@ def test_in_a_long_transaction_now_is_the_enqueue(
 
 
 @pytest.mark.databases("sqlite", reason="C75: the other databases have a native time type")
-async def test_every_path_writes_texts_of_one_width(app_factory: AppFactory, database: Database) -> None:
+async def test_every_path_writes_fixed_width_timestamps(app_factory: AppFactory, database: Database) -> None:
     # contract: S5
     # case: C75
     live, snoozed = Live(app_factory, database, lease_ms=400, unknown_ms=0), list[int]()
@@ -310,7 +310,7 @@ async def test_every_path_writes_texts_of_one_width(app_factory: AppFactory, dat
 
 
 @pytest.mark.databases("sqlite", reason="C75: the other databases have a native time type")
-def test_whole_seconds_and_parts_of_them_sort_as_time(database: Database) -> None:
+def test_timestamps_with_and_without_fractions_sort_chronologically(database: Database) -> None:
     # contract: S5, C2
     # case: C75
     with JobTable(database) as jobs:

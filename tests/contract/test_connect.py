@@ -333,7 +333,7 @@ async def test_a_creator_opens_every_connection(dialect: str, driver: str, optio
 
 
 @pytest.mark.parametrize("dialect", ["postgresql"])
-async def test_with_both_engines_each_serves_its_own_kind(database: Database) -> None:  # contract: C8
+async def test_sync_and_async_calls_each_use_their_own_engine(database: Database) -> None:  # contract: C8
     async with opened((engine_of(database.parsed, "psycopg2"), engine_of(database.parsed, "asyncpg"))) as app:
         db = app.databases["default"]
         assert db.run(lambda conn, _: conn.dialect.driver) == "psycopg2"

@@ -43,7 +43,7 @@ def history(table: JobTable, number: int, **weights: int) -> list[dict[str, Any]
 
 
 @pytest.mark.parametrize("near", [20, 5_000])
-def test_each_state_has_whole_pages_in_order(
+def test_each_state_is_paginated_in_order(
     app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch, near: int
 ) -> None:
     # contract: O1
@@ -106,7 +106,7 @@ def test_many_ended_records_are_estimated_and_say_so(
     assert app.jobs.counts() == tuple(sorted(found.values(), key=lambda count: (count.queue, count.state)))
 
 
-def test_those_that_lie_scattered_are_estimated_too(app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_with_sparse_ids_are_estimated_too(app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: O1
     monkeypatch.setattr(counts, "EXACT", 100)
     ids = table.add(50, state="succeeded", queue="a", created_at=table.now() - timedelta(days=1))
@@ -123,7 +123,7 @@ def test_those_that_lie_scattered_are_estimated_too(app: App, table: JobTable, m
     assert {count.queue for count in found} == {"a", "b"}
 
 
-def test_chosen_states_and_since_when_the_oldest_waits(app: App, table: JobTable) -> None:  # contract: O1
+def test_counts_filter_by_state_and_give_the_oldest_wait(app: App, table: JobTable) -> None:  # contract: O1
     now = table.now()
     table.add(run_at=now - timedelta(minutes=9))
     table.add(run_at=now - timedelta(minutes=5))

@@ -76,7 +76,7 @@ def test_every_page_opens_without_a_record(ada: Visitor) -> None:  # contract: D
     assert "At 02:30 (UTC)" in said["/schedules"]
 
 
-def test_the_overview_says_what_needs_somebody(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1
+def test_the_overview_shows_what_needs_attention(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1
     letters(shop, table, 2)
     table.add(3, run_at=table.now() - timedelta(minutes=5))
     table.add(4, run_at=table.now() + timedelta(hours=1))
@@ -196,7 +196,7 @@ def test_a_batch_says_what_it_waits_for(ada: Visitor, jobs: JobGroup, shop: App)
     assert re.search(rf"{batch.id} then summary ended .* 0 0 2 0 ", ada.text("/batches"))
 
 
-def test_what_is_missing_or_wrong_is_said_in_a_sentence(ada: Visitor) -> None:  # contract: Z1
+def test_what_is_missing_or_wrong_is_reported_in_a_sentence(ada: Visitor) -> None:  # contract: Z1
     for path, status, says in (
         ("/jobs/7", 404, "No job has the id 7"),
         ("/jobs?state=late", 400, "State is &#39;late&#39;; the states are"),
@@ -212,7 +212,7 @@ def test_a_page_that_refreshes_itself_keeps_what_it_has_after_an_error(ada: Visi
     assert ada.get("/jobs/7", **{"hx-request": "true"}).status_code == 204
 
 
-def test_hostile_texts_stay_texts(ada: Visitor, shop: App, table: JobTable) -> None:  # contract: Z3, D3
+def test_hostile_strings_are_escaped(ada: Visitor, shop: App, table: JobTable) -> None:  # contract: Z3, D3
     payload = f'"{HOSTILE}"'
     texts = {"job": HOSTILE, "key": HOSTILE, "queue": HOSTILE, "error_class": HOSTILE, "error_summary": HOSTILE}
     [dead] = table.dead(payload=payload, headers=HOSTILE, **texts)
@@ -231,7 +231,7 @@ def test_hostile_texts_stay_texts(ada: Visitor, shop: App, table: JobTable) -> N
         assert "{{ 7*7 }}" in text or path == "/schedules", path
 
 
-def test_browsers_run_nothing_else_and_show_it_in_no_frame(ada: Visitor) -> None:  # contract: Z3, D4
+def test_headers_forbid_foreign_scripts_and_framing(ada: Visitor) -> None:  # contract: Z3, D4
     for path in (*PAGES, "/nowhere", "/static/dashboard.css"):
         headers = ada.get(path).headers
         assert "default-src 'none'; script-src 'self'; style-src 'self'" in headers["content-security-policy"]
@@ -246,7 +246,7 @@ def test_browsers_run_nothing_else_and_show_it_in_no_frame(ada: Visitor) -> None
 # --- who may do what -----------------------------------------------------------------------------------------
 
 
-def test_strangers_see_nothing(shop: App, table: JobTable) -> None:  # contract: D3
+def test_unauthorized_users_see_nothing(shop: App, table: JobTable) -> None:  # contract: D3
     stranger = Visitor(shop.dashboard(authorize=by_name), None)
     [dead] = letters(shop, table)
     for path in (*PAGES, f"/jobs/{dead}"):
@@ -258,7 +258,7 @@ def test_strangers_see_nothing(shop: App, table: JobTable) -> None:  # contract:
 
 
 @pytest.mark.databases("sqlite", reason="D3: about requests, not jobs")
-def test_a_program_can_send_strangers_to_its_own_login(shop: App) -> None:  # contract: D3
+def test_an_app_can_redirect_to_its_own_login(shop: App) -> None:  # contract: D3
     async def authorize(_request: Any) -> None:
         raise HTTPException(303, headers={"location": "/own/login"})
 
@@ -284,7 +284,7 @@ def test_readers_change_nothing_and_see_no_input(shop: App, eve: Visitor, table:
     assert shop.audit.list().items == []
 
 
-def test_only_its_own_forms_change_something(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: Z3
+def test_cross_site_forms_are_refused(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: Z3
     [dead] = letters(shop, table)
     form = {"action": "replay", "id": dead}
     refused = [
@@ -306,7 +306,7 @@ def test_only_its_own_forms_change_something(shop: App, ada: Visitor, table: Job
     assert table.states() == ["pending"]
 
 
-def test_it_is_closed_until_somebody_says_who_may_open_it(shop: App) -> None:  # contract: D3
+def test_the_dashboard_is_closed_until_access_is_configured(shop: App) -> None:  # contract: D3
     with pytest.raises(DeclarationError, match="the dashboard is closed until you say who may open it"):
         shop.dashboard()
 
@@ -323,7 +323,7 @@ def test_without_a_password_it_needs_the_token(shop: App, table: JobTable) -> No
 
 
 @pytest.mark.databases("sqlite", reason="D3: about requests")
-def test_anything_but_an_access_refuses(shop: App) -> None:  # contract: D3
+def test_an_invalid_authorization_result_denies_access(shop: App) -> None:  # contract: D3
     for answer in (False, True, "ann", 0, object()):
         visitor = Visitor(shop.dashboard(authorize=lambda _, answer=answer: answer))
         assert visitor.get("/jobs").status_code == 403
@@ -372,7 +372,7 @@ def locked(app_factory: Callable[..., App], database_url: str, password: str = P
 
 
 @pytest.mark.databases("sqlite", reason="D3: about cookies, not jobs")
-def test_a_password_opens_it(app_factory: Callable[..., App], database_url: str) -> None:  # contract: D3, O6
+def test_a_password_grants_access(app_factory: Callable[..., App], database_url: str) -> None:  # contract: D3, O6
     visitor = locked(app_factory, database_url)
     refused = visitor.get("/jobs?state=dead")
     assert (refused.status_code, refused.headers["location"]) == (303, "/login?then=%2Fjobs%3Fstate%3Ddead")
@@ -397,7 +397,7 @@ def test_a_password_opens_it(app_factory: Callable[..., App], database_url: str)
 
 
 @pytest.mark.databases("sqlite", reason="D3: about cookies, not jobs")
-def test_a_login_leads_to_no_other_host_and_can_not_be_guessed(
+def test_a_login_leads_to_no_other_host_and_cannot_be_guessed(
     app_factory: Callable[..., App], database_url: str
 ) -> None:  # contract: D3
     visitor = locked(app_factory, database_url)
@@ -425,7 +425,7 @@ def test_a_record_is_replayed_deleted_and_cancelled(shop: App, ada: Visitor, tab
     assert done == [("cancel", {"id": first}, ADA), ("purge", {"id": second}, ADA), ("replay", {"id": first}, ADA)]
 
 
-def test_all_that_match_are_counted_before_they_change(shop: App, ada: Visitor, table: JobTable) -> None:
+def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2
     letters(shop, table, 3)
     letters(shop, table, 2, error_class="mail.Bounced")
@@ -470,7 +470,7 @@ def test_a_preview_of_many_records_counts_those_that_match(
     assert "Replay the oldest 4 jobs?" in ada.text("/change?action=replay&state=dead")
 
 
-def test_chosen_records_change_and_the_rest_says_why_not(shop: App, ada: Visitor, table: JobTable) -> None:
+def test_selected_jobs_change_and_skipped_ones_give_a_reason(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2
     taken, free, other = letters(shop, table, 3)
     table.change(taken, key="one")
@@ -481,7 +481,7 @@ def test_chosen_records_change_and_the_rest_says_why_not(shop: App, ada: Visitor
     assert table.states([taken, free, other]) == ["dead", "pending", "dead"]
 
 
-def test_nothing_changes_without_a_choice(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D2
+def test_nothing_changes_without_a_selection(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D2
     letters(shop, table)
     assert ada.post("/change", action="purge").status_code == 400
     assert ada.post("/change", action="purge", state="dead").status_code == 400
@@ -512,7 +512,7 @@ def test_limits(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:
     assert ada.post("/limits", action="set", name="partner", concurrency="-1").status_code == 400
 
 
-def test_the_overview_says_that_nobody_works(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1, H7
+def test_the_overview_warns_when_no_worker_runs(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1, H7
     table.add(run_at=table.now() - timedelta(minutes=1))
     assert "No worker is running, and 1 job waits" in ada.text("/")
     assert "No worker is running." in ada.text("/workers")

@@ -1,4 +1,4 @@
-"""`dedupe_for`: a succeeded record answers for its key while its creation is younger than the window (E5)."""
+"""`dedupe_for`: a succeeded job deduplicates its key until the window ends (E5)."""
 
 from __future__ import annotations
 
@@ -131,7 +131,7 @@ def test_the_window_counts_from_the_enqueue_not_from_when_it_is_due(case: Case) 
     assert case.charge.using(key="k").enqueue().created  # its creation is more than a day ago
 
 
-def test_the_way_of_one_key(case: Case) -> None:
+def test_the_life_cycle_of_one_key(case: Case) -> None:
     # contract: E5
     # case: C51, C53
     first = case.charge.using(key="k").enqueue()
@@ -155,7 +155,7 @@ def test_the_way_of_one_key(case: Case) -> None:
     assert case.ran.count(second.id) == 1
 
 
-def test_a_running_record_is_met_and_left_as_it_is(case: Case) -> None:
+def test_a_duplicate_leaves_the_running_job_unchanged(case: Case) -> None:
     # contract: E5, E4
     # case: C51 (of its scopes Rowlock has "queued and running", and with a window that and succeeded)
     id_ = case.add(
@@ -185,7 +185,7 @@ def test_failed_and_blocked_records_free_the_key_at_once(case: Case) -> None:
     assert case.charge.using(key="k").enqueue().created
 
 
-def test_a_succeeded_record_answers_though_a_later_one_died(case: Case) -> None:
+def test_a_succeeded_job_deduplicates_although_a_later_one_died(case: Case) -> None:
     # contract: E5
     id_ = case.add(created_at=NOON - timedelta(minutes=50))
     case.add(state="dead", created_at=NOON - timedelta(minutes=10))
@@ -219,7 +219,7 @@ def test_without_a_key_nothing_is_a_duplicate(case: Case) -> None:
 
 
 @pytest.mark.parametrize("joined", [False, True], ids=["own", "joined"])
-def test_many_answer_each_item_in_order(case: Case, joined: bool) -> None:
+def test_enqueue_many_returns_results_in_order(case: Case, joined: bool) -> None:
     # contract: E5, E1
     # case: C52
     done = {f"k{n}": case.add(key=f"k{n}") for n in range(0, 50, 5)}
@@ -310,7 +310,7 @@ def test_an_override_below_a_window_is_rejected(app_factory: AppFactory, databas
     assert "the declared 7 d apply" in violation
 
 
-def test_retention_leaves_the_records_that_still_answer(engine: sa.Engine) -> None:
+def test_retention_keeps_jobs_within_their_window(engine: sa.Engine) -> None:
     # contract: E5, N2, N4, N5
     # case: C55
     jobs = JobGroup()
@@ -337,7 +337,7 @@ def test_retention_leaves_the_records_that_still_answer(engine: sa.Engine) -> No
 # --- live ------------------------------------------------------------------------------------------------------------
 
 
-def test_what_a_worker_finishes_is_a_duplicate_for_all_who_ask(
+def test_a_job_finished_by_a_worker_deduplicates_for_every_caller(
     app_factory: AppFactory, database: Database, engine: sa.Engine
 ) -> None:
     # contract: E5
@@ -361,7 +361,7 @@ def test_what_a_worker_finishes_is_a_duplicate_for_all_who_ask(
     assert ran == [first.id]
 
 
-def test_a_handlers_own_transaction_joins_it_too(
+def test_deduplication_works_in_a_handlers_transaction(
     app_factory: AppFactory, database: Database, engine: sa.Engine
 ) -> None:
     # contract: E5, L8, E2

@@ -1,4 +1,4 @@
-"""Enqueueing: what it answers, how keys work, what it refuses (E1, E4, E6-E8, W3)."""
+"""Enqueueing: return values, keys and validation (E1, E4, E6-E8, W3)."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def rows(engine: sa.Engine, columns: str = "*") -> list[Any]:
 # --- E1: the doors and their answers ------------------------------------------------------------------------------
 
 
-async def test_every_door_writes_the_same_record(app: App, send: Any, engine: sa.Engine) -> None:
+async def test_every_enqueue_method_writes_the_same_record(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
     answers = [
         send.using(headers={"trace": "é"}).enqueue(Text("a")),
@@ -78,7 +78,7 @@ def test_options_override_the_jobs_own(app: App, send: Any, engine: sa.Engine) -
     assert [tuple(row) for row in rows(engine, "priority, queue")] == [(0, "fast"), (32_767, "q" * 128)]
 
 
-def test_many_keep_their_order_and_answer_each_item(app: App, send: Any, engine: sa.Engine) -> None:
+def test_enqueue_many_keeps_order_and_returns_each_result(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1, E4
     there = send.using(key="there").enqueue(Text("there"))
     items = [
@@ -96,7 +96,7 @@ def test_many_keep_their_order_and_answer_each_item(app: App, send: Any, engine:
     assert [payloads[answers[n].id] for n in (0, 1, 3, 5)] == [f'{{"input":{{"text":"{n}"}}}}' for n in (0, 1, 3, 5)]
 
 
-def test_thousands_at_once_are_whole_or_not_there(app: App, send: Any, engine: sa.Engine) -> None:
+def test_a_large_bulk_enqueue_is_atomic(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E1
     answers = send.enqueue_many([send.using(key=f"k{n % 2_400}").prepare(Text(str(n))) for n in range(2_500)])
     assert sum(answer.created for answer in answers) == 2_400
@@ -119,7 +119,7 @@ def test_one_invalid_item_refuses_the_whole_call_before_any_write(app: App, send
 # --- E4: keys ------------------------------------------------------------------------------------------------------
 
 
-def test_an_active_record_answers_for_its_key_and_is_left_as_it_was(app: App, send: Any, engine: sa.Engine) -> None:
+def test_a_duplicate_key_returns_the_active_job_unchanged(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E4
     first = send.using(key="k").enqueue(Text("first"))
     for state in ("pending", "running"):
@@ -196,7 +196,7 @@ def due_in(app: App, id_: int) -> timedelta:
     return record.run_at - record.created_at
 
 
-def test_now_later_and_in_the_past(app: App, send: Any) -> None:
+def test_run_at_can_be_now_future_or_past(app: App, send: Any) -> None:
     # contract: E6
     assert due_in(app, send.enqueue(Text()).id) == timedelta(0)
     assert due_in(app, send.using(delay=90).enqueue(Text()).id) == timedelta(seconds=90)
@@ -209,7 +209,7 @@ def test_now_later_and_in_the_past(app: App, send: Any) -> None:
         assert due_in(app, answer.id) in {timedelta(0), timedelta(seconds=5)}
 
 
-def test_an_instant_comes_back_as_it_was_given(app: App, send: Any) -> None:
+def test_run_at_round_trips(app: App, send: Any) -> None:
     # contract: E6, S5
     kolkata = timezone(timedelta(hours=5, minutes=30))
     for run_at in [
@@ -269,7 +269,7 @@ def test_a_payload_up_to_the_bound_is_kept_whole_and_a_larger_one_refused(
     assert len(rows(engine)) == 4
 
 
-def test_text_that_databases_dislike_comes_back_equal(app: App, send: Any) -> None:
+def test_special_characters_round_trip(app: App, send: Any) -> None:
     # contract: W3
     from rowlock.store.admin import records
 
@@ -311,7 +311,7 @@ def test_a_job_may_enqueue_itself_and_inherits_nothing(app: App, jobs: JobGroup,
     assert (child.queue, child.priority, child.headers, child.key) == ("default", 100, None, None)
 
 
-def test_a_payload_and_a_name_are_data(app: App, send: Any, engine: sa.Engine) -> None:
+def test_payload_and_name_cannot_inject_sql(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: Z4
     target, payload = "antigravity", '{"py/object": "antigravity.geohash", "text": "cos\\nsystem\\n(S\'true\'\\ntR."}'
     ids = [send.enqueue(Text()).id for _ in range(2)]

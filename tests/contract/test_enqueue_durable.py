@@ -1,4 +1,4 @@
-"""What an enqueue answered is on the disk, and an application made before a fork works after it (E8)."""
+"""Enqueued jobs are durable, and an application still works after a fork (E8)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def pragmas(conn: sa.Connection, _db: Store) -> tuple[Any, ...]:
 
 
 @SQLITE
-async def test_each_connection_of_rowlocks_own_writes_through(store: Store) -> None:
+async def test_own_connections_commit_durably(store: Store) -> None:
     # contract: E8
     assert store.run(pragmas) == ("wal", 2, 2_000)
     assert await store.arun(pragmas) == await store.aread(pragmas) == ("wal", 2, 2_000)
@@ -43,7 +43,7 @@ async def test_each_connection_of_rowlocks_own_writes_through(store: Store) -> N
 
 
 @SQLITE
-def test_also_beside_an_engine_whose_own_connections_do_not(database: Database) -> None:
+def test_commits_are_durable_even_if_the_given_engines_are_not(database: Database) -> None:
     # contract: E8, C8
     given = sa.create_engine(database.sync_url)
     for pragma in ("synchronous = OFF", "busy_timeout = 1"):
@@ -136,7 +136,7 @@ os.kill(os.getpid(), 9)
 """
 
 
-def test_an_application_works_after_a_fork_and_all_of_it_is_there_after_kills(
+def test_jobs_enqueued_after_a_fork_survive_kills(
     app_factory: AppFactory, engine: sa.Engine, database: Database, tmp_path: Path
 ) -> None:
     # contract: E8

@@ -1,4 +1,4 @@
-"""Enqueueing on sessions as callers have them: modes, zones, character sets, clocks and sizes (E2, E4, E6, L2, W3)."""
+"""Enqueueing with any SQL mode, time zone, character set, client clock and statement size (E2, E4, E6, L2, W3)."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def payload(app: App, id_: int) -> bytes:
 
 
 @MARIADB
-def test_whatever_the_callers_sql_mode_is(app: App, send: Any, engine: sa.Engine) -> None:
+def test_enqueue_works_in_any_sql_mode(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E2, S5
     modes = ["", "ANSI", "NO_BACKSLASH_ESCAPES", "TRADITIONAL"]
     modes += ["ORACLE", "EMPTY_STRING_IS_NULL", "MSSQL"] if engine.name == "mariadb" else ["TIME_TRUNCATE_FRACTIONAL"]
@@ -82,7 +82,7 @@ def test_whatever_the_callers_sql_mode_is(app: App, send: Any, engine: sa.Engine
 
 
 @SERVERS
-def test_whatever_the_callers_time_zone_is(app: App, send: Any, engine: sa.Engine) -> None:
+def test_enqueue_works_in_any_session_time_zone(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E6, S5, L2
     at = datetime(2031, 2, 3, 4, 5, 6, 789_012, tzinfo=UTC)
     before = app.jobs.get(send.enqueue(Text()).id)
@@ -125,7 +125,7 @@ def test_the_clients_clock_is_never_asked(
 
 
 @pytest.mark.databases("postgresql", reason="E6: only PostgreSQL's now() is that of the transaction's begin")
-def test_now_is_the_enqueue_not_the_begin_of_the_callers_transaction(app: App, send: Any, engine: sa.Engine) -> None:
+def test_now_is_the_enqueue_time_not_the_transaction_start(app: App, send: Any, engine: sa.Engine) -> None:
     # contract: E6
     with engine.begin() as conn:
         begun = conn.execute(sa.text("SELECT now()")).scalar_one()
@@ -141,7 +141,7 @@ def test_now_is_the_enqueue_not_the_begin_of_the_callers_transaction(app: App, s
 
 @MARIADB
 @pytest.mark.parametrize("charset", ["utf8", "latin1", "utf8mb4"])
-async def test_no_character_is_lost_in_a_session_of_an_older_character_set(
+async def test_no_character_is_lost_in_a_session_of_a_legacy_character_set(
     app: App, send: Any, database: Database, charset: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: W3, E4
@@ -170,7 +170,7 @@ async def test_no_character_is_lost_in_a_session_of_an_older_character_set(
 
 
 @MARIADB
-def test_an_engine_of_an_older_character_set_is_refused_for_rowlocks_own_work(
+def test_an_engine_of_a_legacy_character_set_is_refused_for_rowlocks_own_work(
     app_factory: AppFactory, database: Database
 ) -> None:
     # contract: W3, Z1
@@ -200,7 +200,7 @@ def test_a_batch_may_be_larger_than_a_statement(app: App, send: Any, engine: sa.
 
 
 @MARIADB
-def test_what_no_statement_of_this_server_takes_is_refused_and_the_session_stays(
+def test_an_oversized_statement_is_refused_and_the_session_survives(
     app: App, send: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: W3, E4, Z1
@@ -225,9 +225,7 @@ def test_what_no_statement_of_this_server_takes_is_refused_and_the_session_stays
 
 
 @pytest.mark.databases("postgresql", reason="E4: only PostgreSQL's transactions fail as a whole")
-async def test_a_transaction_that_has_failed_already_is_told_so(
-    app: App, send: Any, engine: sa.Engine, async_engine: Any
-) -> None:
+async def test_an_aborted_transaction_is_reported(app: App, send: Any, engine: sa.Engine, async_engine: Any) -> None:
     # contract: E4, E2
     for number in range(2):
         with engine.connect() as conn:
@@ -248,9 +246,7 @@ async def test_a_transaction_that_has_failed_already_is_told_so(
     await app.aclose()
 
 
-def test_ids_are_right_where_each_row_commits_by_itself(
-    app: App, send: Any, engine: sa.Engine, database: Database
-) -> None:
+def test_ids_are_correct_in_autocommit_mode(app: App, send: Any, engine: sa.Engine, database: Database) -> None:
     # contract: E1, E2
     with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as conn:
         if database.dialect == "sqlite":  # as if another process wrote between two rows
@@ -285,9 +281,7 @@ def test_a_given_engine_stays_as_it_is(app_factory: AppFactory, database: Databa
 
 
 @pytest.mark.databases("sqlite", reason="E4: elsewhere the INSERT itself answers, or a range and a nonce tell")
-def test_rows_that_another_process_writes_in_between_are_not_taken_for_ones_own(
-    app_factory: Any, engine: sa.Engine
-) -> None:
+def test_ids_are_correct_despite_concurrent_inserts(app_factory: Any, engine: sa.Engine) -> None:
     # contract: E4
     app = app_factory()
     db = app.databases["default"]

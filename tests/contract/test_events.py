@@ -1,4 +1,4 @@
-"""Events with their fields, told in each place where they happen, and what is counted of them (H2, H3)."""
+"""Events, their fields, and the metrics derived from them (H2, H3)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def enqueued(id: int, queue: str = "default") -> Event:
     return Event("enqueued", id, "job", queue, state="pending", database="default")
 
 
-async def test_enqueued_is_told_by_every_door_of_it(
+async def test_every_enqueue_method_emits_enqueued(
     make: Callable[..., Live], engine: sa.Engine, async_engine: Callable[..., Any]
 ) -> None:
     # contract: H2
@@ -92,7 +92,7 @@ ENDS: dict[str, tuple[Any, str]] = {
 }
 
 
-async def test_each_end_of_an_attempt_is_told_once_with_what_became_of_its_record(make: Callable[..., Live]) -> None:
+async def test_each_finished_attempt_emits_one_event_with_the_new_state(make: Callable[..., Live]) -> None:
     # contract: H2
     live = make(retry_base_ms=3_600_000, retry_max_ms=3_600_000)
 
@@ -152,7 +152,7 @@ async def test_each_end_of_an_attempt_is_told_once_with_what_became_of_its_recor
     assert live.app.health()["counters"] == {"claimed": len(made), "lost": 0, "settled": by_outcome}
 
 
-async def test_what_ends_without_its_handler_is_told_as_well(make: Callable[..., Live]) -> None:
+async def test_jobs_that_end_without_a_handler_emit_events(make: Callable[..., Live]) -> None:
     # contract: H2, L7, C5, S4
     """Dead workers' records, those without attempts left, and those out of bounds or that nobody knows."""
     live = make(unknown_ms=0)
@@ -191,7 +191,7 @@ async def test_what_ends_without_its_handler_is_told_as_well(make: Callable[...,
     assert counted["rowlock_blocked"].value() == 2
 
 
-async def test_a_lost_hold_is_told_and_counted_once(make: Callable[..., Live]) -> None:
+async def test_a_lost_hold_is_emitted_and_counted_once(make: Callable[..., Live]) -> None:
     # contract: H2, L3
     live, stop = make(lease_ms=600), asyncio.Event()
 
@@ -218,7 +218,7 @@ async def test_a_lost_hold_is_told_and_counted_once(make: Callable[..., Live]) -
     assert [(event.attempt, event.outcome) for event in ends] == [(2, "succeeded")]
 
 
-def test_every_event_is_one_that_can_be_listened_to() -> None:
+def test_every_event_can_be_subscribed_to() -> None:
     # contract: H2
     assert EVENTS == ("enqueued", "claimed", "settled", "lost", "dead", "blocked", "rescued", "swept", "outage")
 
@@ -280,7 +280,7 @@ async def test_latency_is_not_counted_from_before_the_record_could_be_seen(
     assert claimed.seconds < 10
 
 
-async def test_a_record_that_waits_for_a_slot_waits(make: Callable[..., Live]) -> None:
+async def test_waiting_for_a_slot_counts_as_latency(make: Callable[..., Live]) -> None:
     # contract: H2
     live = make(workers=1)
 
@@ -337,7 +337,7 @@ async def test_metrics_are_typed_whole_and_outlive_a_worker(make: Callable[..., 
                 assert list(sample.buckets) == sorted(sample.buckets)
 
 
-def test_what_is_counted_is_bounded_by_jobs_and_queues() -> None:
+def test_metric_cardinality_is_bounded_by_jobs_and_queues() -> None:
     # contract: H3
     """Names that nobody can foresee, of another program's records or of queues that a caller makes up, are bounded."""
     tally, meter = Tally(), Meter()
@@ -359,7 +359,7 @@ def test_what_is_counted_is_bounded_by_jobs_and_queues() -> None:
 
 
 @mostly_slow("mariadb")
-async def test_nothing_of_a_worker_grows_with_what_it_did(make: Callable[..., Live]) -> None:
+async def test_worker_state_does_not_grow_with_processed_jobs(make: Callable[..., Live]) -> None:
     # contract: H3
     """Collections of every part of it, before and after a thousand records of each kind of end."""
     live = make(workers=20)

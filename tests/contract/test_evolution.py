@@ -105,7 +105,7 @@ def announced(app: App) -> set[tuple[str, str]]:
 # --- J10: earlier inputs ----------------------------------------------------------------------------------------------
 
 
-def test_each_earlier_input_arrives_as_the_present_one(version: Callable[..., Version]) -> None:
+def test_each_earlier_input_is_upgraded_to_the_current_type(version: Callable[..., Version]) -> None:
     # contract: J10
     first, second = version(V1), version(V2)
     third = version(V3, accepts=((V1, from_1), (V2, to_3)))
@@ -165,7 +165,7 @@ def test_an_upgrade_that_raises_spends_attempts_and_no_other_record(version: Cal
     assert second.got == [(good.id, V2("good", 2))]
 
 
-def test_an_upgrade_to_something_else_is_a_failed_attempt(version: Callable[..., Version]) -> None:
+def test_an_upgrade_to_a_wrong_type_fails_the_attempt(version: Callable[..., Version]) -> None:
     # contract: J10
     wrong: Any = lambda old: {"name": old.name}  # noqa: E731 - as a user writes it
     first, second = version(V1), version(V2, accepts=((V1, wrong),))
@@ -177,7 +177,7 @@ def test_an_upgrade_to_something_else_is_a_failed_attempt(version: Callable[...,
     assert second.got == []
 
 
-def test_a_record_of_an_earlier_input_still_answers_for_its_key(version: Callable[..., Version]) -> None:
+def test_a_job_with_an_earlier_input_still_holds_its_key(version: Callable[..., Version]) -> None:
     # contract: J10, E4
     first, second = version(V1), version(V2, accepts=((V1, to_2),))
     made = first.job.using(key="k").enqueue(V1("a"))
@@ -212,7 +212,7 @@ class Order2:
     remark: str | None = None
 
 
-def test_a_field_with_a_default_came_and_what_waits_runs_with_the_default(version: Callable[..., Version]) -> None:
+def test_pending_jobs_get_the_default_of_a_new_field(version: Callable[..., Version]) -> None:
     # contract: J10, S7; case: U13
     old = version(Order1)
     new = version(Order2, name="print.new", aliases=("print",))
@@ -232,7 +232,7 @@ def test_a_field_with_a_default_came_and_what_waits_runs_with_the_default(versio
         assert old.state(theirs) == (State.PENDING, 0, None)
 
 
-def test_what_was_blocked_before_the_default_came_is_released(
+def test_adding_a_default_releases_blocked_jobs(
     version: Callable[..., Version], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: J10, O3
@@ -264,7 +264,7 @@ def test_records_of_the_old_name_run_under_the_new_one(version: Callable[..., Ve
     assert new.app.jobs.get(later.id).job == "new.name"
 
 
-def test_deployed_without_the_alias_they_are_left_warned_of_once_and_hide_nothing(
+def test_jobs_renamed_without_an_alias_stay_pending_with_one_warning(
     version: Callable[..., Version], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: S7, S4, J4
@@ -335,7 +335,7 @@ OTHER = {
 
 
 @all_on_sqlite("change", SAME)
-def test_what_leaves_the_schema_as_it_is_just_runs(version: Callable[..., Version], change: str) -> None:
+def test_changes_that_keep_the_schema_need_no_upgrade(version: Callable[..., Version], change: str) -> None:
     # contract: W4, S7
     # case: C59
     before, after = SAME[change]

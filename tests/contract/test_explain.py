@@ -1,4 +1,4 @@
-"""Why a record is not running (H4), and the commands that say and cure it (O3)."""
+"""Explaining why a job isn't running (H4), and the commands that fix it (O3)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def why(table: JobTable, id_: int, program: Any = PROGRAM) -> Explanation:
     return table.db.run(explain, id_, program, 3_600_000)
 
 
-def test_not_due(table: JobTable) -> None:  # contract: H4
+def test_explain_a_job_that_is_not_due(table: JobTable) -> None:  # contract: H4
     until = table.now() + timedelta(hours=3)
     [id_] = table.add(run_at=until)
     found = why(table, id_)
@@ -42,7 +42,7 @@ def test_not_due(table: JobTable) -> None:  # contract: H4
     assert "in 3 h" in found.sentence
 
 
-def test_not_due_after_a_failure_names_it(table: JobTable) -> None:  # contract: H4
+def test_explain_names_the_failure_before_a_retry(table: JobTable) -> None:  # contract: H4
     [id_] = table.add(
         run_at=table.now() + timedelta(seconds=90), attempt=1, error_category="failed", error_class="ValueError"
     )
@@ -51,7 +51,7 @@ def test_not_due_after_a_failure_names_it(table: JobTable) -> None:  # contract:
     assert "attempt 1 of 5 ended (failed: ValueError)" in found.sentence
 
 
-def test_held_and_by_whom(table: JobTable) -> None:  # contract: H4
+def test_explain_names_the_holder_of_a_running_job(table: JobTable) -> None:  # contract: H4
     [hold] = table.running(claimed_by="host:1")
     found = why(table, hold.id)
     assert (found.reason, found.facts["holder"]) == (Reason.HELD, "host:1")
@@ -84,7 +84,7 @@ def test_due_and_waiting_for_a_slot(table: JobTable) -> None:  # contract: H4
     assert "8 due jobs are before it" in why(table, second).sentence
 
 
-def test_what_is_before_it_is_counted_within_a_bound(table: JobTable) -> None:  # contract: H4
+def test_the_count_of_jobs_ahead_is_capped(table: JobTable) -> None:  # contract: H4
     table.db.run(announce, {PAIR})
     table.add(1_001, priority=5)
     [id_] = table.add()
@@ -93,7 +93,7 @@ def test_what_is_before_it_is_counted_within_a_bound(table: JobTable) -> None:  
     assert "1,000 due jobs or more" in found.sentence
 
 
-def test_no_worker_has_spoken_of_late(table: JobTable) -> None:  # contract: H4, S7
+def test_explain_reports_no_recent_worker_heartbeat(table: JobTable) -> None:  # contract: H4, S7
     [id_] = table.add()
     assert why(table, id_).reason is Reason.NO_WORKER
     table.db.run(announce, {PAIR})
@@ -104,7 +104,7 @@ def test_no_worker_has_spoken_of_late(table: JobTable) -> None:  # contract: H4,
     assert "for 12 min" in found.sentence
 
 
-def test_no_program_knows_it(table: JobTable) -> None:  # contract: H4, S7
+def test_explain_reports_an_unknown_job(table: JobTable) -> None:  # contract: H4, S7
     # case: C58
     [id_] = table.add(job="old.name")
     found = why(table, id_)
@@ -132,7 +132,7 @@ def test_blocked_says_what_to_do(table: JobTable, category: str, job: str, remed
     assert (found.reason, found.facts["category"], found.facts["remedies"]) == (Reason.BLOCKED, category, remedies)
 
 
-def test_ended(table: JobTable) -> None:  # contract: H4
+def test_explain_a_finished_job(table: JobTable) -> None:  # contract: H4
     at = {"finished_at": table.now(), "attempt": 5}
     [dead] = table.add(state="dead", error_category="failed", error_class="ValueError", error_summary="no", **at)
     [done] = table.add(state="succeeded", **at)
@@ -187,7 +187,7 @@ async def test_sync_and_async_say_the_same(app_factory: Callable[..., App]) -> N
         await app.aclose()
 
 
-def test_the_commands(cli: Callable[..., Result], table: JobTable) -> None:  # contract: H4, O3
+def test_the_explain_and_release_commands(cli: Callable[..., Result], table: JobTable) -> None:  # contract: H4, O3
     from support.letters import NO_ARGUMENTS
 
     row = {"job": "work", "fingerprint": NO_ARGUMENTS, "state": "blocked", "error_category": "unknown_job"}

@@ -30,7 +30,7 @@ def kept(db: Any, id_: int) -> list[FailedAttempt]:
     return db.run(last_of, id_, 100)
 
 
-def test_only_what_did_not_succeed_leaves_a_row(table: JobTable) -> None:
+def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
     # contract: S8
     holds = table.running(7, claimed_by="host:1")
     began, now = table.now(), table.clock.move(seconds=3)
@@ -91,7 +91,7 @@ def pay(error: BaseException) -> None:
     raise error
 
 
-async def test_the_database_keeps_the_place_and_only_safe_texts(
+async def test_only_error_location_and_safe_messages_are_stored(
     app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: S6, S8; case: U9
@@ -124,7 +124,7 @@ async def test_the_database_keeps_the_place_and_only_safe_texts(
     assert (row.error_location or "").endswith(" slow")  # where the handler was when its time was over
 
 
-async def test_the_place_of_a_group_is_where_its_first_error_was(
+async def test_an_exception_group_has_the_location_of_its_first_error(
     app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: S6; case: U9
@@ -170,7 +170,7 @@ async def test_errors_full_keeps_text_and_traceback_clean_and_within_8_kb(
     assert len(text.encode()) <= 8_192
 
 
-def test_the_rows_go_with_their_record(engine: sa.Engine, jobs: JobGroup) -> None:
+def test_attempts_are_deleted_with_their_job(engine: sa.Engine, jobs: JobGroup) -> None:
     # contract: S8, O2, N2
     @jobs.job(max_attempts=2, timeout=30, name="flaky")
     def flaky(dies: bool, ctx: Context) -> None:

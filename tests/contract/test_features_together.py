@@ -1,4 +1,4 @@
-"""Two features that meet keep the promises of both."""
+"""Features keep their guarantees when they are combined."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Rowlock's connections and locks in somebody else's process (E8)."""
+"""Rowlock's connections and locks in the application's process (E8)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a worker says of its own health, and what it does when a part of it can not go on (H1, K2)."""
+"""A worker's health report, and its reaction to failing loops (H1, K2)."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def quick_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outage.Pauses, "next", lambda _self: 0.005)
 
 
-async def test_health_names_each_loop_its_beat_and_its_error(make: Callable[..., Live]) -> None:
+async def test_health_lists_each_loop_with_heartbeat_and_error(make: Callable[..., Live]) -> None:
     # contract: H1
     live = make(queues={"mail": 1})
 
@@ -110,7 +110,7 @@ async def test_no_database_failure_ends_a_loop(
 
 
 @pytest.mark.usefixtures("quick_pauses")
-async def test_loops_that_end_by_a_defect_are_started_again_and_lose_nothing(
+async def test_crashed_loops_restart_and_lose_nothing(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: H1; case: C22
@@ -140,7 +140,7 @@ async def test_loops_that_end_by_a_defect_are_started_again_and_lose_nothing(
 
 @pytest.mark.usefixtures("quick_pauses")
 @pytest.mark.parametrize("point", POINTS)
-async def test_after_five_ends_within_a_minute_the_worker_drains(
+async def test_five_loop_crashes_in_a_minute_drain_the_worker(
     make: Callable[..., Live], point: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: H1
@@ -226,7 +226,7 @@ def hanging(database: Database, what: str) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_a_loop_that_hangs_in_an_await_does_not_work(
+async def test_a_loop_stuck_in_an_await_is_unhealthy(
     make: Callable[..., Live], app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: H1
@@ -294,9 +294,7 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_a_loop_with_nothing_to_do_and_one_with_full_hands_work(
-    make: Callable[..., Live], monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_and_saturated_loops_are_healthy(make: Callable[..., Live], monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: H1
     """Neither an idle settler nor a claimer whose slots are taken for hours is late."""
     monkeypatch.setattr("rowlock.worker.claim.producer.REST_S", 0.05)

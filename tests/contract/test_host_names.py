@@ -1,4 +1,4 @@
-"""A database that is given by its host's name, while the program fills the event loop's default executor (L4)."""
+"""DNS lookups work while the event loop's default executor is saturated (L4)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def enqueue_and_run(app: App, ping: Any) -> None:
 
 
 @SERVERS
-def test_its_name_is_looked_up_elsewhere(
+def test_dns_lookups_avoid_the_default_executor(
     app_factory: Callable[..., App], jobs: JobGroup, ping: Any, named_url: str
 ) -> None:
     # contract: L4; case: U33
@@ -58,7 +58,7 @@ def test_its_name_is_looked_up_elsewhere(
 
 
 @pytest.mark.databases("postgresql", reason="psycopg looks names up itself, and is what poolers get")
-def test_so_it_is_for_a_given_engine(
+def test_dns_lookups_of_a_given_engine_avoid_the_default_executor(
     app_factory: Callable[..., App], jobs: JobGroup, ping: Any, named_url: str
 ) -> None:
     # contract: L4, C8; case: U33

@@ -1,4 +1,4 @@
-"""Whose tables a connection leads to is told by the installation's id in them, not by a URL (E3)."""
+"""A database is identified by its installation id, not by its URL (E3)."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_another_installation_is_refused_before_anything_is_written(
     assert (count(engine), count(other)) == (0, 0)
 
 
-async def test_an_async_one_as_well(
+async def test_another_installation_is_refused_on_an_async_connection(
     app: App, ping: Any, engine: sa.Engine, elsewhere: Database, other: sa.Engine
 ) -> None:
     # contract: E3
@@ -78,7 +78,7 @@ async def test_an_async_one_as_well(
     assert (count(engine), count(other)) == (0, 0)
 
 
-def test_a_database_without_tables_of_rowlock_is_another_one_too(app: App, ping: Any, elsewhere: Database) -> None:
+def test_a_database_without_rowlock_tables_is_refused(app: App, ping: Any, elsewhere: Database) -> None:
     # contract: E3, Z1
     empty = sa.create_engine(elsewhere.sync_url)
     with empty.begin() as conn:
@@ -116,7 +116,7 @@ async def test_a_file_without_tables_says_so_while_the_caller_writes_to_it(
     await app.aclose()
 
 
-def test_what_leads_to_the_same_tables_is_accepted_by_whatever_url(
+def test_any_url_of_the_same_installation_is_accepted(
     app: App, ping: Any, engine: sa.Engine, database: Database
 ) -> None:
     # contract: E3
@@ -134,7 +134,7 @@ def test_what_leads_to_the_same_tables_is_accepted_by_whatever_url(
 
 
 @SERVERS
-def test_a_session_that_was_sent_elsewhere_is_refused(
+def test_a_session_switched_to_other_tables_is_refused(
     app: App, ping: Any, engine: sa.Engine, database: Database, elsewhere: Database
 ) -> None:
     # contract: E3
@@ -165,7 +165,7 @@ def test_a_session_that_was_sent_elsewhere_is_refused(
     assert count(engine) == 2
 
 
-def test_tables_that_were_made_anew_are_known_again(app: App, ping: Any, engine: sa.Engine) -> None:
+def test_recreated_tables_are_recognized(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E3, S1
     with engine.begin() as conn:
         ping.using(conn).enqueue()
@@ -181,7 +181,7 @@ def test_tables_that_were_made_anew_are_known_again(app: App, ping: Any, engine:
     assert count(engine) == 2
 
 
-def test_where_it_leads_is_looked_at_once_in_a_transaction(app: App, ping: Any, engine: sa.Engine) -> None:
+def test_identity_is_checked_once_per_transaction(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E3
     sent: list[str] = []
     with engine.begin() as conn:
@@ -197,9 +197,7 @@ POSTGRESQL = pytest.mark.databases("postgresql", reason="E3: libpq's words and s
 
 
 @POSTGRESQL
-async def test_a_url_with_words_of_libpq_serves_every_kind_of_connection(
-    app_factory: AppFactory, database: Database
-) -> None:
+async def test_libpq_url_parameters_work_for_every_connection(app_factory: AppFactory, database: Database) -> None:
     # contract: C8, M1: query parameters go to the driver, and both sides of a worker understand them
     url = f"{database.url}?sslmode=prefer&application_name=news&options=-csearch_path%3Dpublic"
     live = Live(app_factory, database, url=url)

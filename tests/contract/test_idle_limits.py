@@ -1,4 +1,4 @@
-"""Servers end sessions that are idle for too long, and a handler at work is idle to them (C1, C6, L8)."""
+"""A server's idle session timeout must not end the hold of a running handler (C1, C6, L8)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LONG = {"postgresql": "3hUTC10", "mariadb": "10800 10800 10800", "mysql": "10800
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: a file has no sessions")
 @pytest.mark.core
-async def test_a_limit_for_idle_sessions_ends_no_hold(database: Database, dialect: str) -> None:
+async def test_idle_session_timeouts_end_no_hold(database: Database, dialect: str) -> None:
     # contract: C1, C6, L3, L8
     db = Store("default", make_url(database.url).update_query_dict(LIMITED[dialect]))
     handlers, jobs = Handlers(db, 1), JobLeases(Source("default", (), "test"))

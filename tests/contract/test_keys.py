@@ -13,7 +13,7 @@ from support.waiting import Signals, wait_until
 Make = Callable[..., App]
 
 
-def test_a_key_is_one_whatever_table_its_row_is_in(app_factory: Make, jobs: JobGroup, engine: sa.Engine) -> None:
+def test_a_key_is_exclusive_across_tables(app_factory: Make, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: C6
     begun, go_on = Signals(), Signals()
     metadata = sa.MetaData()

@@ -1,4 +1,4 @@
-"""The test kit on every database: on an engine of the case's, in one connection, and on files of its own (X)."""
+"""The test kit with a given engine, a single connection, and its own SQLite files (X)."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def declared(news: News, **options: Any) -> Any:
 # --- X1: the clock -------------------------------------------------------------------------------------------
 
 
-def test_the_clock_stands_still_and_moves_forward_only_when_told(news: News, opened: Opened) -> None:
+def test_the_clock_moves_only_when_advanced(news: News, opened: Opened) -> None:
     # contract: X1
     publish = declared(news)
     with opened(now=NOON) as t:
@@ -110,7 +110,7 @@ def test_the_clock_stands_still_and_moves_forward_only_when_told(news: News, ope
             t.advance(seconds=-1)
 
 
-def test_the_statements_of_a_case_have_no_other_clock(news: News, opened: Opened) -> None:
+def test_statements_use_only_the_test_clock(news: News, opened: Opened) -> None:
     # contract: X1, L2; case C88
     publish = declared(news)
     with opened(now=datetime(1999, 12, 31, 23, tzinfo=UTC)) as t:
@@ -120,7 +120,7 @@ def test_the_statements_of_a_case_have_no_other_clock(news: News, opened: Opened
         assert t.drain() == 1
 
 
-def test_a_lease_ends_by_the_clock_of_the_case(news: News, opened: Opened) -> None:
+def test_a_lease_expires_by_the_test_clock(news: News, opened: Opened) -> None:
     # contract: X1, L7; case C88
     publish = declared(news)
     with opened(leases="declared") as t:
@@ -138,7 +138,7 @@ def test_a_lease_ends_by_the_clock_of_the_case(news: News, opened: Opened) -> No
 # --- X1: the drain -------------------------------------------------------------------------------------------
 
 
-def test_a_drain_answers_how_many_it_claimed_and_heeds_its_limit(news: News, opened: Opened) -> None:
+def test_drain_returns_the_claim_count_and_respects_its_limit(news: News, opened: Opened) -> None:
     # contract: X1
     publish = declared(news)
     with opened() as t:
@@ -277,7 +277,7 @@ def test_a_real_worker_runs_what_is_due_at_the_same_time(news: News, engine: sa.
         assert t.drain() == 0  # its clock stands where it stood, long before the retry
 
 
-def test_a_worker_says_what_it_could_not_do_in_time(news: News) -> None:
+def test_a_worker_timeout_reports_unfinished_work(news: News) -> None:
     # contract: X3
     publish = declared(news)
     with news.case() as t:
@@ -319,7 +319,7 @@ def test_a_record_that_nobody_knows_is_blocked_at_once(news: News, opened: Opene
         assert (record.state, record.error_category, record.attempt) == ("blocked", "unknown_job", 0)
 
 
-def test_a_drain_takes_no_time_of_the_clock_on_the_wall(news: News, opened: Opened) -> None:
+def test_drain_does_not_wait_for_real_time(news: News, opened: Opened) -> None:
     # contract: X1
     publish = declared(news)
     with opened() as t:
@@ -417,7 +417,7 @@ def test_time_that_passes_in_a_handler_renews_its_lease(
         assert (found.record.attempt, found.record.error_category) == (1, "timed_out")
 
 
-def test_a_handler_whose_hold_was_taken_is_told_when_time_passes(news: News, engine: sa.Engine) -> None:
+def test_a_handler_notices_a_lost_hold_when_the_clock_advances(news: News, engine: sa.Engine) -> None:
     # contract: X1, L3
     @news.jobs.job(max_attempts=5, timeout=3600, lease=3601, name="robbed")
     def robbed(ctx: Context) -> None:
@@ -436,7 +436,7 @@ def test_a_handler_whose_hold_was_taken_is_told_when_time_passes(news: News, eng
 # --- X1: where a case lives ----------------------------------------------------------------------------------
 
 
-def test_an_engine_of_the_case_is_migrated_and_empty(news: News, engine: sa.Engine) -> None:
+def test_a_given_engine_is_migrated_and_empty(news: News, engine: sa.Engine) -> None:
     # contract: X1, X5
     publish = declared(news)
     with news.case(engine=engine) as t:
@@ -452,7 +452,7 @@ def test_an_engine_of_the_case_is_migrated_and_empty(news: News, engine: sa.Engi
         assert news.ran == [(2, 1)]
 
 
-async def test_an_async_engine_of_the_case(news: News, async_engine: Any) -> None:
+async def test_the_kit_accepts_an_async_engine(news: News, async_engine: Any) -> None:
     # contract: X1
     publish = declared(news)
     async with async_engine() as engine, news.case(engine=engine) as t:
@@ -462,7 +462,7 @@ async def test_an_async_engine_of_the_case(news: News, async_engine: Any) -> Non
         assert await t.adrain() == 2
 
 
-def test_a_connection_of_the_case_leaves_nothing(news: News, engine: sa.Engine, database_url: str) -> None:
+def test_the_kit_leaves_nothing_on_a_given_connection(news: News, engine: sa.Engine, database_url: str) -> None:
     # contract: X1
     @news.jobs.job(max_attempts=3, timeout=30, name="sync")
     def sync(input: Article) -> None:
@@ -511,7 +511,7 @@ def test_a_connection_without_the_tables_is_refused_where_they_would_commit(news
     assert sa.inspect(engine).get_table_names() == []
 
 
-def test_what_a_case_can_not_live_on_is_refused(news: News, engine: sa.Engine) -> None:
+def test_unusable_databases_are_refused(news: News, engine: sa.Engine) -> None:
     # contract: X1
     with engine.connect() as connection:
         with Session(connection) as session, pytest.raises(TypeError, match=r"session\.connection\(\)"):
@@ -525,7 +525,7 @@ def test_what_a_case_can_not_live_on_is_refused(news: News, engine: sa.Engine) -
         pass
 
 
-def test_each_database_of_an_application_has_its_place(engine: sa.Engine) -> None:
+def test_each_application_database_gets_a_test_database(engine: sa.Engine) -> None:
     # contract: X1, E3
     app = App("sqlite:////nowhere/a.db", databases={"reports": "sqlite:////nowhere/b.db"})
 
@@ -583,7 +583,7 @@ def test_what_a_handler_enqueues_runs_in_the_same_drain(news: News, opened: Open
         assert news.ran[5:] == ["second", "third once 1"]
 
 
-def test_a_handler_that_moves_the_clock_brings_what_becomes_due(news: News, opened: Opened) -> None:
+def test_jobs_become_due_when_a_handler_advances_the_clock(news: News, opened: Opened) -> None:
     # contract: X2
     publish = declared(news)
 
@@ -600,14 +600,14 @@ def test_a_handler_that_moves_the_clock_brings_what_becomes_due(news: News, open
 # --- X4, X5 --------------------------------------------------------------------------------------------------
 
 
-def test_a_job_can_not_be_called_in_a_case_either(news: News, opened: Opened) -> None:
+def test_a_job_cannot_be_called_in_a_test_app_either(news: News, opened: Opened) -> None:
     # contract: X4, J2
     publish = declared(news)
     with opened(), pytest.raises(DirectCall, match=r"\.handler"):
         publish(Article(1))
 
 
-def test_two_cases_never_see_each_other(news: News, opened: Opened) -> None:
+def test_two_test_apps_never_see_each_other(news: News, opened: Opened) -> None:
     # contract: X5
     @news.jobs.job(max_attempts=1, timeout=30, name="chain")
     async def chain(input: Article) -> None:
@@ -631,7 +631,7 @@ def test_two_cases_never_see_each_other(news: News, opened: Opened) -> None:
         assert outer.drain() == 2
 
 
-def test_a_case_keeps_the_promises_that_a_double_breaks(news: News, opened: Opened) -> None:
+def test_the_kit_keeps_guarantees_that_a_mock_would_break(news: News, opened: Opened) -> None:
     # contract: X1; case C87
     @news.jobs.job(max_attempts=1, timeout=30, name="note")
     def note(input: Note) -> None:
@@ -649,7 +649,7 @@ def test_a_case_keeps_the_promises_that_a_double_breaks(news: News, opened: Open
             note.enqueue(Note(["\ud800"]))
 
 
-def test_nothing_of_a_case_is_left_in_the_application(news: News, opened: Opened) -> None:
+def test_nothing_of_a_test_app_is_left_in_the_application(news: News, opened: Opened) -> None:
     # contract: X5
     configured, settings = news.app.databases, news.app.settings
     with opened():

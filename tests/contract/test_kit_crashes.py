@@ -1,4 +1,4 @@
-"""`assert_idempotent` finds the handlers that a crash changes, on every database (X6)."""
+"""`assert_idempotent` detects handlers that aren't safe to rerun after a crash (X6)."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def shop(engine: sa.Engine) -> Iterator[Shop]:
         yield Shop(t, jobs)
 
 
-def test_a_second_receipt_after_a_crash_is_found(shop: Shop) -> None:
+def test_a_duplicate_effect_after_a_crash_is_detected(shop: Shop) -> None:
     # contract: X6
     @shop.jobs.job(max_attempts=3, timeout=30, name="charge")
     def charge(order: int) -> None:
@@ -66,7 +66,7 @@ def test_a_second_receipt_after_a_crash_is_found(shop: Shop) -> None:
     ]
 
 
-def test_a_handler_that_looks_first_or_is_transactional_passes(shop: Shop) -> None:
+def test_a_handler_that_checks_first_or_is_transactional_passes(shop: Shop) -> None:
     # contract: X6, L8
     @shop.jobs.job(max_attempts=3, timeout=30, name="looks")
     def looks(order: int) -> None:
@@ -84,7 +84,7 @@ def test_a_handler_that_looks_first_or_is_transactional_passes(shop: Shop) -> No
     assert shop.receipts() == [7, 8, 9]
 
 
-def test_work_in_two_transactions_is_found_in_between(shop: Shop) -> None:
+def test_a_crash_between_two_transactions_is_tested(shop: Shop) -> None:
     # contract: X6
     @shop.jobs.job(max_attempts=3, timeout=30, name="twice")
     def twice(order: int) -> None:

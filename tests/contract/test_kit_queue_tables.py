@@ -1,4 +1,4 @@
-"""The test kit serves the user's own tables: on a file, on an engine of the case's, in one connection (X, Q)."""
+"""Queue tables in the test kit, with a file, a given engine and a single connection (X, Q)."""
 
 from __future__ import annotations
 
@@ -246,7 +246,7 @@ def test_a_row_that_fails_runs_again_when_the_clock_has_moved(post: Post, opened
 
 
 @ON_A_FILE
-def test_a_row_that_comes_back_at_once_for_ever_does_not_hold_the_drain(post: Post, opened: Opened) -> None:
+def test_an_endlessly_retried_row_does_not_hang_the_drain(post: Post, opened: Opened) -> None:
     # contract: X2, Q5
     @post.jobs.subscribe(post.queue(run_at="run_at"))
     def send(mail: Mail) -> Retry:
@@ -401,9 +401,7 @@ def test_time_that_passes_in_a_handler_times_it_out(post: Post, opened: Opened) 
 
 
 @pytest.mark.parametrize("post", ["lease"], indirect=True)
-def test_a_case_without_the_table_has_no_rows_and_half_of_it_is_named_with_the_remedy(
-    post: Post, engine: sa.Engine
-) -> None:
+def test_a_missing_table_is_empty_and_a_partial_one_is_reported(post: Post, engine: sa.Engine) -> None:
     # contract: X1, Q3
     @post.jobs.subscribe(post.queue(), max_attempts=3, dead_letter=post.failed)
     def send(mail: Mail) -> None: ...

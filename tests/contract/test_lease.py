@@ -149,7 +149,7 @@ def test_an_expired_lease_owns_nothing_and_one_that_equals_now_is_expired(jobs: 
         only_the_good_ones(jobs, act, good, bad)
 
 
-def test_the_last_microsecond_of_a_lease_is_a_part_of_it(jobs: JobTable) -> None:
+def test_a_lease_includes_its_last_microsecond(jobs: JobTable) -> None:
     # contract: L1
     for act in ACTS:
         [hold] = jobs.running(1, lease=timedelta(microseconds=1))
@@ -227,7 +227,7 @@ def test_a_repeated_batch_settles_what_the_first_try_did_not(jobs: JobTable) -> 
 # --- C03 of the field: the late holder --------------------------------------------------------------------------------
 
 
-def test_a_late_holder_can_do_nothing_to_the_next_one(jobs: JobTable) -> None:
+def test_a_stale_holder_cannot_affect_the_next_holder(jobs: JobTable) -> None:
     # contract: L1
     for n, act in enumerate(ACTS):
         queue = f"queue {n}"
@@ -314,7 +314,7 @@ def test_an_expired_record_is_claimed_again_with_a_new_token(jobs: JobTable) -> 
     assert jobs.claim(1) == []
 
 
-def test_any_worker_moves_on_what_no_program_knows_any_more(jobs: JobTable) -> None:
+def test_any_worker_rescues_unknown_jobs(jobs: JobTable) -> None:
     # contract: K2
     unknown = jobs.running(2, job="gone", queue="nobody's", lease=timedelta(seconds=-1))
     fresh = jobs.running(2, job="gone")
@@ -372,9 +372,7 @@ def just_before(jobs: JobTable, words: str, change: Callable[[], object]) -> Ite
 
 
 @pytest.mark.parametrize("step", ["rescue", "bury"])
-def test_clean_up_judges_again_what_changed_between_its_look_and_its_lock(
-    jobs: JobTable, engine: sa.Engine, step: str
-) -> None:
+def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Engine, step: str) -> None:
     # contract: L1
     if step == "rescue":
         changed, same = (hold.id for hold in jobs.running(2, lease=timedelta(seconds=-1)))

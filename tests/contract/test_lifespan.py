@@ -1,4 +1,4 @@
-"""What handlers share: opened before the first claim, closed after the last attempt (K6)."""
+"""The lifespan opens before the first claim and closes after the last attempt (K6)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def shared() -> Shared:
     return Shared()
 
 
-async def test_a_worker_opens_it_first_and_closes_it_after_the_last_attempt(
+async def test_the_lifespan_opens_first_and_closes_after_the_last_attempt(
     app_factory: Callable[..., App], shared: Shared
 ) -> None:
     # contract: K6; case: U22
@@ -66,7 +66,7 @@ async def test_a_worker_opens_it_first_and_closes_it_after_the_last_attempt(
     await app.aclose()
 
 
-def test_so_does_a_worker_on_a_thread_and_each_drain_of_a_test(app_factory: Callable[..., App], shared: Shared) -> None:
+def test_threaded_workers_and_test_drains_run_the_lifespan(app_factory: Callable[..., App], shared: Shared) -> None:
     # contract: K6, X1
     app = app_factory(shared.jobs, lifespan=shared.open)
     shared.thread.enqueue()
@@ -78,7 +78,7 @@ def test_so_does_a_worker_on_a_thread_and_each_drain_of_a_test(app_factory: Call
     assert shared.told == ["opened", ("thread", "client"), "closed"] * 2
 
 
-async def test_if_it_does_not_open_nothing_is_claimed(
+async def test_nothing_is_claimed_if_the_lifespan_fails_to_open(
     app_factory: Callable[..., App], jobs: JobGroup, ping: Any
 ) -> None:
     # contract: K6
@@ -96,7 +96,7 @@ async def test_if_it_does_not_open_nothing_is_claimed(
     await app.aclose()
 
 
-async def test_if_it_ends_too_early_the_worker_claims_nothing_more(
+async def test_claiming_stops_if_the_lifespan_ends_early(
     app_factory: Callable[..., App], jobs: JobGroup, ping: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K6, H1
@@ -122,7 +122,7 @@ async def test_if_it_ends_too_early_the_worker_claims_nothing_more(
     await app.aclose()
 
 
-async def test_what_fails_when_it_closes_is_logged(
+async def test_an_error_on_close_is_logged(
     app_factory: Callable[..., App], jobs: JobGroup, ping: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K6
@@ -140,7 +140,7 @@ async def test_what_fails_when_it_closes_is_logged(
     await app.aclose()
 
 
-def test_what_can_not_be_opened_is_refused() -> None:
+def test_an_invalid_lifespan_is_refused() -> None:
     # contract: K6, J5
     async def undecorated() -> AsyncIterator[None]:
         yield
@@ -154,7 +154,7 @@ def test_what_can_not_be_opened_is_refused() -> None:
             App("sqlite:///a.db", lifespan=wrong)  # type: ignore[arg-type]
 
 
-def test_a_unit_test_gives_a_handler_its_own() -> None:
+def test_a_unit_test_can_supply_lifespan_state() -> None:
     # contract: K6
     shared = Shared()
     shared.thread.handler(context(state=SimpleNamespace(client="fake")))

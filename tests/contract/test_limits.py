@@ -1,4 +1,4 @@
-"""A limit says how many records run at once, or start in a window of time, on every database (F2 to F4)."""
+"""Concurrency limits and rate limits (F2 to F4)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def case(app: App, engine: sa.Engine) -> Iterator[TestApp]:
 # --- at once ------------------------------------------------------------------------------------------------------
 
 
-async def test_so_many_run_at_once_and_no_more(app_factory: Callable[..., App], database: Database) -> None:
+async def test_concurrency_never_exceeds_the_limit(app_factory: Callable[..., App], database: Database) -> None:
     # contract: F2
     live = Live(app_factory, database, workers=10)
     live.app.limit("partner", concurrency=3)
@@ -79,7 +79,7 @@ async def test_so_many_run_at_once_and_no_more(app_factory: Callable[..., App], 
     assert most == {"partner": 3, "a": 2, "b": 2}
 
 
-def test_a_lock_and_a_limit_hold_both(case: TestApp, app: App, jobs: JobGroup) -> None:
+def test_a_lock_and_a_limit_both_apply(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F1, F2
     app.limit("partner", concurrency=5, rate=2, every="1m", per="{customer}")
 
@@ -189,7 +189,7 @@ async def test_a_full_window_lets_the_worker_sleep(app_factory: Callable[..., Ap
     assert [gap for gap in gaps if not 1 <= gap < 2] == []  # it polls every 30 s, and knew when to look
 
 
-def test_another_length_begins_a_new_window(case: TestApp, app: App, jobs: JobGroup) -> None:
+def test_a_changed_period_starts_a_new_window(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F3
     app.limit("mail", rate=2, every="1d")
 

@@ -93,7 +93,7 @@ async def test_records_with_one_lock_run_one_at_a_time(app_factory: Callable[...
     assert {row.state for row in live.rows()} == {"succeeded"}
 
 
-def test_the_next_record_is_the_best_of_its_lock(table: JobTable) -> None:
+def test_jobs_with_one_lock_run_in_claim_order(table: JobTable) -> None:
     # contract: F1, C2; case: C76
     [first] = with_locks(table, "a")
     assert take(table, 5) == [first]
@@ -106,7 +106,7 @@ def test_the_next_record_is_the_best_of_its_lock(table: JobTable) -> None:
     assert order == [high, middle, low]
 
 
-def test_a_held_lock_hides_nobody(table: JobTable) -> None:
+def test_a_held_lock_does_not_hide_other_jobs(table: JobTable) -> None:
     # contract: F1
     [held] = with_locks(table, "a")
     assert take(table) == [held]
@@ -184,7 +184,7 @@ def test_a_record_that_waits_for_its_retry_has_no_lock(case: TestApp, jobs: JobG
     assert ran == [1, 2, 1]
 
 
-def test_records_in_a_line_can_be_cancelled_replayed_and_purged(case: TestApp, jobs: JobGroup, table: JobTable) -> None:
+def test_parked_jobs_can_be_cancelled_replayed_and_purged(case: TestApp, jobs: JobGroup, table: JobTable) -> None:
     # contract: F1, O2, O4; case: C83
     ran: list[int] = []
 
@@ -233,7 +233,7 @@ def test_the_lock_comes_from_the_input_or_from_the_enqueue(case: TestApp, jobs: 
     assert {each.state for each in case.jobs.list().items} == {State.SUCCEEDED}
 
 
-def test_a_key_and_a_lock_are_two_things(case: TestApp, jobs: JobGroup) -> None:
+def test_key_and_lock_are_independent(case: TestApp, jobs: JobGroup) -> None:
     # contract: F1, E4
     @jobs.job(**POLICY, lock="one")
     def work(number: int) -> None: ...
@@ -261,7 +261,7 @@ def test_what_was_claimed_starts_even_if_the_next_statement_fails(
 
 
 @pytest.mark.databases("mariadb", "mysql", reason="F1: only here does the turn change the session")
-def test_the_turn_leaves_the_session_as_it_was(table: JobTable, engine: sa.Engine) -> None:
+def test_the_limit_lock_leaves_the_session_unchanged(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, C1
     first, second = with_locks(table, "a", "b")
     limit = "SELECT @@SESSION.wait_timeout"
@@ -406,7 +406,7 @@ def test_a_wrong_lock_is_refused_at_the_enqueue(case: TestApp, jobs: JobGroup) -
     assert case.jobs.list().items == []
 
 
-def test_cases_in_a_transaction_dont_wait_for_each_other(
+def test_test_apps_in_a_transaction_dont_wait_for_each_other(
     app_factory: Callable[..., App], table: JobTable, engine: sa.Engine
 ) -> None:
     # contract: X1, F1
@@ -430,7 +430,7 @@ def test_cases_in_a_transaction_dont_wait_for_each_other(
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, nobody else can write meanwhile")
-def test_a_record_that_somebody_has_locked_keeps_nobody_out(table: JobTable, engine: sa.Engine) -> None:
+def test_a_locked_row_blocks_no_other_job(table: JobTable, engine: sa.Engine) -> None:
     # contract: F1, F2, C2; case: C13
     first, second, other = with_locks(table, "a", "a", "b")
     with engine.begin() as connection:
@@ -442,7 +442,7 @@ def test_a_record_that_somebody_has_locked_keeps_nobody_out(table: JobTable, eng
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, one worker at a time writes anyway")
-def test_only_one_claim_waits_for_a_worker_that_stands_still(table: JobTable, database: Database) -> None:
+def test_only_one_claim_waits_for_a_frozen_worker(table: JobTable, database: Database) -> None:
     # contract: F1, F5
     [locked] = with_locks(table, "a")
     plain = table.add(3)
@@ -471,7 +471,7 @@ def test_through_a_pooler_a_held_limit_lock_stops_no_plain_job(table: JobTable, 
         assert [record.id for record in pooled.run(source.claim, 2, Skip(limited=True))] == plain
 
 
-def test_no_line_waits_for_ever_behind_others(table: JobTable) -> None:
+def test_no_wait_list_starves(table: JobTable) -> None:
     # contract: F1, C2
     source, best = table.source(), table.now() - timedelta(hours=1)
     ids = []

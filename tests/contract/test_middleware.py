@@ -207,7 +207,7 @@ def test_the_kit_withholds_what_a_worker_would(app: App, async_handler: bool) ->
     assert seen == [None]
 
 
-def test_other_things_are_refused_as_middleware(app: App) -> None:
+def test_invalid_middleware_is_refused(app: App) -> None:
     # contract: H2
     for wrong, says in (
         (5, "not a function"),

@@ -143,7 +143,7 @@ def test_enqueues_pass_a_step_that_waits_for_an_open_transaction(
     assert_migrated(engine)
 
 
-def test_enqueues_go_on_during_a_backfill(ping: Any, database: Database, engine: sa.Engine, release: Any) -> None:
+def test_enqueues_continue_during_a_backfill(ping: Any, database: Database, engine: sa.Engine, release: Any) -> None:
     # contract: S1
     release(Migration("weights", STEPS))
     updated, filled = threading.Event(), list[Any]()
@@ -160,7 +160,7 @@ def test_enqueues_go_on_during_a_backfill(ping: Any, database: Database, engine:
     assert run(engine, "SELECT count(weight) FROM rowlock_job") == [(6,)]
 
 
-async def test_an_older_version_goes_on_unless_a_migration_breaks_it(
+async def test_an_older_version_continues_unless_a_migration_breaks_it(
     app: App, release: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: S1

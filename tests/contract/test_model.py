@@ -1,8 +1,7 @@
-"""A record's states under any order of enqueue, claim, renewal, settlement, crash, clean-up and time (L1, E4, C2, S3).
+"""Model-based test of job states under any sequence of operations (L1, E4, C2, S3).
 
-The store and the model of support/model.py go the same way, and are compared after each step: every column that says
-who owns a record and what becomes of it. A crash needs no step of its own: whoever held a record is forgotten, and can
-come back late, since every token that was ever given out is used again and again.
+The store and support/model.py run the same steps and are compared after each. Old tokens are reused, which
+simulates holders that crash and return late.
 """
 
 from __future__ import annotations
@@ -399,13 +398,13 @@ def walk(jobs: JobTable, engine: sa.Engine, examples: int, steps: int) -> None:
     )
 
 
-def test_the_store_goes_the_way_of_the_model(jobs: JobTable, engine: sa.Engine) -> None:
+def test_the_store_matches_the_model(jobs: JobTable, engine: sa.Engine) -> None:
     # contract: L1, L7, C2, C4, C5, E4, S3, O2, O3, O4
     walk(jobs, engine, examples=10, steps=40)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1_800)
-def test_the_store_goes_the_way_of_the_model_for_long(jobs: JobTable, engine: sa.Engine) -> None:
+def test_the_store_matches_the_model_in_long_runs(jobs: JobTable, engine: sa.Engine) -> None:
     # contract: L1, L7, C2, C4, C5, E4, S3, O2, O3, O4
     walk(jobs, engine, examples=150, steps=60)

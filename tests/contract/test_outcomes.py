@@ -1,4 +1,4 @@
-"""What a handler says, and what becomes of its record, on every database (R1, R2, R6)."""
+"""The state that each handler outcome leads to (R1, R2, R6)."""
 
 from __future__ import annotations
 
@@ -215,7 +215,7 @@ def test_retry_without_a_time_comes_back_at_once_until_its_attempts_are_used_up(
     assert attempts == [1, 2, 3, 4]
 
 
-def test_an_outcome_that_its_subclass_left_unfinished_is_a_failed_attempt_or_what_it_says(engine: sa.Engine) -> None:
+def test_an_incomplete_outcome_subclass_is_handled(engine: sa.Engine) -> None:
     # contract: R6
     jobs, settled = JobGroup(), list[Event]()
     app = App("sqlite:////nowhere/at/all.db", include=[jobs])
@@ -300,7 +300,7 @@ def test_a_failure_waits_twice_as_long_each_time_up_to_the_cap(
     assert len(case.failures) == 6
 
 
-def test_the_cap_holds_at_the_highest_attempt_there_is(failing: Any, engine: sa.Engine) -> None:
+def test_the_backoff_cap_holds_at_the_max_attempt(failing: Any, engine: sa.Engine) -> None:
     # contract: R1
     case, id_, _ = failing(max_attempts=100)
     with engine.begin() as connection:

@@ -1,4 +1,4 @@
-"""A paused queue: nobody claims from it, its records wait, what is in work ends (O5)."""
+"""Workers claim nothing from a paused queue, and finish its running jobs (O5)."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def polls(app: App, queue: str, number: int) -> None:
         wait_until(lambda before=before: beat() != before)
 
 
-def test_a_claim_takes_nothing_of_a_paused_queue_and_other_queues_go_on(table: JobTable) -> None:  # contract: O5
+def test_a_claim_takes_nothing_of_a_paused_queue_and_other_queues_continue(table: JobTable) -> None:  # contract: O5
     default = table.add(3)
     other = table.add(2, queue="other")
     assert set_pause(table) is True
@@ -65,14 +65,14 @@ def test_a_claim_takes_nothing_of_a_paused_queue_and_other_queues_go_on(table: J
     assert [record.id for record in table.claim(10)] == default
 
 
-def test_a_queue_is_paused_byte_for_byte(table: JobTable) -> None:  # contract: O5, S5
+def test_queue_names_are_compared_byte_for_byte(table: JobTable) -> None:  # contract: O5, S5
     ids = {name: table.add(queue=name)[0] for name in ("café", "Café", "cafe", "café ")}
     set_pause(table, "café")
     for name, id_ in ids.items():
         assert [record.id for record in table.claim(queue=name)] == ([] if name == "café" else [id_])
 
 
-def test_it_costs_an_idle_poll_no_further_read(table: JobTable) -> None:  # contract: K3, O5
+def test_pausing_adds_no_read_to_an_idle_poll(table: JobTable) -> None:  # contract: K3, O5
     table.peek()  # connected
     for paused in (False, True):
         if paused:
@@ -82,7 +82,7 @@ def test_it_costs_an_idle_poll_no_further_read(table: JobTable) -> None:  # cont
         assert len(sent) == 1
 
 
-def test_what_nobody_holds_any_more_is_still_moved_on(table: JobTable) -> None:  # contract: O5, K2
+def test_jobs_of_a_paused_queue_are_still_rescued(table: JobTable) -> None:  # contract: O5, K2
     [lost] = [hold.id for hold in table.running(lease=timedelta(seconds=1))]
     [spent] = table.add(attempt=5)
     set_pause(table)
@@ -93,7 +93,7 @@ def test_what_nobody_holds_any_more_is_still_moved_on(table: JobTable) -> None: 
     assert table.claim(10) == []
 
 
-def test_workers_stop_claiming_and_finish_what_is_in_work(app: App) -> None:  # contract: O5
+def test_workers_stop_claiming_and_finish_what_is_running(app: App) -> None:  # contract: O5
     begun, go_on = threading.Event(), threading.Event()
 
     @app.job(name="bill", max_attempts=2, timeout=30, queue="billing")
@@ -117,7 +117,7 @@ def test_workers_stop_claiming_and_finish_what_is_in_work(app: App) -> None:  # 
         wait_until(lambda: app.jobs.get(second.id).state is State.SUCCEEDED)
 
 
-def test_a_start_says_which_queues_are_paused(app: App, caplog: pytest.LogCaptureFixture) -> None:  # contract: O5
+def test_startup_logs_paused_queues(app: App, caplog: pytest.LogCaptureFixture) -> None:  # contract: O5
     @app.job(name="bill", max_attempts=2, timeout=30, queue="billing")
     def bill() -> None:
         pass
@@ -129,7 +129,7 @@ def test_a_start_says_which_queues_are_paused(app: App, caplog: pytest.LogCaptur
     assert "has 1 paused queue ('billing')" in said
 
 
-def test_a_start_that_serves_queue_tables_alone_says_it_too(
+def test_startup_logs_pauses_with_only_queue_tables(
     app: App, engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: O5, Q3
     columns = [sa.Column("id", sa.Integer, primary_key=True), sa.Column("until", sa.DateTime)]
@@ -144,7 +144,7 @@ def test_a_start_that_serves_queue_tables_alone_says_it_too(
         assert "has 1 paused queue ('mail')" in caplog.text
 
 
-def test_in_the_callers_transaction(app: App, engine: sa.Engine) -> None:  # contract: O5, O6
+def test_pause_works_in_the_callers_transaction(app: App, engine: sa.Engine) -> None:  # contract: O5, O6
     with Session(engine) as session:
         assert app.queues.pause("a", connection=session) is True
         session.rollback()
@@ -169,7 +169,9 @@ def test_in_the_callers_transaction(app: App, engine: sa.Engine) -> None:  # con
 @pytest.mark.databases(
     "mariadb", "mysql", reason="E2: elsewhere a statement sees what is committed, in every character set"
 )
-def test_in_a_blind_session_of_an_older_character_set(app: App, database: Database) -> None:  # contract: O5, E4
+def test_pause_works_with_a_stale_snapshot_and_a_legacy_character_set(
+    app: App, database: Database
+) -> None:  # contract: O5, E4
     old = sa.create_engine(database.sync_url.update_query_dict({"charset": "latin1"}))
     with Session(old) as session, session.begin():
         session.execute(sa.text("SELECT COUNT(*) FROM rowlock_pause"))  # the snapshot
@@ -183,7 +185,7 @@ def test_in_a_blind_session_of_an_older_character_set(app: App, database: Databa
     assert [info.name for info in app.queues.list()] == ["счета"]
 
 
-async def test_from_a_coroutine(app: App, async_engine: Any) -> None:  # contract: O5
+async def test_pause_works_from_a_coroutine(app: App, async_engine: Any) -> None:  # contract: O5
     assert await app.queues.apause("a") is True
     async with async_engine() as engine, engine.begin() as connection:
         assert await app.queues.apause("a", connection=connection) is False
@@ -219,7 +221,7 @@ def test_queues_are_listed_with_workers_and_counts(app: App, table: JobTable) ->
 
 
 @pytest.mark.parametrize("name", ["", " ", "x" * 129, "a\0b", "\udcff", 1, None], ids=repr)
-def test_what_is_no_name_of_a_queue_is_refused(app: App, name: Any) -> None:  # contract: O5, Z1
+def test_an_invalid_queue_name_is_refused(app: App, name: Any) -> None:  # contract: O5, Z1
     for change in (app.queues.pause, app.queues.resume):
         with pytest.raises(ArgumentError, match="queue"):
             change(name)
@@ -262,7 +264,7 @@ def test_the_kit_leaves_a_paused_queue_alone(app: App) -> None:  # contract: O5,
     assert ran == [1]
 
 
-def test_schedules_go_on_and_their_records_wait(app: App) -> None:  # contract: O5, T1
+def test_schedules_continue_and_their_records_wait(app: App) -> None:  # contract: O5, T1
     ran: list[int] = []
 
     @app.job(name="hourly", max_attempts=2, timeout=30, queue="billing", schedule="0 * * * *", catch_up="latest")

@@ -198,9 +198,7 @@ async def test_nothing_of_rowlock_stays_in_the_sessions_of_a_pooler(
 
 
 @POSTGRESQL
-async def test_an_enqueue_waits_for_another_of_its_key_no_longer_than_its_bound(
-    pooled_app: Callable[..., App], engine: sa.Engine
-) -> None:
+async def test_the_wait_for_a_contended_key_is_bounded(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: E4
     # case: C25
     jobs = JobGroup()
@@ -262,7 +260,7 @@ async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], e
 
 
 @pytest.mark.databases("sqlite", "mariadb", "mysql", reason="J1: what PostgreSQL takes is refused elsewhere")
-def test_a_pooler_is_refused_where_there_is_none(database_url: str) -> None:
+def test_the_pooler_setting_is_refused_where_unsupported(database_url: str) -> None:
     # contract: J1, M1
     # case: C25
     app = App(settings={"database": {"default": {"url": database_url, "pooler": "transaction"}}})

@@ -1,4 +1,4 @@
-"""What live workers say they know, and what they do with records that nobody knows (S7, S4)."""
+"""Workers announce the jobs they know, and block jobs that no worker knows (S7, S4)."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_a_worker_announces_its_names_and_its_declared_jobs(
         wait_until(lambda: set(announced(app)) == {"post", "mail", "media.render"})
 
 
-def test_an_announcement_is_renewed_before_it_could_be_taken_for_gone(
+def test_an_announcement_is_renewed_before_it_expires(
     app_factory: Callable[..., App], database_url: str
 ) -> None:  # contract: S7
     app = app_factory(post(), settings=settings(database_url, unknown_ms=300))
@@ -74,7 +74,7 @@ def test_an_announcement_is_renewed_before_it_could_be_taken_for_gone(
         wait_until(lambda: announced(app)["post"] > first)
 
 
-def test_what_another_version_knows_is_left_alone(
+def test_jobs_known_to_another_version_are_left_alone(
     app_factory: Callable[..., App], database_url: str
 ) -> None:  # contract: S7
     old = app_factory(post(), settings=settings(database_url, unknown_ms=60_000))
@@ -93,7 +93,7 @@ def test_what_another_version_knows_is_left_alone(
 @pytest.mark.parametrize(
     ("name", "category"), [("post", "schema_mismatch"), ("telegram", "unknown_job")], ids=["input", "name"]
 )
-def test_unknown_at_once(
+def test_a_zero_window_blocks_unknown_jobs_immediately(
     app_factory: Callable[..., App], database_url: str, name: str, category: str
 ) -> None:  # contract: S7, S4
     app = app_factory(post(), settings=settings(database_url, unknown_ms=0))
@@ -136,7 +136,7 @@ def table(database: Any) -> Any:
         yield jobs
 
 
-def test_only_silence_of_the_whole_window_makes_a_pair_unknown(database: Any) -> None:  # contract: S7
+def test_a_version_is_unknown_only_after_a_full_window_unannounced(database: Any) -> None:  # contract: S7
     with table(database) as jobs:
         ours, theirs = JobVersion("ours", FINGERPRINT), JobVersion("theirs", FINGERPRINT)
         [id_] = jobs.add(job="theirs")
@@ -147,7 +147,7 @@ def test_only_silence_of_the_whole_window_makes_a_pair_unknown(database: Any) ->
         assert [found.id for found in jobs.db.run(block_unknown, {ours}, HOUR_MS)] == [id_]
 
 
-def test_a_record_waits_the_window_itself(database: Any) -> None:  # contract: S7
+def test_an_unknown_job_waits_a_full_window(database: Any) -> None:  # contract: S7
     with table(database) as jobs:
         [id_] = jobs.add(job="theirs", run_at=jobs.now() - timedelta(minutes=59))
         assert jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS) == []

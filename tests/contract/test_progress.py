@@ -1,4 +1,4 @@
-"""How far handlers are: they don't wait for it, and it is there within two seconds, on every database (P2)."""
+"""Progress updates don't block the handler, and are stored within two seconds (P2)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_only_the_last_attempt_counts(table: JobTable) -> None:
 
 
 @pytest.mark.rest
-async def test_it_is_written_within_two_seconds_and_once_a_second(
+async def test_progress_is_written_within_two_seconds_and_throttled(
     app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: P2; case: U20
@@ -92,7 +92,7 @@ async def test_it_is_written_within_two_seconds_and_once_a_second(
 
 
 @pytest.mark.parametrize("transactional", [False, True], ids=["plain", "transactional"])
-def test_a_case_shows_it_after_the_drain(
+def test_the_kit_shows_progress_after_a_drain(
     app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine, transactional: bool
 ) -> None:
     # contract: P2 X1
@@ -116,7 +116,7 @@ def test_a_case_shows_it_after_the_drain(
 
 
 @pytest.mark.parametrize("said", [(-1,), (2**63,), (1.5,), ("1",), (True,), (1, -1), (1, 2, 3), (None,)])
-def test_nonsense_is_refused(said: Any) -> None:
+def test_invalid_progress_is_refused(said: Any) -> None:
     # contract: P2 Z1
     with pytest.raises(ArgumentError, match=r"ctx\.progress: (done|total|note) is "):
         context().progress(*said)

@@ -37,7 +37,7 @@ def mails(*to: str) -> list[str]:
     return [json.dumps({"to": each}) for each in to]
 
 
-async def test_a_batch_answers_for_each_row(live: Live, form: str) -> None:
+async def test_a_batch_handler_returns_an_outcome_per_row(live: Live, form: str) -> None:
     # contract: Q4, Q5, Q6, R6, L6, C3
     answers = {"dead": Dead("no"), "retry": Retry(), "snooze": Snooze(0), "drop": Drop(), "ack": Ack(), "none": None}
     calls: dict[str, list[list[str]]] = {"sync": [], "tasks": []}
@@ -68,7 +68,7 @@ async def test_a_batch_answers_for_each_row(live: Live, form: str) -> None:
             assert queue.bodies(letters[name]) == ["dead"]
 
 
-async def test_one_answer_is_for_all_and_a_wrong_one_fails_all(live: Live, form: str) -> None:
+async def test_one_outcome_applies_to_all_rows_and_an_invalid_one_fails_all(live: Live, form: str) -> None:
     # contract: Q4, Q6, R6
     mail = Queue(live, form, "attempt", "run_at")
     letters = mail.letters()
@@ -124,7 +124,7 @@ async def test_a_row_that_does_not_decode_stops_no_other(live: Live, form: str) 
         assert claims == (10 if name.startswith("dead") else 15)  # a retry has its two attempts
 
 
-async def test_without_a_dead_letter_what_does_not_decode_waits(live: Live, form: str) -> None:
+async def test_undecodable_rows_wait_without_a_dead_letter(live: Live, form: str) -> None:
     # contract: Q7
     mail = Queue(live, form, "attempt", "run_at")
     seen: list[str] = []

@@ -1,4 +1,4 @@
-"""Who holds a row of a user's table, step by step: two processes, by the store's functions (C2 to C5, L1, Q8, Q9)."""
+"""Ownership of queue table rows, tested step by step with two simulated workers (C2 to C5, L1, Q8, Q9)."""
 
 from __future__ import annotations
 
@@ -118,7 +118,7 @@ def test_a_late_holder_changes_nothing(live: Live, form: str, database: Database
     assert (mail.bodies(), mail.bodies(letters)) == (["c"], ["b"])
 
 
-def test_a_row_at_its_last_attempt_is_not_set_aside_while_it_is_in_work(live: Live, form: str) -> None:
+def test_a_row_at_its_last_attempt_is_not_set_aside_while_it_is_running(live: Live, form: str) -> None:
     # contract: C5, L7
     mail = Queue(live, form, "attempt", "run_at")
     letters = mail.letters()
@@ -137,7 +137,7 @@ def test_a_row_at_its_last_attempt_is_not_set_aside_while_it_is_in_work(live: Li
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: on SQLite one process alone claims by keys")
-def test_a_row_in_work_whose_key_is_changed_is_nobody_elses(live: Live) -> None:
+def test_a_running_row_stays_held_when_its_key_changes(live: Live) -> None:
     # contract: C6, C5, Q2
     mail = Queue(live, "advisory", "attempt", "group", key="to-{kind}")
     options: dict[str, Any] = {"max_attempts": 2, "dead_letter": mail.letters()}
@@ -151,7 +151,7 @@ def test_a_row_in_work_whose_key_is_changed_is_nobody_elses(live: Live) -> None:
         assert hand.end(records) == [SettleResult.SETTLED]
 
 
-def test_of_a_fifo_group_the_head_alone_is_in_work(live: Live, form: str) -> None:
+def test_only_the_head_of_a_fifo_group_runs(live: Live, form: str) -> None:
     # contract: Q9, C2
     mail = Queue(live, form, "group", "priority", "run_at", "attempt")
     mail.add("a1", "a2", kind="a", priority=5)
@@ -215,7 +215,7 @@ def test_a_lease_of_whole_seconds_tells_its_holders_apart(live: Live, database: 
     assert mail.rows() == []
 
 
-def test_a_deadline_that_two_holders_had_in_one_second_is_the_last_ones(live: Live, database: Database) -> None:
+def test_the_latest_holder_owns_a_lease_with_an_equal_deadline(live: Live, database: Database) -> None:
     # contract: Q8, L1
     mail = Queue(live, "lease", "attempt", types={"lease": WHOLE_SECONDS[database.dialect]})
     mail.add("a")

@@ -1,4 +1,4 @@
-"""What a queue table says of its rows, and what says it of them: `status`, `insert`, instants as text (Q12, N11)."""
+"""Queue tables: the `status` column, `insert`, and timestamps stored as text (Q12, N11)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def live(app_factory: Callable[..., App], database: Database) -> Live:
 
 
 @pytest.mark.core
-async def test_a_status_says_what_became_of_a_row(live: Live, form: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_status_column_records_the_outcome(live: Live, form: str, caplog: pytest.LogCaptureFixture) -> None:
     # contract: Q12, Q5, Q6; case: U26
     mail = Queue(live, form, "attempt", "status", words=WORDS)
     seen: list[tuple[str, str]] = []
@@ -132,7 +132,7 @@ async def test_insert_writes_a_row_as_the_handler_reads_it(
 
 @pytest.mark.databases("sqlite", reason="Q12: the others have a type for instants")
 @pytest.mark.parametrize("index", [True, False])
-def test_instants_are_read_however_they_are_written(live: Live, index: bool) -> None:
+def test_timestamps_are_read_in_any_format(live: Live, index: bool) -> None:
     # contract: Q12; case: U2
     mail = Queue(live, "lease", "run_at", "attempt")
     if index:
@@ -164,7 +164,7 @@ def test_instants_are_read_however_they_are_written(live: Live, index: bool) -> 
 
 @pytest.mark.databases("sqlite", reason="Q12: the others have a type for instants")
 @pytest.mark.parametrize("index", [True, False])
-async def test_a_row_whose_time_nobody_can_read_is_named(
+async def test_a_row_with_an_unreadable_time_is_reported(
     live: Live, index: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: Q12; case: U2

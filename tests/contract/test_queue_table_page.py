@@ -102,7 +102,7 @@ def test_a_subscription_to_a_users_table_is_paused_by_its_name(
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_row_moves_with_the_columns_that_nobody_described(
+def test_a_moved_row_keeps_its_undeclared_columns(
     form: str, dialect: str, app_factory: Callable[..., App], database: Database, engine: Engine
 ) -> None:
     """The description may be of a part of the table, or older than a column that a migration has added."""
@@ -128,7 +128,7 @@ def test_a_row_moves_with_the_columns_that_nobody_described(
         assert not connection.execute(sa.select(whole)).all()
 
 
-async def test_a_start_says_what_a_table_can_not_keep(
+async def test_startup_warns_of_missing_roles(
     app_factory: Callable[..., App], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: Q5

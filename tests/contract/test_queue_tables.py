@@ -1,4 +1,4 @@
-"""What becomes of the rows of a user's table, in every form of claim, on every database (Q5 to Q7, R, C4)."""
+"""Outcomes of queue table rows in every claim form (Q5 to Q7, R, C4)."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ HISTORIES: dict[str, tuple[Acts, list[int], str]] = {
 }
 
 
-async def test_the_same_history_ends_alike_in_every_form(live: Live, form: str) -> None:
+async def test_all_claim_forms_give_the_same_result(live: Live, form: str) -> None:
     # contract: Q1, Q5, Q6, C4, R1, R2, R4, R6
     mail = Queue(live, form, "attempt", "run_at", "priority")
     letters = mail.letters()
@@ -105,7 +105,7 @@ async def test_a_finished_row_can_be_stamped_and_a_dead_one_change_its_group(liv
     assert form != "lease" or all(row.locked_until is None for row in rows)
 
 
-async def test_a_row_waits_until_the_time_that_was_said(live: Live, form: str) -> None:
+async def test_a_row_waits_until_the_requested_time(live: Live, form: str) -> None:
     # contract: Q5, R1, R6
     mail = Queue(live, form, "attempt", "run_at")
     now = datetime.now(UTC)
@@ -135,7 +135,7 @@ async def test_a_row_waits_until_the_time_that_was_said(live: Live, form: str) -
     }  # fmt: skip
 
 
-async def test_without_run_at_a_failure_waits_here_and_a_wish_does_not(
+async def test_without_run_at_failures_back_off_locally_and_requested_delays_are_ignored(
     live: Live, form: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: Q5
@@ -181,7 +181,7 @@ def aware(at: datetime) -> datetime:
     return at.replace(tzinfo=UTC) if at.tzinfo is None else at
 
 
-async def test_a_row_that_can_not_be_written_to_stops_no_other(live: Live, form: str) -> None:
+async def test_a_row_that_cannot_be_written_to_stops_no_other(live: Live, form: str) -> None:
     # contract: C5, K2
     full = sa.CheckConstraint("attempt < 7", name="few_attempts")
     mail = Queue(live, form, "attempt", "priority", extra=[full])
@@ -358,7 +358,7 @@ async def test_a_start_whose_session_is_ended_begins_again(
     assert "waiting until it is available" in caplog.text
 
 
-async def test_a_row_whose_handler_is_cut_off_is_back_at_once(
+async def test_the_row_of_an_interrupted_handler_is_requeued_immediately(
     app_factory: Callable[..., App], database: Database, form: str
 ) -> None:
     # contract: Q10, M6

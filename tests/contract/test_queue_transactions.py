@@ -1,4 +1,4 @@
-"""Handlers of a user's table whose effects commit with the row's end, or not at all, in every form (L8, R5, C7)."""
+"""Transactional queue table handlers commit atomically with the settlement (L8, R5, C7)."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def subscribe(mail: Queue, is_async: bool, act: Callable[[Any, sa.Connection], A
 
 
 @KINDS
-async def test_effects_commit_with_the_row_s_end_or_not_at_all(live: Live, form: str, is_async: bool) -> None:
+async def test_effects_commit_atomically_with_the_settlement(live: Live, form: str, is_async: bool) -> None:
     # contract: L8, R5, C7, Q6
     mail = Queue(live, form, "attempt", "run_at", "processed_at")
     letters, receipts = mail.letters(), Receipts(mail)
@@ -93,7 +93,7 @@ async def test_effects_commit_with_the_row_s_end_or_not_at_all(live: Live, form:
     )
 
 
-async def test_the_effects_of_a_batch_are_one(live: Live, form: str) -> None:
+async def test_the_effects_of_a_batch_are_atomic(live: Live, form: str) -> None:
     # contract: L8, Q4
     mail = Queue(live, form, "attempt", "run_at")
     letters, receipts = mail.letters(), Receipts(mail)
@@ -115,7 +115,7 @@ async def test_the_effects_of_a_batch_are_one(live: Live, form: str) -> None:
     assert mail.bodies(letters) == ["dead"]
 
 
-async def test_what_a_dead_letter_refuses_undoes_the_effects_with_it(live: Live, form: str) -> None:
+async def test_a_refused_dead_letter_rolls_back_the_effects(live: Live, form: str) -> None:
     # contract: L8, Q6
     mail = Queue(live, form, "attempt", "run_at")
     letters = mail.letters("failed_mail", sa.CheckConstraint("body <> 'bad'", name="good_mail"))
@@ -136,7 +136,7 @@ async def test_what_a_dead_letter_refuses_undoes_the_effects_with_it(live: Live,
 
 
 @pytest.mark.databases("postgresql", reason="L8: it alone has constraints that only a commit looks at")
-async def test_an_end_that_the_commit_refuses_is_a_failed_attempt(live: Live, form: str) -> None:
+async def test_a_failed_commit_is_a_failed_attempt(live: Live, form: str) -> None:
     # contract: L8, L1, R1
     mail = Queue(live, form, "attempt", "run_at")
     receipts = Receipts(mail)
@@ -158,7 +158,7 @@ async def test_an_end_that_the_commit_refuses_is_a_failed_attempt(live: Live, fo
 @pytest.mark.databases(
     "postgresql", "mariadb", "mysql", reason="L8: on SQLite nobody else can write while the handler does"
 )
-async def test_the_effects_of_who_lost_its_lease_are_undone(live: Live, database: Database, is_async: bool) -> None:
+async def test_effects_are_rolled_back_after_a_lost_lease(live: Live, database: Database, is_async: bool) -> None:
     # contract: L3, L8, Q6
     mail = Queue(live, "lease", "attempt", "run_at", seconds=60)
     receipts = Receipts(mail)

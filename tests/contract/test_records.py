@@ -1,4 +1,4 @@
-"""Looking at records: list by every filter, show one, count (O1)."""
+"""Listing, filtering, showing and counting jobs (O1)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def ended(table: JobTable, state: str, **columns: Any) -> int:
 # --- list -------------------------------------------------------------------------------------------------------------
 
 
-def test_each_filter_takes_what_it_says_and_all_together(app: App, table: JobTable) -> None:
+def test_filters_work_alone_and_combined(app: App, table: JobTable) -> None:
     # contract: O1
     old = timedelta(days=3)
     dead = ended(table, "dead", job="mail.send", error_category="failed", queue="mail", key="k",
@@ -57,7 +57,7 @@ def test_each_filter_takes_what_it_says_and_all_together(app: App, table: JobTab
     assert found(state="dead", queue="default") == set()
 
 
-def test_pages_are_newest_first_and_whole_whatever_arrives_meanwhile(app: App, table: JobTable) -> None:
+def test_pages_are_newest_first_and_stable_under_inserts(app: App, table: JobTable) -> None:
     # contract: O1
     ids = table.add(25, queue="a")
     page = app.jobs.list(queue="a", limit=10)
@@ -89,7 +89,7 @@ def test_pages_are_newest_first_and_whole_whatever_arrives_meanwhile(app: App, t
     ],
     ids=repr,
 )
-def test_what_is_no_filter_is_refused(app: App, wanted: dict[str, Any]) -> None:
+def test_an_invalid_filter_is_refused(app: App, wanted: dict[str, Any]) -> None:
     # contract: O1, Z1
     with pytest.raises(ArgumentError, match=next(iter(wanted))):
         app.jobs.list(**wanted)
@@ -105,7 +105,7 @@ def test_a_filter_is_a_value_never_sql(app: App, table: JobTable, value: str) ->
 # --- one --------------------------------------------------------------------------------------------------------------
 
 
-async def test_one_is_shown_with_the_tables_names_and_without_its_payload(app: App, table: JobTable) -> None:
+async def test_a_job_is_shown_with_column_names_and_no_payload(app: App, table: JobTable) -> None:
     # contract: O1, S6
     [hold] = table.running(payload='"a secret"', key="k", headers='{"trace":"é"}')
     row = table.row(hold.id)
@@ -170,7 +170,7 @@ def test_ages_and_due_times_are_by_the_databases_clock(
     assert len(app.jobs.list(older_than=0).items) == 1
 
 
-def test_what_an_operator_wrote_into_a_row_fails_no_look(app: App, table: JobTable, engine: sa.Engine) -> None:
+def test_hand_edited_rows_break_no_query(app: App, table: JobTable, engine: sa.Engine) -> None:
     # contract: O1, W5
     table.add(1, error_summary="\u2028\x1b[31m é \U0001f600", error_class="a" * 255, headers="no JSON")
     [id_] = table.add(1, payload="", fingerprint="", run_at=table.now() + timedelta(days=36_500))

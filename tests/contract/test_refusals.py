@@ -1,4 +1,4 @@
-"""A database that is there and lets nobody in is not one that is not there (C24)."""
+"""A refused login is distinguished from an outage (C24)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def refusing(database: Database, change: dict[str, Any]) -> str:
     "postgresql", "mariadb", "mysql", reason="C24: SQLite has no login; a file's rights do not stop root"
 )
 @pytest.mark.parametrize("change", CHANGES, ids=["user", "database"])
-async def test_each_driver_tells_it_from_an_outage(
+async def test_each_driver_distinguishes_a_refused_login_from_an_outage(
     app_factory: Callable[..., App], database: Database, change: dict[str, Any]
 ) -> None:
     # field report C24

@@ -33,7 +33,7 @@ def app(app_factory: Callable[..., App]) -> App:
 
 
 @pytest.mark.parametrize("category", ["unknown_job", "schema_mismatch", "invalid_policy"])
-def test_a_record_that_this_program_knows_goes_back_whole(app: App, table: JobTable, category: str) -> None:
+def test_a_known_job_is_released_intact(app: App, table: JobTable, category: str) -> None:
     # contract: O3
     [id_] = blocked(table, key="k", error_category=category)
     before = table.row(id_)
@@ -47,7 +47,7 @@ def test_a_record_that_this_program_knows_goes_back_whole(app: App, table: JobTa
     assert app.jobs.get(id_).attempt == 2
 
 
-def test_by_filter_or_all(app: App, table: JobTable) -> None:  # contract: O3
+def test_release_takes_a_filter_or_all_jobs(app: App, table: JobTable) -> None:  # contract: O3
     first = blocked(table, 3, queue="a")
     second = blocked(table, 2, queue="b", job="mail")
     left = [
@@ -68,7 +68,7 @@ def test_by_filter_or_all(app: App, table: JobTable) -> None:  # contract: O3
     assert app.jobs.release() == BulkResult(0, 0)
 
 
-def test_many_go_in_bounded_batches(app: App, table: JobTable) -> None:  # contract: O3
+def test_bulk_release_works_in_bounded_batches(app: App, table: JobTable) -> None:  # contract: O3
     ids = blocked(table, 450)
     assert app.jobs.release() == BulkResult(450, 0)
     assert {row.state for row in table.rows(ids)} == {"pending"}
@@ -84,7 +84,7 @@ def test_a_timeout_that_the_lease_does_not_cover_stays_blocked(app: App, table: 
         app.jobs.release(id_)
 
 
-def test_what_can_not_be_released_says_why(app: App, table: JobTable) -> None:  # contract: O3, O2
+def test_a_refused_release_gives_the_reason(app: App, table: JobTable) -> None:  # contract: O3, O2
     with pytest.raises(NotFound):
         app.jobs.release(10_000)
     [running] = [hold.id for hold in table.running()]
@@ -117,7 +117,7 @@ def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: st
     assert (table.row(old).state, table.row(free).state) == ("blocked", "pending")
 
 
-def test_of_several_with_one_key_the_oldest_goes(app: App, table: JobTable) -> None:  # contract: O3, E4
+def test_the_oldest_job_of_a_key_is_released(app: App, table: JobTable) -> None:  # contract: O3, E4
     ids = [*blocked(table, key="k", job="mail"), *blocked(table, 2, key="k")]
     assert app.jobs.release(dry_run=True) == BulkResult(1, 2)
     assert app.jobs.release() == BulkResult(1, 2)
@@ -133,7 +133,7 @@ def test_dry_run_counts_a_key_once_over_batches(app: App, table: JobTable) -> No
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O3: SQLite has no locked rows")
-def test_a_record_that_somebody_has_locked_is_passed_over(app: App, table: JobTable, database: Database) -> None:
+def test_a_locked_job_is_skipped(app: App, table: JobTable, database: Database) -> None:
     # contract: O3
     first, second = blocked(table, 2)
     with Blocker(database) as blocker:
@@ -146,7 +146,9 @@ def test_a_record_that_somebody_has_locked_is_passed_over(app: App, table: JobTa
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
-def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O3, E4
+def test_release_meets_a_concurrent_enqueue_of_its_key(
+    app: App, table: JobTable, engine: sa.Engine
+) -> None:  # contract: O3, E4
     app.databases["default"].wait_ms = 300
     app.close()  # connections with the shorter bound
     old, free = blocked(table, key="k")[0], blocked(table)[0]
@@ -158,7 +160,9 @@ def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa
     assert (table.row(old).state, table.row(free).state) == ("blocked", "pending")
 
 
-def test_in_the_callers_transaction(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O3, E2
+def test_release_works_in_the_callers_transaction(
+    app: App, table: JobTable, engine: sa.Engine
+) -> None:  # contract: O3, E2
     ids = blocked(table, 3, key=None)
     with Session(engine) as session:
         assert app.jobs.release(connection=session) == BulkResult(3, 0)
@@ -188,7 +192,7 @@ def test_a_conflict_leaves_the_callers_transaction_usable(
 
 @pytest.mark.parametrize("name", ["post", "mail"])
 @pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
-def test_a_blind_snapshot_sees_no_key_and_takes_none(app: App, table: JobTable, engine: sa.Engine, name: str) -> None:
+def test_a_stale_snapshot_cannot_take_a_used_key(app: App, table: JobTable, engine: sa.Engine, name: str) -> None:
     # contract: O3, E4
     [old] = blocked(table, key="k", job=name)
     with Session(engine) as session, session.begin():
@@ -200,7 +204,7 @@ def test_a_blind_snapshot_sees_no_key_and_takes_none(app: App, table: JobTable, 
         assert app.jobs.release(connection=session) == BulkResult(0, 1)
 
 
-async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O3
+async def test_release_works_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O3
     ids = [*blocked(table, key="k"), *blocked(table, 2)]
     await post.using(key="k").aenqueue(Letter("b"))
     try:
@@ -228,7 +232,7 @@ def test_another_database_is_refused(app: App, table: JobTable) -> None:  # cont
     assert table.row(id_).state == "blocked"
 
 
-def test_a_start_says_that_there_are_some(
+def test_startup_reports_releasable_jobs(
     app: App, table: JobTable, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: O3
     blocked(table, 2)

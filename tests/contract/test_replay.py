@@ -46,7 +46,7 @@ CHANGED = {"state", "run_at", "attempt", "handed_back", "finished_at", "lease_ex
 
 
 @pytest.mark.parametrize("state", ["dead", "blocked"])
-def test_a_record_begins_anew_and_keeps_everything_else(app: App, table: JobTable, state: str) -> None:
+def test_replay_resets_the_job_and_keeps_its_data(app: App, table: JobTable, state: str) -> None:
     # contract: O2, S2
     # case: C81, C83
     [id_] = dead(table, state=state, key="k", queue="billing", priority=7, headers='{"trace":"1"}', timeout_ms=1_234)
@@ -64,7 +64,7 @@ def test_a_record_begins_anew_and_keeps_everything_else(app: App, table: JobTabl
     assert app.jobs.list(state=state).items == []
 
 
-def test_it_runs_again_with_all_its_attempts_and_dies_once_more(app: App) -> None:  # contract: O2, R1
+def test_a_replayed_job_gets_all_attempts_again(app: App) -> None:  # contract: O2, R1
     # case: C81
     with TestApp(app, allow_failures=True) as case:
         done = post.enqueue(Letter("a"))
@@ -93,14 +93,14 @@ def test_it_runs_again_with_all_its_attempts_and_dies_once_more(app: App) -> Non
         assert (record.state, record.attempt, record.error_class) == (State.SUCCEEDED, 1, None)
 
 
-def test_what_was_replayed_and_is_not_due_says_what_it_died_of(app: App, table: JobTable) -> None:  # contract: H4, O2
+def test_a_replayed_job_that_is_not_due_shows_its_last_error(app: App, table: JobTable) -> None:  # contract: H4, O2
     [id_] = dead(table)
     app.jobs.replay(id_)
     table.change(id_, run_at=table.now() + timedelta(hours=1))
     assert "before it was replayed it ended (failed: builtins.TimeoutError: x)" in app.jobs.explain(id_).sentence
 
 
-def test_only_dead_and_blocked_ones(app: App, table: JobTable) -> None:  # contract: O2
+def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> None:  # contract: O2
     # case: C07
     [running] = [hold.id for hold in table.running()]
     ended = {state: dead(table, state=state)[0] for state in ("succeeded", "cancelled")}
@@ -122,7 +122,7 @@ def test_only_dead_and_blocked_ones(app: App, table: JobTable) -> None:  # contr
 
 
 @pytest.mark.parametrize("what", ["replay", "purge"])
-def test_by_filter(app: App, table: JobTable, what: str) -> None:  # contract: O2, O1
+def test_jobs_are_selected_by_filter(app: App, table: JobTable, what: str) -> None:  # contract: O2, O1
     # case: C85
     change: Callable[..., BulkResult] = getattr(app.jobs, what)
     new = timedelta(hours=1)
@@ -186,7 +186,7 @@ def test_many_and_none_at_once(app: App, table: JobTable) -> None:  # contract: 
     ],
     ids=repr,
 )  # fmt: skip
-def test_what_names_no_records_is_refused(app: App, table: JobTable, wanted: dict[str, Any]) -> None:
+def test_an_invalid_selection_is_refused(app: App, table: JobTable, wanted: dict[str, Any]) -> None:
     # contract: O2, Z1
     [id_] = dead(table)
     for change in (app.jobs.replay, app.jobs.purge):
@@ -219,7 +219,7 @@ def test_conflicts_stop_no_bulk_replay(app: App, table: JobTable) -> None:  # co
     assert app.jobs.replay(job="post", limit=3) == BulkResult(0, 5)
 
 
-def test_a_limit_is_of_those_that_go(app: App, table: JobTable) -> None:  # contract: O2
+def test_the_limit_counts_only_replayed_jobs(app: App, table: JobTable) -> None:  # contract: O2
     ids = [dead(table, key=f"k{n}")[0] for n in range(6)]
     for n in (0, 2):
         post.using(key=f"k{n}").enqueue(Letter("b"))
@@ -227,7 +227,7 @@ def test_a_limit_is_of_those_that_go(app: App, table: JobTable) -> None:  # cont
     assert [row.state for row in table.rows(ids)] == ["dead", "pending", "dead", "pending", "pending", "dead"]
 
 
-def test_of_several_with_one_key_the_oldest_goes(app: App, table: JobTable) -> None:  # contract: O2, E4
+def test_the_oldest_job_of_a_key_is_replayed(app: App, table: JobTable) -> None:  # contract: O2, E4
     ids = [*dead(table, key="k", job="mail"), *blocked(table, key="k"), *dead(table, key="k")]
     assert app.jobs.replay(key="k", dry_run=True) == BulkResult(1, 2)
     assert app.jobs.replay(key="k") == BulkResult(1, 2)
@@ -256,7 +256,7 @@ def test_a_renamed_job_is_replayed_to_its_new_name(app: App, table: JobTable) ->
         globals()["fails"] = True
 
 
-def test_a_blocked_one_that_still_can_not_run_is_blocked_again(app: App, table: JobTable) -> None:
+def test_a_blocked_one_that_still_cannot_run_is_blocked_again(app: App, table: JobTable) -> None:
     # contract: O2, S4, W5
     # case: C57
     [id_] = blocked(table, error_category="corrupt_payload", payload='{"to":\x01}')
@@ -269,7 +269,7 @@ def test_a_blocked_one_that_still_can_not_run_is_blocked_again(app: App, table: 
     assert table.row(id_).payload == '{"to":\x01}'
 
 
-def test_a_key_with_a_nul_or_a_surrogate_is_no_filter(app: App, table: JobTable) -> None:  # contract: O1, O2
+def test_a_key_filter_with_a_nul_or_surrogate_is_refused(app: App, table: JobTable) -> None:  # contract: O1, O2
     # case: C57
     dead(table)
     for text in ("a\0b", "\udc80"):
@@ -279,7 +279,9 @@ def test_a_key_with_a_nul_or_a_surrogate_is_no_filter(app: App, table: JobTable)
 
 
 @pytest.mark.databases("sqlite", reason="S5: the other databases have a native time type")
-def test_the_new_time_has_the_one_form(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O2, S5
+def test_the_new_timestamp_has_the_canonical_format(
+    app: App, table: JobTable, engine: sa.Engine
+) -> None:  # contract: O2, S5
     # case: C75
     for id_ in dead(table, 2):
         app.jobs.replay(id_)
@@ -291,9 +293,7 @@ def test_the_new_time_has_the_one_form(app: App, table: JobTable, engine: sa.Eng
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="O2: SQLite has no locked rows")
 @pytest.mark.parametrize("what", ["replay", "purge"])
-def test_a_record_that_somebody_has_locked_is_passed_over(
-    app: App, table: JobTable, database: Database, what: str
-) -> None:
+def test_a_locked_job_is_skipped(app: App, table: JobTable, database: Database, what: str) -> None:
     # contract: O2
     first, second = dead(table, 2)
     change: Callable[..., BulkResult] = getattr(app.jobs, what)
@@ -308,7 +308,9 @@ def test_a_record_that_somebody_has_locked_is_passed_over(
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one writer at a time")
-def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O2, E4
+def test_replay_meets_a_concurrent_enqueue_of_its_key(
+    app: App, table: JobTable, engine: sa.Engine
+) -> None:  # contract: O2, E4
     app.databases["default"].wait_ms = 300
     app.close()  # connections with the shorter bound
     old, free = dead(table, key="k")[0], dead(table)[0]
@@ -322,7 +324,9 @@ def test_a_key_that_is_just_being_enqueued(app: App, table: JobTable, engine: sa
     assert table.row(free).state == "pending"
 
 
-def test_in_the_callers_transaction(app: App, table: JobTable, engine: sa.Engine) -> None:  # contract: O2, E2
+def test_replay_works_in_the_callers_transaction(
+    app: App, table: JobTable, engine: sa.Engine
+) -> None:  # contract: O2, E2
     # case: C83
     first, second, third = dead(table, 3)
     with Session(engine) as session:
@@ -354,7 +358,7 @@ def test_a_refusal_leaves_the_callers_transaction_usable(app: App, table: JobTab
     assert (table.row(old).state, table.row(later.id).state) == ("dead", "pending")
 
 
-async def test_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O2
+async def test_replay_works_from_a_coroutine(app: App, table: JobTable, async_engine: Any) -> None:  # contract: O2
     ids = [*dead(table, key="k"), *dead(table, 3)]
     await post.using(key="k").aenqueue(Letter("b"))
     async with async_engine() as engine:

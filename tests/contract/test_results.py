@@ -1,4 +1,4 @@
-"""What handlers return is kept, typed, for as long as the job says, on every database (P1)."""
+"""Results are stored with their type until they expire (P1)."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_a_result_can_outlive_its_record(case: TestApp, jobs: JobGroup) -> None:
     assert count.result(record) == 5
 
 
-def test_without_a_result_it_says_what_is_known(case: TestApp, jobs: JobGroup) -> None:
+def test_a_missing_result_is_explained(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1
     @jobs.job(**POLICY, name="count")
     def count(what: str) -> int | Dead:
@@ -161,7 +161,7 @@ def test_a_replayed_record_has_a_result_like_any_other(case: TestApp, jobs: JobG
     assert count.result(record) == 5
 
 
-def test_a_result_of_another_type_is_told_apart(case: TestApp, jobs: JobGroup) -> None:
+def test_a_result_of_another_type_is_detected(case: TestApp, jobs: JobGroup) -> None:
     # contract: P1 W5
     @jobs.job(**POLICY)
     def render() -> Report:
@@ -186,7 +186,7 @@ HOSTILE: dict[str, tuple[Any, Any, str]] = {
 
 
 @pytest.mark.parametrize("transactional", [False, True], ids=["plain", "transactional"])
-def test_what_cannot_be_kept_is_a_failed_attempt(case: TestApp, jobs: JobGroup, transactional: bool) -> None:
+def test_an_unstorable_result_fails_the_attempt(case: TestApp, jobs: JobGroup, transactional: bool) -> None:
     # contract: P1 W2 S6
 
     def returning(value: Any, tp: Any) -> Callable[[], Any]:
@@ -230,7 +230,7 @@ def test_strange_and_large_results_come_back_as_they_were(case: TestApp, jobs: J
 # --- the settlement -------------------------------------------------------------------------------------------------
 
 
-def test_result_and_success_are_written_together_by_the_one_who_holds_the_record(table: JobTable) -> None:
+def test_the_holder_writes_result_and_success_atomically(table: JobTable) -> None:
     # contract: P1 L1
     first, lost, plain = table.running(3)
     table.change(lost.id, token="somebody else's")
@@ -251,7 +251,7 @@ def test_result_and_success_are_written_together_by_the_one_who_holds_the_record
     assert table.db.run(stored, first.id) is None
 
 
-def test_a_job_without_a_result_sends_no_statement_more(table: JobTable) -> None:
+def test_a_job_without_a_result_sends_no_extra_statement(table: JobTable) -> None:
     # contract: P1
     holds = table.running(5)
     with statements(table.db.engine()) as sent:
@@ -313,7 +313,7 @@ async def test_a_wait_ends_with_the_job_if_a_worker_of_this_process_runs_it(
     assert not live.app.databases["default"].per_process(ResultPoller).awaited
 
 
-async def test_a_wait_ends_at_its_time_and_says_why(app_factory: Callable[..., App], database: Database) -> None:
+async def test_a_wait_times_out_with_a_reason(app_factory: Callable[..., App], database: Database) -> None:
     # contract: P1 H4
     live = Live(app_factory, database)
 
@@ -334,7 +334,7 @@ async def test_a_wait_ends_at_its_time_and_says_why(app_factory: Callable[..., A
     await live.app.aclose()
 
 
-async def test_in_a_case_a_wait_runs_what_is_due(app_factory: Callable[..., App], jobs: JobGroup) -> None:
+async def test_in_a_test_app_a_wait_runs_what_is_due(app_factory: Callable[..., App], jobs: JobGroup) -> None:
     # contract: P1 X1
     @jobs.job(**POLICY)
     async def count() -> int:
@@ -364,7 +364,7 @@ def test_a_job_that_succeeds_between_two_reads_has_not_failed(
     assert (ping.wait_result(id, timeout=0) if waits_for_it else ping.result(id)) is None
 
 
-def test_an_explanation_is_of_one_moment(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_explanation_is_a_consistent_snapshot(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: H4
     id, now = ping.enqueue().id, explaining.database_now
 
@@ -404,6 +404,6 @@ async def test_a_wait_outlasts_an_outage_until_its_timeout(app: App, ping: Any) 
             await ping.await_result(id, timeout=BOUND)
 
 
-def test_in_a_case_a_sync_wait_runs_what_is_due(case: TestApp, ping: Any) -> None:
+def test_in_a_test_app_a_sync_wait_runs_what_is_due(case: TestApp, ping: Any) -> None:
     # contract: P1 X1
     assert ping.wait_result(ping.enqueue().id, timeout=60) is None

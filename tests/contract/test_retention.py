@@ -1,4 +1,4 @@
-"""Retention of Rowlock's own tables: who goes, who stays, at which age (N2, N3, N5)."""
+"""Retention of Rowlock's own tables: which rows are deleted, and when (N2, N3, N5)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def left(case: TestApp) -> set[int]:
         return set(conn.execute(sa.select(schema.job.c.id)).scalars())
 
 
-def test_every_state_and_every_table_of_ones_own_has_its_place() -> None:
+def test_every_state_and_own_table_has_a_retention_policy() -> None:
     # contract: N2, S3
     # case: C78
     never = {State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED}
@@ -56,7 +56,7 @@ def test_every_state_and_every_table_of_ones_own_has_its_place() -> None:
 
 
 @pytest.mark.parametrize("state", list(State))
-def test_ten_years_take_the_succeeded_and_cancelled_and_nobody_else(case: TestApp, state: State) -> None:
+def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp, state: State) -> None:
     # contract: N2
     # case: C78, C79
     ended = None if state in (State.PENDING, State.RUNNING) else 3_650 * DAY
@@ -68,7 +68,7 @@ def test_ten_years_take_the_succeeded_and_cancelled_and_nobody_else(case: TestAp
 
 
 @pytest.mark.parametrize("state", SWEPT_STATES)
-def test_a_record_goes_seven_days_after_its_creation_and_an_hour_after_its_finish(case: TestApp, state: State) -> None:
+def test_a_job_is_swept_seven_days_after_creation_and_an_hour_after_finishing(case: TestApp, state: State) -> None:
     # contract: N2
     # case: C78
     week = 7 * DAY
@@ -91,7 +91,7 @@ def test_a_record_goes_seven_days_after_its_creation_and_an_hour_after_its_finis
     assert left(case) == set()
 
 
-def test_sixty_days_of_a_record_a_day_never_make_more_than_eight(case: TestApp, ping: Any) -> None:
+def test_a_daily_job_never_keeps_more_than_eight_rows(case: TestApp, ping: Any) -> None:
     # contract: N2, N3
     most = 0
     for _ in range(60):
@@ -136,7 +136,7 @@ def test_a_record_scheduled_far_ahead_is_not_swept_before_it_ran(case: TestApp, 
     assert done.id not in left(case)
 
 
-def test_what_ended_well_stays_so_whatever_is_swept(case: TestApp, jobs: JobGroup) -> None:
+def test_sweeping_never_changes_a_successful_outcome(case: TestApp, jobs: JobGroup) -> None:
     # contract: N2, L1
     # case: C07
     failed: list[Any] = []
@@ -150,7 +150,7 @@ def test_what_ended_well_stays_so_whatever_is_swept(case: TestApp, jobs: JobGrou
     assert failed == []
 
 
-def test_records_stand_at_an_instant_by_the_thousand(case: TestApp) -> None:
+def test_many_jobs_with_one_timestamp_are_swept(case: TestApp) -> None:
     # contract: N3
     row = {
         "job": "ping", "fingerprint": "f" * 64, "payload": "{}", "queue": "default", "priority": 100,
@@ -200,7 +200,7 @@ def test_an_override_of_a_table_without_a_life_cycle_is_a_violation(
     assert "forever" in record
 
 
-def test_version_sets_that_nobody_refreshes_go_by_the_sweep(case: TestApp) -> None:
+def test_stale_version_sets_are_swept(case: TestApp) -> None:
     # contract: N3, S7
     row = {"job": "März", "fingerprint": "f", "lease_ms": 1}
     with case.engine().begin() as conn:
@@ -212,7 +212,7 @@ def test_version_sets_that_nobody_refreshes_go_by_the_sweep(case: TestApp) -> No
         assert conn.scalars(sa.select(schema.version_set.c.set_id)).all() == ["2"]
 
 
-def test_old_announcements_go_by_the_sweep(case: TestApp) -> None:
+def test_old_announcements_are_swept(case: TestApp) -> None:
     # contract: N3, S7
     rows = [
         {"pair": f"{n:064}", "job": "old", "fingerprint": "f", "announced_at": NOW - age}
@@ -225,7 +225,7 @@ def test_old_announcements_go_by_the_sweep(case: TestApp) -> None:
         assert len(conn.execute(sa.select(schema.known_job)).all()) == 1
 
 
-def test_what_operators_did_is_kept_for_ninety_days(case: TestApp) -> None:
+def test_audit_entries_are_kept_for_ninety_days(case: TestApp) -> None:
     # contract: O6
     rows = [
         {"at": NOW - age, "action": "purge", "detail": "{}", "count": 1, "actor": None}
@@ -242,7 +242,7 @@ async def test_a_sweep_from_a_coroutine(case: TestApp) -> None:
     assert (await case.asweep()).swept == 1
 
 
-def test_a_sweep_is_told_once_a_table(case: TestApp) -> None:
+def test_a_sweep_emits_one_event_per_table(case: TestApp) -> None:
     # contract: H2, N8
     told: list[Any] = []
     case.app.on("swept")(told.append)

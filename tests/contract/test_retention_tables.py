@@ -124,7 +124,7 @@ def test_an_infinite_time_fails_nothing(case: TestApp, engine: sa.Engine) -> Non
 
 
 @pytest.mark.databases("sqlite", reason="N3: elsewhere a column has what its type says")
-def test_a_time_that_is_none_keeps_its_row_and_no_other(case: TestApp, engine: sa.Engine) -> None:
+def test_an_invalid_timestamp_keeps_only_its_own_row(case: TestApp, engine: sa.Engine) -> None:
     # contract: N3; case: U1
     made = plain()
     made.create(engine)
@@ -167,7 +167,7 @@ KEYS: dict[str, tuple[Callable[[], list[Any]], Callable[[int], dict[str, Any]]]]
 
 
 @pytest.mark.parametrize("kind", KEYS)
-def test_rows_are_named_by_keys_of_any_kind(case: TestApp, engine: sa.Engine, kind: str) -> None:
+def test_any_primary_key_type_works(case: TestApp, engine: sa.Engine, kind: str) -> None:
     # contract: N3, Z2
     guarded = kind in ("a text", "three columns", "odd names")
     columns, named = KEYS[kind]
@@ -226,7 +226,7 @@ ONLY_WHEN: list[tuple[dict[str, Any], set[int]]] = [
 ]  # fmt: skip
 
 
-def test_only_rows_that_are_as_is_said_go(case: TestApp, engine: sa.Engine) -> None:
+def test_only_rows_that_match_the_condition_are_swept(case: TestApp, engine: sa.Engine) -> None:
     # contract: N1, Z2
     collation = "utf8mb4_bin" if engine.dialect.name in ("mysql", "mariadb") else None
     cells = (
@@ -284,7 +284,7 @@ def test_vetoed_rows_do_not_starve_those_behind_them(case: TestApp, engine: sa.E
     assert values(engine, made.c.id) == list(range(1, 501))
 
 
-def test_guards_go_together_by_intersection_and_a_cleaner_sees_only_what_goes(case: TestApp, engine: sa.Engine) -> None:
+def test_guards_intersect_and_a_cleaner_sees_only_deleted_rows(case: TestApp, engine: sa.Engine) -> None:
     # contract: N6
     made = plain()
     made.create(engine)
@@ -347,7 +347,7 @@ def test_a_guard_is_declared_for_a_declared_table_and_is_sync(case: TestApp) -> 
 # --- failures ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_row_that_others_refer_to_stays_alone(case: TestApp, engine: sa.Engine) -> None:
+def test_a_referenced_row_is_kept_and_blocks_no_other(case: TestApp, engine: sa.Engine) -> None:
     # contract: N3, N8
     made = plain()
     child = sa.Table("child", made.metadata, sa.Column("id", sa.Integer, primary_key=True),
@@ -371,7 +371,7 @@ def test_a_row_that_others_refer_to_stays_alone(case: TestApp, engine: sa.Engine
     assert "secret" not in report.errors[0]
 
 
-def test_what_foreign_keys_say_holds_on_every_database(case: TestApp, engine: sa.Engine) -> None:
+def test_foreign_keys_are_enforced_on_every_database(case: TestApp, engine: sa.Engine) -> None:
     # contract: N3: SQLite asks for them in each connection, and only if it is told to
     made = plain()
     for name, rule in (("keeping", None), ("going", "CASCADE")):
@@ -413,7 +413,7 @@ def test_a_table_that_fails_does_not_stop_the_others(case: TestApp, engine: sa.E
 # --- declaring --------------------------------------------------------------------------------------------------------
 
 
-def test_what_can_not_be_swept_is_refused_when_it_is_declared(app_factory: Callable[..., App]) -> None:
+def test_an_unsweepable_table_is_refused_at_declaration(app_factory: Callable[..., App]) -> None:
     # contract: N1, J5
     app = app_factory(migrate=False)
     no_key = sa.Table("no_key", sa.MetaData(), sa.Column("created_at", sa.DateTime))
@@ -473,7 +473,7 @@ def test_models_of_several_tables_or_of_one_shared_are_refused(app_factory: Call
     app.lifecycle(Parent, WEEK)
 
 
-def test_a_floor_and_a_window_meet_in_either_order(app_factory: Callable[..., App]) -> None:
+def test_floor_and_window_are_checked_in_either_order(app_factory: Callable[..., App]) -> None:
     # contract: N4
     texts = {"who": "mailer dedupe", "why": "it looks back a day", "remedy": "keep a day or more"}
     short = Lifecycle("transient", retention=Retention(DAY - MS))

@@ -1,4 +1,4 @@
-"""Schedules on every database: first sight, catching up, overlap, renames, changes, and what operators do (T3-T8)."""
+"""Schedules: registration, catch-up, overlap, renames, changes and operator actions (T3-T8)."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def starts(office: Office) -> None:
 # --- first sight, and each minute once (T3-T5) ------------------------------------------------------------------------
 
 
-def test_the_first_sight_replays_nothing_not_even_the_current_minute(office: Office) -> None:
+def test_a_new_schedule_does_not_backfill(office: Office) -> None:
     # contract: T4, T3
     office.schedule("* * * * *")
     assert office.case.drain() == 0
@@ -161,7 +161,7 @@ def test_a_name_of_any_shape_has_a_cursor_of_its_own(office: Office, name: str) 
     assert office.cursor(name).last_minute == office.cursor("tick").last_minute == at("01 12:01")
 
 
-def test_a_pass_judges_256_minutes_and_the_rest_follows(office: Office) -> None:
+def test_a_pass_covers_256_minutes_and_the_next_continues(office: Office) -> None:
     # contract: T5
     every = office.schedule("* * * * *", "every")
     some = office.schedule("*/5 * * * *", "some")
@@ -175,7 +175,7 @@ def test_a_pass_judges_256_minutes_and_the_rest_follows(office: Office) -> None:
     assert office.cursor("some").last_minute == office.cursor("every").last_minute == at("01 22:00")
 
 
-def test_a_cursor_after_one_pass_stands_256_minutes_further(office: Office) -> None:
+def test_one_pass_advances_the_cursor_by_256_minutes(office: Office) -> None:
     # contract: T5
     tick = office.schedule("*/5 * * * *")
     office.case.drain()
@@ -200,7 +200,7 @@ def test_minutes_in_which_nothing_matches_cost_no_write_and_no_pass(office: Offi
     assert office.cursor().last_minute == office.case.now.replace(second=0)
 
 
-def test_each_minute_is_made_once_whatever_becomes_of_its_record(office: Office) -> None:
+def test_each_run_is_enqueued_once_whatever_becomes_of_its_record(office: Office) -> None:
     # contract: T5; case: C42
     tick = office.schedule("* * * * *")
     office.case.drain()
@@ -215,7 +215,7 @@ def test_each_minute_is_made_once_whatever_becomes_of_its_record(office: Office)
     assert office.minutes() == [at("01 12:06")]
 
 
-def test_schedules_of_one_minute_are_records_of_their_own(office: Office) -> None:
+def test_schedules_due_together_get_separate_jobs(office: Office) -> None:
     # contract: T5; case: C44. Nor does a caller's key meet one.
     tick = office.schedule("* * * * *", "a")
     office.schedule("* * * * *", "b")
@@ -249,7 +249,7 @@ def test_a_schedule_fails_and_is_retried_like_any_record(office: Office) -> None
 # --- what was missed (T6) ---------------------------------------------------------------------------------------------
 
 
-def test_a_slot_in_the_gap_of_a_deploy_is_made_by_the_next_program(office: Office) -> None:
+def test_a_run_missed_during_a_deploy_is_caught_up(office: Office) -> None:
     # contract: T6; case: C39
     office.schedule("0 3 * * *")
     office.case.drain()
@@ -262,7 +262,7 @@ def test_a_slot_in_the_gap_of_a_deploy_is_made_by_the_next_program(office: Offic
     assert office.case.drain() == 0
 
 
-def test_late_is_not_missed(office: Office) -> None:
+def test_a_late_run_does_not_count_as_missed(office: Office) -> None:
     # contract: T6; case: C50
     office.schedule("0 * * * *")
     office.case.drain()
@@ -285,7 +285,7 @@ def test_late_is_not_missed(office: Office) -> None:
         ({"catch_up": "none"}, 0, 4 * 9),
     ],
 )
-def test_what_a_gap_leaves(
+def test_catch_up_policies_after_downtime(
     office: Office, options: dict[str, Any], made: int, left_out: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: T6; case: C40 (the contract's default is to look back 7 days, not the newest alone)
@@ -305,7 +305,7 @@ def test_what_a_gap_leaves(
 
 
 @pytest.mark.parametrize("catch_up", ["latest", "none"])
-def test_a_gap_of_years_is_one_pass_without_all(office: Office, catch_up: str) -> None:
+def test_years_of_downtime_take_one_pass_unless_all_runs_are_caught_up(office: Office, catch_up: str) -> None:
     # contract: T6
     tick = office.schedule("* * * * *", catch_up=catch_up)
     office.case.drain()
@@ -318,7 +318,7 @@ def test_a_gap_of_years_is_one_pass_without_all(office: Office, catch_up: str) -
 
 
 @pytest.mark.parametrize("catch_up", ["all", "latest", "none"])
-def test_without_a_gap_every_policy_makes_every_minute(office: Office, catch_up: str) -> None:
+def test_without_a_gap_every_policy_enqueues_every_run(office: Office, catch_up: str) -> None:
     # contract: T6
     office.schedule("*/2 * * * *", catch_up=catch_up)
     office.case.drain()
@@ -346,7 +346,7 @@ def test_a_clock_behind_the_cursor_does_nothing(office: Office) -> None:
     assert office.case.drain() == 1
 
 
-def test_removed_for_a_week_and_added_again(office: Office) -> None:
+def test_a_schedule_is_removed_for_a_week_and_added_again(office: Office) -> None:
     # contract: T6, T7
     office.schedule("0 */6 * * *")
     office.case.drain()
@@ -367,7 +367,7 @@ def test_removed_for_a_week_and_added_again(office: Office) -> None:
 # --- overlap (T6) -----------------------------------------------------------------------------------------------------
 
 
-def test_skip_makes_nothing_while_the_previous_occurrence_is_active(office: Office) -> None:
+def test_skip_enqueues_nothing_while_the_previous_occurrence_is_active(office: Office) -> None:
     # contract: T6
     tick = office.schedule("* * * * *", overlap="skip")
     office.case.drain()
@@ -411,7 +411,7 @@ def test_skip_looks_at_the_state_of_the_previous_occurrence(office: Office, stat
     assert (len(second.ids), second.skipped) == (made, 1 - made)
 
 
-def test_allow_makes_each_of_them(office: Office) -> None:
+def test_overlap_allow_enqueues_every_occurrence(office: Office) -> None:
     # contract: T6
     tick = office.schedule("* * * * *")
     office.case.drain()
@@ -456,7 +456,7 @@ def test_a_renamed_jobs_cursor_follows(office: Office) -> None:
     assert renamed.cursor("new").last_minute == at("01 17:00")
 
 
-def test_programs_of_both_names_make_each_minute_once(office: Office) -> None:
+def test_programs_of_both_names_enqueue_each_run_once(office: Office) -> None:
     # contract: J4, T5, S7: a rolling deploy, and its way back
     office.schedule("* * * * *", "old")
     office.case.drain()
@@ -565,7 +565,7 @@ async def test_a_worker_does_not_start_with_a_changed_schedule(
     await app.aclose()
 
 
-def test_who_accepted_and_forgot_is_kept(office: Office) -> None:
+def test_accept_and_forget_are_audited(office: Office) -> None:
     # contract: T7, O6
     office.schedule("0 * * * *")
     office.schedule("0 * * * *", "gone")
@@ -600,7 +600,7 @@ def test_accept_and_forget_join_the_callers_transaction(office: Office) -> None:
     assert office.cursor().fingerprint == Cron("5 * * * *").fingerprint
 
 
-def test_what_operators_may_not_do(office: Office) -> None:
+def test_invalid_operations_are_refused(office: Office) -> None:
     # contract: T7, Z1
     office.schedule("0 * * * *", aliases=("old",))
     schedules = office.case.schedules
@@ -618,7 +618,7 @@ def test_what_operators_may_not_do(office: Office) -> None:
         schedules.accept("tick", by="")
 
 
-async def test_the_operations_have_async_doors(office: Office) -> None:
+async def test_the_operations_have_async_methods(office: Office) -> None:
     # contract: T7, T8
     office.schedule("0 * * * *", "gone")
     await office.case.adrain()
@@ -683,7 +683,7 @@ def test_an_extra_run_leaves_the_schedule_as_it_is(office: Office) -> None:
         office.case.schedules.run("tock")
 
 
-def test_a_paused_schedule_makes_nothing_until_it_is_resumed(office: Office) -> None:
+def test_a_paused_schedule_enqueues_nothing_until_it_is_resumed(office: Office) -> None:
     # contract: T9 O6
     tick = office.schedule("0 * * * *")
     office.case.drain()
@@ -775,7 +775,7 @@ def test_a_failure_between_insert_and_cursor_undoes_both(office: Office) -> None
     assert office.case.drain() == 3
 
 
-async def test_a_live_scheduler_goes_on_after_a_fault(
+async def test_a_live_scheduler_continues_after_a_fault(
     app_factory: Callable[..., App], engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: C3, H1, K2; case: C22, C32
@@ -828,7 +828,7 @@ async def test_busy_slots_do_not_delay_the_scheduler(app_factory: Callable[..., 
 
 
 @pytest.mark.parametrize("place", ["file", "connection"])
-def test_a_case_sees_its_schedules_when_it_begins(
+def test_the_kit_registers_schedules_at_its_start(
     app_factory: Callable[..., App], engine: sa.Engine, place: str
 ) -> None:
     # contract: X1, T4
@@ -869,7 +869,7 @@ def test_a_handler_that_moves_the_clock_makes_further_minutes_due(office: Office
 # --- the clock (L2) ---------------------------------------------------------------------------------------------------
 
 
-def test_no_time_zone_of_the_process_moves_a_minute(
+def test_the_process_time_zone_does_not_affect_schedules(
     office: Office, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: T1, L2; case: C49: the night in which clocks go forward there, and the one in which they go back
@@ -914,7 +914,7 @@ def test_a_thousand_schedules_cost_one_statement_an_idle_pass(office: Office) ->
 @pytest.mark.databases(
     "postgresql", "mariadb", "mysql", reason="T5: SQLite has one writer, and the other waits for its turn"
 )
-def test_another_scheduler_that_is_at_it_is_passed_over_in_silence(
+def test_a_cursor_held_by_another_scheduler_is_skipped_silently(
     office: Office, database: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: T5; case: C41

@@ -1,4 +1,4 @@
-"""Servers as they really are: of another kind than the URL says, in the middle of a fail-over, or several of them."""
+"""Server detection, failover and clusters."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def test_a_mysql_url_may_lead_to_mariadb(
     ("dialect", "name", "reason"),
     [("mariadb", "TiDB", "locks nothing"), ("postgresql", "CockroachDB", "advisory locks always succeed")],
 )
-async def test_servers_that_would_break_the_promises_are_refused_by_name(
+async def test_unsupported_servers_are_refused_by_name(
     database: Database, dialect: str, name: str, reason: str
 ) -> None:
     assert database.server

@@ -1,4 +1,4 @@
-"""Records that a database session holds, by a row lock or a key: what becomes of both, however the work ends (C, L)."""
+"""Rows held by a session's row lock or advisory lock are released however the attempt ends (C, L)."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def test_nothing_is_held_when_the_work_is_over(live: Live, form: str, data
 
 @pytest.mark.usefixtures("quick")
 @KINDS
-async def test_who_lost_its_session_is_told_and_its_result_refused(
+async def test_a_lost_session_stops_the_handler_and_drops_its_result(
     live: Live, form: str, database: Database, kind: str, caplog: Any
 ) -> None:
     # contract: L3, C6, K2; case: C26, C38
@@ -211,7 +211,7 @@ async def test_rows_that_wait_for_a_key_come_by_priority(live: Live) -> None:
     assert order == [first, high, mid, low]
 
 
-async def test_an_embedded_worker_stops_while_it_holds(
+async def test_an_embedded_worker_stops_while_holding_rows(
     app_factory: Callable[..., App], database: Database, form: str
 ) -> None:
     # contract: M6, C8; case: C14

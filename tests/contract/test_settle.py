@@ -54,7 +54,7 @@ def test_success_ends_the_record_and_clears_the_error_of_an_earlier_attempt(jobs
     assert (row.attempt, row.payload) == (1, "{}")
 
 
-def test_a_failure_waits_from_the_settlement_on_and_says_why(jobs: JobTable) -> None:
+def test_a_failure_stores_its_error_and_backs_off_from_settlement(jobs: JobTable) -> None:
     # contract: R1
     [hold] = jobs.running()
     now = jobs.clock.move(seconds=50)  # a long run: the wait is not counted from its start
@@ -84,7 +84,7 @@ def test_the_last_failure_is_dead(jobs: JobTable) -> None:
     assert (row.state, row.error_category, row.finished_at) == ("dead", "failed", NOON)
 
 
-def test_retry_at_an_instant_and_one_in_the_past_is_now(jobs: JobTable) -> None:
+def test_retry_at_a_past_time_is_due_now(jobs: JobTable) -> None:
     # contract: R6
     holds = jobs.running(4)
     instants = [
@@ -107,7 +107,7 @@ def test_a_snooze_gives_the_attempt_back_and_keeps_the_earlier_error(jobs: JobTa
     assert (row.error_category, row.error_class, row.error_summary) == ("failed", "Old", "old")
 
 
-def test_a_record_given_back_is_as_it_was_before_the_claim(jobs: JobTable) -> None:
+def test_a_requeued_job_is_as_it_was_before_the_claim(jobs: JobTable) -> None:
     # contract: C3
     [id_] = jobs.add(attempt=2, error_category="failed", error_class="Old", error_summary="old")
     before = jobs.row(id_)
@@ -133,7 +133,7 @@ def test_a_blocked_record_is_kept_whole_with_its_attempt(jobs: JobTable) -> None
     assert (row.payload, row.key, row.finished_at) == ("{not json", "k", NOON)
 
 
-def test_the_tenth_hand_back_counts(jobs: JobTable) -> None:
+def test_the_tenth_requeue_spends_an_attempt(jobs: JobTable) -> None:
     # contract: M6
     [id_] = jobs.add(max_attempts=3)
     seen = []
@@ -153,7 +153,7 @@ def test_the_tenth_hand_back_counts(jobs: JobTable) -> None:
     assert [(buried.id, buried.state) for buried in jobs.bury()] == [(id_, "dead")]
 
 
-def test_hand_backs_of_one_batch_are_counted_each_by_its_own(jobs: JobTable) -> None:
+def test_requeues_in_a_batch_are_counted_per_job(jobs: JobTable) -> None:
     # contract: M6
     ninth, tenth = jobs.running(handed_back=8)[0], jobs.running(handed_back=9)[0]
     batch = [
@@ -207,7 +207,7 @@ def mixed(holds: list[LeaseRef]) -> list[Settlement]:
     return [makers[n % len(makers)](hold) for n, hold in enumerate(holds)]
 
 
-def test_a_conflict_of_one_is_its_own_and_undoes_no_other(jobs: JobTable) -> None:
+def test_one_conflict_undoes_no_other_settlement(jobs: JobTable) -> None:
     # contract: L6
     holds = jobs.running(28)
     stolen, expired, gone = holds[7], holds[8], holds[17]
@@ -243,7 +243,7 @@ def test_the_verdicts_come_in_the_order_of_the_settlements(jobs: JobTable) -> No
 
 
 @pytest.mark.parametrize("number", [7, 8, 9, 24, 25, 100])
-def test_one_kind_in_any_number_settles_what_is_held_and_nothing_else(jobs: JobTable, number: int) -> None:
+def test_a_bulk_settlement_affects_only_held_jobs(jobs: JobTable, number: int) -> None:
     # contract: L1, L6
     holds = jobs.running(number)
     assert jobs.db.run(settle, [ack(hold) for hold in holds[: number // 2]]) == [SETTLED] * (number // 2)
@@ -277,7 +277,7 @@ def test_many_are_settled_with_one_statement_of_each_kind(jobs: JobTable) -> Non
             assert row.run_at == NOON + timedelta(milliseconds=one.delay_ms)
 
 
-def test_more_than_one_statement_takes(jobs: JobTable) -> None:
+def test_large_settlements_are_split_into_statements(jobs: JobTable) -> None:
     # contract: L6
     holds = jobs.running(1_203, token="same")
     jobs.change(holds[600].id, token="another's")

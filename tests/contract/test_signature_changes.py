@@ -85,7 +85,7 @@ def test_a_deploy_and_a_rollback_lose_no_job_and_mix_up_no_argument(make_app: An
     assert tuple((old.got | new.got)[each.id] for each in left) == new_calls
 
 
-def test_what_does_not_fit_is_blocked_until_a_version_fits(make_app: Any) -> None:
+def test_an_incompatible_job_is_blocked_until_a_version_fits(make_app: Any) -> None:
     # contract: J9 J10 S7
     before = ["a: Id[A]", "a: int", "a: int", "a: int, b=1", "a"]
     old = Version(make_app, *before)

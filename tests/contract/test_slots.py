@@ -57,7 +57,7 @@ class Busy:
 
 
 @ON_SERVERS
-async def test_a_pool_of_the_needed_size_is_enough_with_every_slot_in_work(
+async def test_a_pool_of_the_needed_size_is_enough_with_every_slot_in_use(
     app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: C8, H2, K5
@@ -83,7 +83,7 @@ async def test_a_pool_of_the_needed_size_is_enough_with_every_slot_in_work(
 
 
 @ON_SERVERS
-async def test_a_worker_serves_the_queues_and_subscriptions_that_it_is_told(
+async def test_a_worker_serves_only_the_given_queues_and_subscriptions(
     app_factory: Callable[..., App], database: Database
 ) -> None:
     # contract: M1, K1

@@ -61,7 +61,7 @@ def test_a_database_in_memory_is_refused(dialect: str, url: str) -> None:
 
 
 @SQLITE
-def test_a_file_that_is_only_read_is_refused(dialect: str, tmp_path: Path) -> None:
+def test_a_read_only_file_is_refused(dialect: str, tmp_path: Path) -> None:
     # contract: E8, Z1
     # case: C96
     file = tmp_path / "jobs.db"
@@ -86,7 +86,7 @@ def test_a_file_that_is_no_database_is_refused(dialect: str, tmp_path: Path) -> 
 
 
 @SQLITE
-def test_what_is_not_there_is_said_by_name(dialect: str, tmp_path: Path) -> None:
+def test_a_missing_path_is_named_in_the_error(dialect: str, tmp_path: Path) -> None:
     # contract: K2, Z1
     # case: C96
     folder = tmp_path / "not" / "mounted"

@@ -43,7 +43,7 @@ def test_a_second_worker_of_the_process_is_refused_until_the_first_has_stopped(
             pass
 
 
-async def test_embedded_workers_share_what_has_no_keys(
+async def test_embedded_workers_share_tables_without_keys(
     app_factory: Make, jobs: JobGroup, ping: Any, engine: sa.Engine
 ) -> None:
     # contract: C6
@@ -57,7 +57,7 @@ async def test_embedded_workers_share_what_has_no_keys(
         pass
 
 
-def test_a_start_that_fails_leaves_the_place_to_others(app_factory: Make, jobs: JobGroup, engine: sa.Engine) -> None:
+def test_a_failed_start_releases_the_file_lock(app_factory: Make, jobs: JobGroup, engine: sa.Engine) -> None:
     # contract: C6, Q3
     table = keyed(jobs)
     app = app_factory(jobs)

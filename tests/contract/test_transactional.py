@@ -115,7 +115,7 @@ async def test_effects_commit_with_the_settlement(
     ],
     ids=["raises", "retry", "snooze", "retry raised", "SystemExit"],
 )
-async def test_what_is_tried_again_has_not_happened(
+async def test_a_retry_rolls_back_the_effects(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, first: Callable[[], Any], state: str
 ) -> None:
     # contract: L8
@@ -143,7 +143,7 @@ async def test_what_is_tried_again_has_not_happened(
     ],
     ids=["dead", "drop", "dead raised"],
 )
-async def test_what_ends_the_work_commits(
+async def test_a_final_outcome_commits_the_effects(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, say: Callable[[], Any], state: str
 ) -> None:
     # contract: L8, R6
@@ -155,7 +155,7 @@ async def test_what_ends_the_work_commits(
 
 
 @KINDS
-async def test_a_handler_that_is_too_late_has_done_nothing(
+async def test_a_timed_out_handler_is_rolled_back(
     live: Live, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, R3
@@ -262,7 +262,7 @@ async def test_ddl_that_commits_fails_the_attempt(live: Live, receipts: Callable
 
 @KINDS
 @pytest.mark.databases("mariadb", "mysql", reason="L8: elsewhere no statement sets a session to commit by itself")
-async def test_a_session_that_commits_by_itself_is_no_other_handler_s(
+async def test_an_autocommit_session_is_not_reused_by_another_handler(
     live: Live, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, R5
@@ -284,9 +284,7 @@ async def test_a_session_that_commits_by_itself_is_no_other_handler_s(
 
 
 @KINDS
-async def test_a_part_that_may_fail_has_a_savepoint(
-    live: Live, receipts: Callable[[], list[str]], is_async: bool
-) -> None:
+async def test_a_handler_can_use_savepoints(live: Live, receipts: Callable[[], list[str]], is_async: bool) -> None:
     # contract: L8
     twice = sa.text("INSERT INTO receipts (id, what) SELECT id + 1, what FROM receipts")
 
@@ -313,7 +311,7 @@ async def test_a_part_that_may_fail_has_a_savepoint(
 
 
 @KINDS
-async def test_what_the_session_could_not_write_fails_the_attempt(
+async def test_a_failed_final_flush_fails_the_attempt(
     live: Live, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8: the last flush is Rowlock's, and its failure the handler's
@@ -330,7 +328,7 @@ async def test_what_the_session_could_not_write_fails_the_attempt(
 
 @KINDS
 @pytest.mark.parametrize("caught", [False, True], ids=["raised", "caught"])
-async def test_a_flush_that_fails_raises_what_failed(
+async def test_a_failed_flush_raises_the_original_error(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, caught: bool
 ) -> None:
     # contract: L8, S6: the handler sees its own error, and so does who reads of it; nothing is committed either way
@@ -366,7 +364,7 @@ async def test_a_flush_that_fails_raises_what_failed(
 
 
 @KINDS
-async def test_a_session_that_the_handler_closed_has_written(
+async def test_closing_the_session_keeps_its_writes(
     live: Live, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, R5
@@ -385,7 +383,9 @@ async def test_a_session_that_the_handler_closed_has_written(
 
 
 @KINDS
-async def test_the_wrong_kind_raises(live: Live, receipts: Callable[[], list[str]], is_async: bool) -> None:
+async def test_mixing_sync_and_async_access_raises(
+    live: Live, receipts: Callable[[], list[str]], is_async: bool
+) -> None:
     # contract: L8
     said: list[str] = []
 
@@ -434,7 +434,7 @@ async def test_after_its_end_the_transaction_is_closed(live: Live, receipts: Cal
 
 
 @KINDS
-async def test_what_it_enqueues_on_its_connection_is_part_of_it(
+async def test_an_enqueue_on_the_handlers_connection_joins_its_transaction(
     live: Live, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, E2
@@ -459,7 +459,7 @@ async def test_what_it_enqueues_on_its_connection_is_part_of_it(
 
 
 @KINDS
-async def test_what_it_enqueues_joins_it_unless_it_is_detached(
+async def test_an_enqueue_joins_the_handlers_transaction_unless_detached(
     live: Live, receipts: Callable[[], list[str]], dialect: str, is_async: bool
 ) -> None:
     # contract: E7, E2; case: U7
@@ -539,7 +539,7 @@ async def test_an_error_that_is_its_own_cause_fails_the_attempt(live: Live, rece
         assert (await live.ended(job.enqueue(Charge("one")))).state == "dead"
 
 
-def test_what_it_enqueues_in_another_database_has_to_be_detached() -> None:
+def test_an_enqueue_to_another_database_must_be_detached() -> None:
     # contract: E7, E3
     app, errors = App("sqlite:////no/a.db", databases={"reports": "sqlite:////no/b.db"}), list[WrongDatabase]()
 
@@ -582,7 +582,7 @@ async def test_a_handler_has_a_session_like_any_other(live: Live, receipts: Call
     }
 
 
-async def test_many_at_once_each_happen_once(live: Live, receipts: Callable[[], list[str]], dialect: str) -> None:
+async def test_concurrent_effects_each_commit_once(live: Live, receipts: Callable[[], list[str]], dialect: str) -> None:
     # contract: L8, L5: where one can write, they take turns, and other jobs go on in between
     @live.jobs.job(max_attempts=1, timeout=5, name="plain")
     async def plain(input: Charge) -> None: ...
@@ -602,7 +602,7 @@ async def test_many_at_once_each_happen_once(live: Live, receipts: Callable[[], 
 
 
 @pytest.mark.databases("sqlite", reason="L8: elsewhere transactions do not wait for each other")
-async def test_one_place_over_two_workers(
+async def test_two_workers_share_one_transaction_slot(
     live: Live, app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]],
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
@@ -626,7 +626,7 @@ async def test_one_place_over_two_workers(
 
 @KINDS
 @pytest.mark.databases("sqlite", reason="L8: elsewhere a BEGIN waits for nobody")
-async def test_its_timeout_starts_when_it_has_the_file(
+async def test_the_timeout_starts_after_the_file_lock_is_acquired(
     live: Live, database: Database, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, R3
@@ -650,7 +650,7 @@ async def test_its_timeout_starts_when_it_has_the_file(
 )
 @pytest.mark.core
 @pytest.mark.rest
-async def test_an_answer_that_the_network_swallows_does_not_keep_the_slot(
+async def test_a_lost_response_does_not_leak_the_slot(
     app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]], where: str,
     is_async: bool,
     monkeypatch: pytest.MonkeyPatch,
@@ -690,7 +690,7 @@ async def test_an_answer_that_the_network_swallows_does_not_keep_the_slot(
 @pytest.mark.parametrize("arrived", [True, False], ids=["committed", "not committed"])
 @pytest.mark.core
 @pytest.mark.rest
-async def test_a_commit_that_was_not_answered(
+async def test_a_commit_whose_response_is_lost(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, arrived: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: L8, L1: what the database says counts. case: C20
@@ -747,7 +747,7 @@ async def test_a_connection_that_is_cut_undoes_the_attempt(
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C8: SQLite has one place")
-async def test_a_pool_without_room_for_them_is_refused(app_factory: Callable[..., App], database: Database) -> None:
+async def test_a_pool_that_is_too_small_is_refused(app_factory: Callable[..., App], database: Database) -> None:
     # contract: C8
     def app(pool: int) -> App:
         jobs = JobGroup()
@@ -772,7 +772,9 @@ async def test_a_pool_without_room_for_them_is_refused(app_factory: Callable[...
 # --- tests of a user's own -----------------------------------------------------------------------------------------
 
 
-def test_a_case_runs_it_as_production_does(app_factory: Callable[..., App], engine: sa.Engine, dialect: str) -> None:
+def test_the_kit_runs_transactional_jobs_as_production_does(
+    app_factory: Callable[..., App], engine: sa.Engine, dialect: str
+) -> None:
     # contract: X1, L8
     Base.metadata.create_all(engine)
     app, jobs = App("sqlite:///never.db"), JobGroup()
@@ -793,7 +795,7 @@ def test_a_case_runs_it_as_production_does(app_factory: Callable[..., App], engi
         assert list(connection.scalars(sa.select(Receipt.what))) == ["one 2"]
 
 
-def test_a_case_of_one_connection_runs_it_too(database: Database, engine: sa.Engine) -> None:
+def test_a_single_connection_test_app_runs_transactional_jobs(database: Database, engine: sa.Engine) -> None:
     # contract: X1, L8
     Base.metadata.create_all(engine)
     migrated = App(database.url)
@@ -818,7 +820,7 @@ def test_a_case_of_one_connection_runs_it_too(database: Database, engine: sa.Eng
         assert list(connection.scalars(sa.select(Receipt.what))) == []
 
 
-def test_a_handler_alone_works_on_the_connection_of_the_test(engine: sa.Engine) -> None:
+def test_a_directly_called_handler_uses_the_tests_connection(engine: sa.Engine) -> None:
     # contract: R7, X1
     Base.metadata.create_all(engine)
     jobs = JobGroup()
@@ -870,7 +872,7 @@ async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
     assert [event.outcome for event in live.told("settled")] == ["succeeded" if completed else "cancelled"]
 
 
-async def test_a_handler_that_goes_on_after_its_cancellation_at_a_shutdown_is_handed_back(
+async def test_a_handler_that_continues_after_its_cancellation_at_a_shutdown_is_requeued(
     app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]]
 ) -> None:
     # contract: L8, M6

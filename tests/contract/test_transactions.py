@@ -89,7 +89,7 @@ async def test_async_kinds_commit_and_roll_back_together_with_the_rows(
     assert counts(engine) == (1, 3)
 
 
-def test_a_savepoint_takes_its_records_along(app: App, ping: Any, engine: sa.Engine) -> None:
+def test_a_savepoint_rollback_removes_its_jobs(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E2
     with engine.begin() as conn:
         write(conn, 1)
@@ -149,7 +149,7 @@ def test_an_autocommit_connection_is_its_own_transaction(app: App, ping: Any, en
 # --- E2: what is refused -------------------------------------------------------------------------------------------
 
 
-async def test_anything_else_is_a_type_error_that_lists_what_is_accepted(
+async def test_an_unsupported_connection_type_lists_the_accepted_ones(
     app: App, ping: Any, engine: sa.Engine, async_engine: Any
 ) -> None:
     # contract: E2

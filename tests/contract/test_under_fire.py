@@ -1,4 +1,4 @@
-"""Reports from the field, on each database: a record lost in its own worker, deadlocks, secrets (L3, K2, S6)."""
+"""A worker under faults: lost holds, deadlocks, and errors that could leak secrets (L3, K2, S6)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Login:
     token: str = SECRET
 
 
-async def test_a_worker_does_not_start_what_still_runs_in_it(make: Callable[..., Live]) -> None:
+async def test_a_worker_does_not_restart_a_job_that_it_still_runs(make: Callable[..., Live]) -> None:
     # contract: L3; case: C10
     """Its hold was lost, its sync handler goes on: this process leaves the record to others until that has ended."""
     live, go, starts = make(workers=3), threading.Event(), list[int]()
@@ -119,9 +119,7 @@ async def test_a_deadlock_at_each_statement_under_load_costs_no_record_and_no_lo
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-async def test_a_secret_argument_shows_nowhere_on_any_way_of_a_record(
-    make: Callable[..., Live], caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_secret_argument_never_leaks(make: Callable[..., Live], caplog: pytest.LogCaptureFixture) -> None:
     # contract: S6; case: C64
     """What is stored, logged at any level, told in events, and answered to operators: cancelled, released, rescued."""
     live, started = make(workers=8, runtime={"shutdown_ms": 100}), Counter[str]()

@@ -1,4 +1,4 @@
-"""Values on their way through each database and back, as handlers get them; what is refused, on every path (W1, W2)."""
+"""Values round-trip through each database, and every enqueue method refuses invalid ones (W1, W2)."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ class Point(NamedTuple):
 
 
 @pytest.mark.parametrize("kind", [Article, Callable[[], None], Point], ids=str)
-def test_kinds_that_do_not_travel_are_refused_where_the_job_is_declared(kind: Any) -> None:
+def test_unserializable_types_are_refused_at_declaration(kind: Any) -> None:
     # contract: W2, J5
     # case: C60
     holder = dataclass(type("Holder", (), {"__annotations__": {"x": list[kind]}}))
@@ -224,7 +224,7 @@ BAD = {
 
 
 @pytest.mark.parametrize("which", BAD)
-async def test_values_that_do_not_travel_are_refused_by_every_path(bench: Callable[..., Bench], which: str) -> None:
+async def test_unserializable_values_are_refused_by_every_path(bench: Callable[..., Bench], which: str) -> None:
     # contract: W2, E1, E2
     # case: C57, C60, C62
     kind, value = BAD[which]
@@ -257,7 +257,7 @@ async def test_a_nul_in_a_payload_is_kept_by_every_path(bench: Callable[..., Ben
 
 @pytest.mark.parametrize("text", ["a\u0000b", "\u0000", "a\ud800", "\udfffb"], ids=ascii)
 @pytest.mark.parametrize("option", ["key", "queue", "header", "header's name"])
-async def test_texts_beside_the_payload_are_refused_by_every_path(
+async def test_invalid_strings_outside_the_payload_are_refused_by_every_path(
     bench: Callable[..., Bench], option: str, text: str
 ) -> None:
     # contract: E4, J1, S2
@@ -365,7 +365,7 @@ def test_a_server_that_takes_only_small_statements(
 
 
 @pytest.mark.parametrize("ending", ["raised", "safe", "dead"])
-def test_an_error_about_a_name_that_is_no_text_settles(engine: sa.Engine, ending: str) -> None:
+def test_an_error_with_an_unencodable_name_is_settled(engine: sa.Engine, ending: str) -> None:
     # contract: S6, R1, R6
     # case: C62 (of an error's own text nothing is stored; what a handler vouched for is, with escapes)
     name = os.fsdecode(b"caf\xff.txt") + "\0"

@@ -1,4 +1,4 @@
-"""Workers hear of new records at once, and find them by themselves if nobody tells them (K4, K3)."""
+"""Notifications wake workers immediately, with polling as the fallback (K4, K3)."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ async def test_an_enqueue_of_its_own_transaction_wakes_at_once(app: App, ping: A
     await app.aclose()
 
 
-def test_one_that_is_no_news_wakes_nobody(ping: Any, woken: Woken) -> None:
+def test_an_enqueue_without_new_due_work_wakes_no_worker(ping: Any, woken: Woken) -> None:
     # contract: K4
     ping.using(key="a").enqueue()
     ping.using(key="a").enqueue()
@@ -152,7 +152,7 @@ async def test_a_rollback_wakes_nobody_for_long(program: Callable[..., Program],
         await own.until_ran(2)
 
 
-async def test_a_worker_that_had_work_looks_again_soon(program: Callable[..., Program]) -> None:
+async def test_a_recently_busy_worker_polls_again_soon(program: Callable[..., Program]) -> None:
     # contract: K4
     here, there = program(notify=False), program(notify=False)
     async with there.resting_worker():
@@ -163,7 +163,7 @@ async def test_a_worker_that_had_work_looks_again_soon(program: Callable[..., Pr
 
 
 @POSTGRESQL
-async def test_after_a_lost_connection_a_worker_listens_again_and_looks(
+async def test_a_worker_listens_and_polls_again_after_a_lost_connection(
     program: Callable[..., Program], engine: sa.Engine
 ) -> None:
     # contract: K4
@@ -196,7 +196,7 @@ async def test_a_worker_listens_again_after_others_have_fallen_silent(
 
 
 @SIGNALS
-async def test_an_event_loop_that_watches_no_sockets_will_do(
+async def test_an_event_loop_without_socket_readers_works(
     program: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: K4

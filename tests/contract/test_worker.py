@@ -125,7 +125,7 @@ async def test_only_as_much_is_claimed_as_there_are_free_slots(make: Callable[..
     assert {(row.state, row.attempt) for row in live.rows() if row.queue == "default"} == {("succeeded", 1)}
 
 
-async def test_a_claim_whose_hand_over_fails_goes_back_at_once_and_unspent(
+async def test_a_failed_dispatch_requeues_without_spending_an_attempt(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: C3
@@ -174,7 +174,7 @@ async def test_two_workers_share_a_queue_without_running_anything_twice(
 
 
 @pytest.mark.parametrize("what", CODES)
-async def test_failing_statements_are_tried_again_and_an_outage_is_said_once(
+async def test_failing_statements_are_tried_again_and_an_outage_is_reported_once(
     make: Callable[..., Live], what: str, dialect: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K2; case: C33
@@ -241,7 +241,7 @@ def answers_lost(database: Database, times: int) -> Iterator[list[str]]:
 
 
 @pytest.mark.core
-async def test_a_settlement_whose_answer_was_lost_recognises_its_own_effect(
+async def test_a_settlement_whose_response_was_lost_recognises_its_own_effect(
     make: Callable[..., Live], database: Database
 ) -> None:
     # contract: L1
@@ -313,7 +313,7 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
 
 
 @pytest.mark.databases("sqlite", reason="C7: servers have no lock of the whole database")
-async def test_an_idle_worker_does_not_mind_who_holds_the_write_lock(
+async def test_an_idle_worker_ignores_the_write_lock(
     make: Callable[..., Live], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: C7
@@ -339,7 +339,7 @@ async def test_an_idle_worker_does_not_mind_who_holds_the_write_lock(
 # --- C8: connections --------------------------------------------------------------------------------------------------
 
 
-async def test_a_pool_that_is_too_small_refuses_to_start_with_the_arithmetic(
+async def test_a_pool_that_is_too_small_refuses_to_start_with_the_calculation(
     app_factory: Callable[..., App], database_url: str
 ) -> None:
     # contract: C8
@@ -388,7 +388,7 @@ async def test_the_smallest_pool_is_enough(app_factory: Callable[..., App], data
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
-async def test_the_applications_traffic_can_not_starve_the_worker(
+async def test_the_applications_traffic_cannot_starve_the_worker(
     app_factory: Callable[..., App], database: Database, kind: str
 ) -> None:
     # contract: C8; case: C11
@@ -426,7 +426,9 @@ async def test_the_applications_traffic_can_not_starve_the_worker(
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
 @pytest.mark.core
-async def test_who_lost_its_hold_is_told_and_changes_nothing_any_more(make: Callable[..., Live], kind: str) -> None:
+async def test_a_handler_that_lost_its_hold_is_stopped_and_changes_nothing(
+    make: Callable[..., Live], kind: str
+) -> None:
     # contract: L3
     live, signals = make(lease_ms=600), Signals()
 
@@ -581,7 +583,7 @@ async def test_a_worker_ends_though_an_operator_holds_a_row_that_it_would_settle
 # --- M6: at the end ---------------------------------------------------------------------------------------------------
 
 
-async def test_what_does_not_end_in_time_is_handed_back_with_its_attempt(make: Callable[..., Live]) -> None:
+async def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(make: Callable[..., Live]) -> None:
     # contract: M6
     live, signals, seen = make(runtime={"shutdown_ms": 150}, workers=2), Signals(), list[Any]()
 

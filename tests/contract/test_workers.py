@@ -20,7 +20,7 @@ from support.live import Live
 from support.waiting import wait_until_async
 
 
-async def test_a_worker_says_what_it_serves_and_does(app_factory: Callable[..., App], database: Database) -> None:
+async def test_a_worker_lists_its_queues_and_running_jobs(app_factory: Callable[..., App], database: Database) -> None:
     # contract: H7, H4
     live = Live(app_factory, database, workers=3)
     go_on = asyncio.Event()
@@ -74,7 +74,7 @@ def test_a_worker_that_fell_silent_is_listed_for_an_hour(database: Database) -> 
         assert [worker.name for worker in db.run(list_)] == ["one:1"]
 
 
-def test_free_workers_that_leave_a_record_alone_do_not_know_its_job(database: Database) -> None:  # contract: H4, H7
+def test_idle_workers_that_skip_a_job_are_reported_as_not_knowing_it(database: Database) -> None:  # contract: H4, H7
     with JobTable(database) as table:
         pair = JobVersion("a", FINGERPRINT)
         table.db.run(announce, {pair})  # by a worker that has ended a moment ago

@@ -1,4 +1,4 @@
-"""Batches while workers are killed and operators interfere: every last job once, with the right counts (P3)."""
+"""Each batch callback runs once with the right counts, despite kills and operator actions (P3)."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def batch_of(row: Any) -> int:
 
 # contract: P3, L1; case: U20
 @mostly_slow("postgresql")
-def test_every_last_job_once_and_with_the_right_counts(kill_kit: Any, engine: sa.Engine) -> None:
+def test_every_callback_runs_once_with_the_right_counts(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(SOURCE, job={"lease_ms": 1_000, "poll_ms": 20, "workers": 6})
     module, chance = kit.module, random.Random(7)
     operator = Operator(module.app, engine, chance)

@@ -1,4 +1,4 @@
-"""Cancelling what real workers have in work: they hear of it, or they die or stand still before they could."""
+"""Cancelling jobs whose worker is running, killed or frozen."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_a_worker_that_dies_with_cancels_unseen_leaves_them_cancelled(
 # contract: O4, L1, L3
 # case: C03
 @mostly_slow("postgresql")
-def test_a_worker_that_stood_still_meanwhile_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
+def test_a_worker_that_froze_meanwhile_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)
     more = kit.module.jobs.jobs[0]
     done = more.enqueue()

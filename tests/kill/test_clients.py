@@ -1,4 +1,4 @@
-"""Clients that are killed within a transaction in which they enqueue: nothing of it is there (E2)."""
+"""A client that is killed before its commit leaves no jobs (E2)."""
 
 from __future__ import annotations
 

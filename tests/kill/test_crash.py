@@ -1,4 +1,4 @@
-"""Workers that die: what they had in work comes back, counted, and nothing is lost."""
+"""Jobs of killed workers run again, and the lost attempt counts."""
 
 from __future__ import annotations
 

@@ -75,9 +75,7 @@ def wait_for_success(kit: Any, made: list[Enqueued]) -> None:
 
 
 @mostly_slow("postgresql")
-def test_a_deploy_and_its_rollback_lose_block_and_spend_nothing(
-    kill_kit: Any, dialect: str
-) -> None:  # contract: S7, J10, J4, O3
+def test_a_deploy_and_rollback_cost_no_job_or_attempt(kill_kit: Any, dialect: str) -> None:  # contract: S7, J10, J4, O3
     v1, v2 = kill_kit(V1, job=JOB), kill_kit(V2, job=JOB)
     old, new = v1.module, v2.module
 

@@ -95,9 +95,7 @@ def test_a_signal_between_claim_and_settlement(kill_kit, engine: sa.Engine, poin
 
 # contract: M6, R4, R7; case: C13, C15
 @mostly_slow("postgresql")
-def test_what_does_not_finish_in_time_is_handed_back_with_its_attempt(
-    kill_kit, engine: sa.Engine, dialect: str
-) -> None:
+def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         f"""
     async def work(ctx: Context) -> None:
@@ -162,7 +160,7 @@ def test_what_does_not_finish_in_time_is_handed_back_with_its_attempt(
 
 # contract: M6, R3, L7
 @mostly_slow("sqlite")
-def test_a_handler_that_can_not_be_stopped_keeps_its_lease_and_not_the_process(
+def test_an_unstoppable_handler_keeps_its_lease_and_the_process_exits(
     kill_kit, engine: sa.Engine, dialect: str
 ) -> None:
     kit = kill_kit(

@@ -63,7 +63,7 @@ class Probe:
 
 
 # contract: H1, H6
-def test_it_answers_while_a_handler_blocks_the_event_loop(kill_kit: Any, engine: sa.Engine) -> None:
+def test_the_endpoint_responds_while_a_handler_blocks_the_loop(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(WORK, job=JOB, health={"port": 0})
     blocks = kit.module.block.enqueue()
     waits = [kit.module.block.enqueue() for _ in range(2)]
@@ -106,7 +106,7 @@ def test_a_worker_that_shuts_down_is_live_but_not_ready(kill_kit: Any, engine: s
 
 
 # contract: H6, K1
-def test_the_processes_of_a_command_are_added_up(kill_kit: Any, engine: sa.Engine) -> None:
+def test_the_endpoint_aggregates_all_processes(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(WORK, job=JOB, health={"port": 0})
     kit.module.work.enqueue_many([None] * 3)
     supervisor = kit.start("--processes", "2")

@@ -1,4 +1,4 @@
-"""Records that are held by row locks, keys and leases, while processes die: when they come back, and how often (C)."""
+"""Recovery of rows held by row locks, advisory locks and leases when workers die (C)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1,
 
 
 # contract: C, C4, C6; case: C01
-def test_what_a_killed_worker_held_comes_back_at_once_or_with_its_lease(kill_kit, engine: sa.Engine) -> None:
+def test_a_killed_workers_rows_return_immediately_or_after_the_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
         TABLES
         + """

@@ -1,4 +1,4 @@
-"""A disk that is full for a while: the worker survives, says it once, and goes on when there is room (K2)."""
+"""A worker survives a full disk, logs it once and recovers (K2)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sync handlers in processes of their own: killed at their deadline, with whatever they do until then (R3)."""
+"""Sync handlers in separate processes, which are killed at their deadline (R3)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def ended(kit: Any, engine: sa.Engine) -> Any:
 
 
 # contract: R3, R6, P1, P2
-def test_a_handler_works_there_as_elsewhere(kill_kit: Any, engine: sa.Engine) -> None:
+def test_a_handler_behaves_the_same_in_a_process(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
         HEAD + """
 @dataclass
@@ -83,7 +83,7 @@ def follow(ctx: Context) -> None:
 
 # contract: R3, C8
 @pytest.mark.parametrize("dialect", ["postgresql"])
-def test_it_connects_with_the_workers_tls_settings(kill_kit: Any, dialect: str) -> None:
+def test_the_process_uses_the_workers_tls_settings(kill_kit: Any, dialect: str) -> None:
     server = secured(dialect)
     options = "sslmode=verify-full&sslrootcert={ca}&sslcert={client_pem}&sslkey={client_pem}"
     url = server.with_options(server.new_url("strict"), options)
@@ -106,7 +106,7 @@ def count(n: int, ctx: Context) -> None:
 
 # contract: R3
 @all_on_sqlite("how", ["sleeps", "ignores SIGTERM", "has children", "has a session apart", "burns"])
-def test_it_is_killed_at_its_deadline_with_all_that_it_started(
+def test_the_process_and_its_children_are_killed_at_the_deadline(
     kill_kit: Any, engine: sa.Engine, how: str, dialect: str
 ) -> None:
     does = {
@@ -186,7 +186,7 @@ async def beside(ctx: Context) -> None:
 
 
 # contract: R3, S8, H5
-def test_what_it_says_arrives_and_belongs_to_its_record(kill_kit: Any, engine: sa.Engine) -> None:
+def test_process_output_is_attributed_to_its_job(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
         HEAD + """
 class Odd(Exception):
@@ -223,7 +223,7 @@ def next_(ctx: Context) -> None:
 
 # contract: R3
 @all_on_sqlite("how", ["killed", "frozen"])
-def test_one_that_died_without_work_harms_no_job(kill_kit: Any, engine: sa.Engine, how: str, dialect: str) -> None:
+def test_the_death_of_an_idle_process_harms_no_job(kill_kit: Any, engine: sa.Engine, how: str, dialect: str) -> None:
     kit = kill_kit(
         HEAD + """
 @jobs.job(name="work", max_attempts=1, timeout=30, executor="process")
@@ -242,7 +242,7 @@ def work(ctx: Context) -> None:
 
 
 # contract: R3, C4
-def test_it_ends_with_its_worker(kill_kit: Any, engine: sa.Engine) -> None:
+def test_the_process_ends_with_its_worker(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
         HEAD + """
 @jobs.job(name="work", max_attempts=2, timeout=60, lease=1, executor="process")
@@ -276,7 +276,7 @@ def fork(ctx: Context) -> None:
 
 
 # contract: R3, C4
-def test_not_even_one_that_lets_nobody_else_run_outlives_its_worker(kill_kit: Any, engine: sa.Engine) -> None:
+def test_a_process_holding_the_gil_does_not_outlive_its_worker(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
         HEAD + """
 @jobs.job(name="work", max_attempts=2, timeout=600, executor="process")
@@ -298,7 +298,7 @@ def work(ctx: Context) -> None:
 
 
 # contract: R3
-def test_what_a_handler_leaves_behind_hides_no_crash(kill_kit: Any, engine: sa.Engine) -> None:
+def test_leftover_children_hide_no_crash(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
         HEAD + """
 @jobs.job(name="work", max_attempts=1, timeout=60, executor="process")
@@ -346,7 +346,7 @@ with app.worker_thread():
 
 # contract: M6, O4
 @mostly_slow("sqlite")
-def test_a_shutdown_and_a_cancellation_reach_it(kill_kit: Any, engine: sa.Engine) -> None:
+def test_shutdown_and_cancellation_reach_the_process(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
         HEAD + """
 @jobs.job(name="polite", max_attempts=2, timeout=60, executor="process")
@@ -379,7 +379,7 @@ def stubborn(ctx: Context) -> None:
 
 
 # contract: R3
-def test_a_program_that_cant_be_imported_there_says_so(kill_kit: Any, engine: sa.Engine) -> None:
+def test_an_import_failure_in_the_process_is_reported(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
         HEAD + """
 if "rowlock.worker.handler_processes.child" in sys.modules:
@@ -399,7 +399,7 @@ def work() -> None: ...
     assert worker.wait() == 0
 
 
-def test_is_gone() -> None:
+def test_is_gone_detects_ended_processes() -> None:
     assert not is_gone(os.getpid())
     with pytest.raises(ProcessLookupError):
         os.kill(2**22 + 1, 0)
@@ -408,7 +408,9 @@ def test_is_gone() -> None:
 
 # contract: J3, J10
 @pytest.mark.databases("sqlite", reason="what the process is told doesn't depend on the database")
-def test_it_runs_a_job_of_an_earlier_signature(kill_kit: Any, engine: sa.Engine, app_factory: Any, jobs: Any) -> None:
+def test_the_process_runs_a_job_of_an_earlier_signature(
+    kill_kit: Any, engine: sa.Engine, app_factory: Any, jobs: Any
+) -> None:
     kit = kill_kit(
         """
 @jobs.job(name="encode", max_attempts=1, timeout=30, executor="process")

@@ -1,4 +1,4 @@
-"""Handlers that do what no handler should: each fails by itself, and the worker serves on (R3, R4)."""
+"""A misbehaving handler fails only its own attempt (R3, R4)."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def good(ctx: Context) -> None:
 # contract: R2, R3, R4, R6; case: C68, C70, C72
 @mostly_slow("postgresql")
 @pytest.mark.parametrize("loop", ["--uvloop", "--no-uvloop"])
-def test_whatever_a_handler_does_the_worker_serves_on(kill_kit, engine: sa.Engine, loop: str, dialect: str) -> None:
+def test_the_worker_survives_any_handler(kill_kit, engine: sa.Engine, loop: str, dialect: str) -> None:
     kit = kill_kit(SOURCE, job={"workers": 4, "queues": {"deaf": 2}, "poll_ms": 50})
     for job in kit.module.jobs.jobs:
         job.enqueue()
@@ -154,9 +154,7 @@ def test_threads_that_hang_are_counted_and_do_not_keep_the_process(kill_kit, eng
 
 # contract: H1, M6
 @mostly_slow("sqlite")
-def test_a_loop_that_keeps_ending_by_a_defect_ends_the_process_with_1(
-    kill_kit, engine: sa.Engine, dialect: str
-) -> None:
+def test_a_repeatedly_crashing_loop_exits_with_code_1(kill_kit, engine: sa.Engine, dialect: str) -> None:
     """Four ends are survived; what is in work at the fifth is finished, and nothing more is started."""
     kit = kill_kit(
         """

@@ -1,4 +1,4 @@
-"""Workers whose sessions hold records, when they are stopped, and when the database or the network goes (M6, K2)."""
+"""Rows held by a session during shutdowns, server restarts and network failures (M6, K2)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def filled(kit: Any, engine: sa.Engine, count: int) -> Rows:
 
 
 # contract: M6, C3; case: C12, C13, C15
-def test_what_is_held_at_a_shutdown_ends_or_goes_back_unspent(kill_kit, engine: sa.Engine, database: Database) -> None:
+def test_held_rows_finish_or_are_requeued_at_shutdown(kill_kit, engine: sa.Engine, database: Database) -> None:
     kit = kill_kit(
         f"""{TABLES}
 order = {{}}
@@ -108,9 +108,7 @@ async def work(ctx: Context) -> None:
 
 # contract: K2, L3, C8; case: C21
 @pytest.mark.slow
-def test_a_network_that_swallows_everything_frees_what_was_held(
-    kill_kit, engine: sa.Engine, database: Database
-) -> None:
+def test_a_network_blackhole_frees_held_rows(kill_kit, engine: sa.Engine, database: Database) -> None:
     """No error, no answer, and to the server the sessions stand; another worker gets on when they do not any more."""
     kit = kill_kit(
         f"""{TABLES}

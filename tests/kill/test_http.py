@@ -122,7 +122,7 @@ def refused(port: int) -> bool:
 
 # contract: M3, M4, M5, M6
 @mostly_slow("sqlite")
-def test_mode_all_serves_both_and_drains_both(site: Callable[..., Any], engine: sa.Engine, dialect: str) -> None:
+def test_mode_all_serves_and_drains_http_and_jobs(site: Callable[..., Any], engine: sa.Engine, dialect: str) -> None:
     kit = site("all")
     kit.module.work.enqueue()
     worker = kit.start().ready()
@@ -192,7 +192,7 @@ def test_a_request_that_does_not_end_is_cut_off(site: Callable[..., Any], dialec
 
 # contract: M3, M4, M5
 @mostly_slow("sqlite")
-def test_what_can_not_be_served_is_refused_before_anything_is_claimed(
+def test_what_cannot_be_served_is_refused_before_anything_is_claimed(
     site: Callable[..., Any], engine: sa.Engine, dialect: str
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:

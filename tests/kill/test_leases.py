@@ -14,7 +14,7 @@ SERVERS = pytest.mark.databases(
 
 # contract: L4, L7, K3; case: C02, C09
 @mostly_slow("postgresql", ("postgresql", "mariadb", "mysql"))  # L5: on SQLite the lease covers the timeout instead
-def test_long_blocking_and_burning_handlers_keep_their_leases(kill_kit, engine: sa.Engine, dialect: str) -> None:
+def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         """
     options = {"max_attempts": 3, "timeout": 60, "lease": 1.5}
@@ -98,7 +98,7 @@ def test_a_handler_may_hold_sqlites_write_lock_for_nine_tenths_of_its_lease(kill
 # contract: L4, L1
 @SERVERS
 @pytest.mark.slow
-def test_a_call_that_keeps_the_interpreter_past_its_lease_is_refused_not_doubled(kill_kit, engine: sa.Engine) -> None:
+def test_holding_the_gil_past_the_lease_settles_nothing_twice(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
         """
     import ctypes
@@ -130,7 +130,7 @@ def test_a_call_that_keeps_the_interpreter_past_its_lease_is_refused_not_doubled
 # contract: L4, L7; case: C02
 @SERVERS
 @pytest.mark.slow
-def test_twenty_long_jobs_of_ten_leases(kill_kit, engine: sa.Engine) -> None:
+def test_twenty_jobs_each_outlast_ten_lease_periods(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
         """
     @jobs.job(name="work", max_attempts=3, timeout=60, lease=2)

@@ -29,7 +29,7 @@ sys.stdin.read()
 
 
 # contract: K9
-def test_only_a_free_lock_is_proof(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_free_lock_proves_that_a_worker_is_dead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with subprocess.Popen([sys.executable, "-c", HOLDER], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:

@@ -20,7 +20,7 @@ LOST = ["reset", pytest.param("blackhole", marks=pytest.mark.slow)]  # whose ans
 # contract: L1, L6
 @pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
-def test_a_settlement_whose_answer_is_lost_recognises_its_own_effect(
+def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
     kill_kit, database: Database, engine: sa.Engine, then: str
 ) -> None:
     kit = kill_kit(
@@ -67,7 +67,7 @@ def test_a_settlement_whose_answer_is_lost_recognises_its_own_effect(
 # contract: C4, L7, K2
 @pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
-def test_a_claim_whose_answer_is_lost_costs_an_attempt_and_no_record(
+def test_a_claim_whose_response_is_lost_costs_an_attempt_and_no_record(
     kill_kit, database: Database, engine: sa.Engine, then: str
 ) -> None:
     kit = kill_kit(
@@ -96,7 +96,9 @@ def test_a_claim_whose_answer_is_lost_costs_an_attempt_and_no_record(
 
 
 # contract: L3, L7, K2
-def test_a_worker_that_is_cut_off_is_told_and_another_goes_on(kill_kit, database: Database, engine: sa.Engine) -> None:
+def test_a_partitioned_worker_loses_its_hold_and_another_takes_over(
+    kill_kit, database: Database, engine: sa.Engine
+) -> None:
     """The network swallows everything: no error, no answer. The lease ends on the worker's own clock."""
     kit = kill_kit(
         """

@@ -125,14 +125,14 @@ def follow(person: Newcomer) -> None:
     assert person.log.read_text().count("packed") == 1
 
 
-def test_the_first_page_leads_from_an_empty_folder_through_a_crash(people: list[Newcomer], tmp_path: Path) -> None:
+def test_getting_started_works_from_an_empty_folder_through_a_crash(people: list[Newcomer], tmp_path: Path) -> None:
     # contract: L7, C4, M6
     people.append(person := Newcomer(ROOT / PAGE, Path(sys.executable).parent, tmp_path))
     follow(person)
 
 
 @pytest.mark.slow
-def test_a_clean_clone_and_a_new_environment_lead_there_too(people: list[Newcomer], tmp_path: Path) -> None:
+def test_getting_started_works_from_a_clean_clone(people: list[Newcomer], tmp_path: Path) -> None:
     # contract: L7, C4, M6
     if shutil.which("git") is None or not (ROOT / ".git").exists():
         pytest.skip("this is no git checkout, so nothing can be cloned")

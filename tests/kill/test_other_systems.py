@@ -61,7 +61,7 @@ import asyncio, os
 from rowlock.testing import TestApp
 from {kit.name} import app, encode, work
 
-def test_jobs():
+def test_jobs_run_on_the_imitated_system():
     assert not hasattr(os, "fork")
     with TestApp(app) as case:
         work.enqueue()

@@ -1,4 +1,4 @@
-"""Databases that stop, break off, or are not there: the worker goes on when they do (K2)."""
+"""Workers recover from database outages (K2)."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_a_server_that_stops_or_dies_and_comes_back(
 # contract: K2; case: C21
 @SERVERS
 @pytest.mark.slow
-def test_a_server_that_is_there_and_does_not_answer(
+def test_a_worker_survives_an_unresponsive_server(
     kill_kit, own_server: OwnServer, own_database: Database, own_table: Table
 ) -> None:
     kit = kill_kit(JOBS, own_database, job={"poll_ms": 50})
@@ -221,7 +221,7 @@ def _refused(worker: Worker) -> None:
 
 # contract: M5, Z1; case: C24
 @SERVERS
-def test_a_refused_login_is_told_at_once_and_not_waited_for(
+def test_a_refused_login_is_reported_at_once_and_not_waited_for(
     kill_kit, own_server: OwnServer, own_database: Database, dialect: str
 ) -> None:
     """C24: nobody's waiting makes a wrong password right."""

@@ -58,7 +58,7 @@ for name in ("sync", "goes on", "asks"):
 
 # contract: L1, L3, R4; case: C03, U4, U10
 @mostly_slow("mariadb")
-def test_a_worker_that_stood_still_past_its_leases_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
+def test_a_worker_that_froze_past_its_leases_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(SOURCE.format(limits=limits(dialect, lease=LEASE)), job={"workers": 7, "poll_ms": 50})
     for job in kit.module.jobs.jobs:
         job.enqueue()

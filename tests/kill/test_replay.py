@@ -23,7 +23,7 @@ app = App(os.environ["NEWS_URL"])
 
 
 @mostly_slow("postgresql")
-def test_the_rest_stays_dead_and_the_next_one_completes_it(tmp_path: Path, database: Database) -> None:
+def test_a_killed_bulk_replay_is_completed_by_the_next(tmp_path: Path, database: Database) -> None:
     # contract: O2, O6
     # case: C85
     (tmp_path / "news.py").write_text(PROGRAM)

@@ -1,4 +1,4 @@
-"""Each minute of a schedule is made exactly once, by processes that are killed all the time (T5)."""
+"""Each scheduled run is enqueued exactly once while schedulers are killed repeatedly (T5)."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Crew:
     [(500, 6_000), pytest.param(5_000, 7_200, marks=pytest.mark.slow)],
 )
 @mostly_slow("postgresql")
-def test_each_minute_is_made_once_by_schedulers_that_are_killed(
+def test_each_run_is_enqueued_once_by_schedulers_that_are_killed(
     database: Database, engine: sa.Engine, tmp_path: Path, request: pytest.FixtureRequest, minutes: int, speed: float
 ) -> None:
     # contract: T5, C3; case: C07, C22, C41, C42

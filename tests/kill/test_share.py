@@ -1,4 +1,4 @@
-"""Several processes on one database share its records; no one starts one twice, and nobody hears of it (C2, K1)."""
+"""Several processes share a queue without duplicate starts or errors (C2, K1)."""
 
 from __future__ import annotations
 

@@ -81,5 +81,5 @@ def test_file_descriptors_run_out(kill_kit: Any, engine: sa.Engine) -> None:
 
 # contract: K2, H1
 @pytest.mark.databases("sqlite", reason="K2: only there does the first renewal start a thread")
-def test_a_loop_that_gets_no_thread_has_no_defect(kill_kit: Any, engine: sa.Engine) -> None:
+def test_a_thread_shortage_is_not_a_loop_crash(kill_kit: Any, engine: sa.Engine) -> None:
     recovers(kill_kit, engine, shortage="no_threads", executor="thread", loop="renewer")

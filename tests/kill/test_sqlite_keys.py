@@ -61,7 +61,7 @@ def test_one_process_at_a_time_serves_keyed_tables_of_a_file(kill_kit, engine: s
 
 
 # contract: C6
-def test_a_child_of_a_dead_worker_does_not_keep_the_place(kill_kit, engine: sa.Engine) -> None:
+def test_a_dead_workers_child_does_not_keep_the_file_lock(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
         f"""{TABLES}
 def fork(ctx: Context) -> None:

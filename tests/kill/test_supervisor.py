@@ -42,7 +42,7 @@ def busy(kill_kit: Any, jobs: int) -> tuple[Any, Any, list[Effect]]:
 
 
 # contract: K1, C4, L1
-def test_what_a_dead_process_had_in_work_runs_again_at_once(kill_kit, engine: sa.Engine) -> None:
+def test_jobs_of_a_dead_process_rerun_immediately(kill_kit, engine: sa.Engine) -> None:
     kit, supervisor, [first, second] = busy(kill_kit, 2)
     assert len({first.pid, second.pid, supervisor.pid}) == 3
     os.kill(first.pid, signal.SIGKILL)
@@ -68,7 +68,7 @@ def test_without_its_supervisor_a_process_finishes_its_work_and_ends(kill_kit, e
 
 # contract: K1, M6
 @all_on_sqlite("how", ["SIGTERM", "Ctrl+C"])
-def test_a_signal_ends_all_processes_as_one(kill_kit, engine: sa.Engine, how: str, dialect: str) -> None:
+def test_a_signal_drains_all_processes(kill_kit, engine: sa.Engine, how: str, dialect: str) -> None:
     kit, supervisor, _ = busy(kill_kit, 4)
     if how == "Ctrl+C":  # it reaches each process of the terminal
         os.killpg(supervisor.pid, signal.SIGINT)
@@ -81,7 +81,7 @@ def test_a_signal_ends_all_processes_as_one(kill_kit, engine: sa.Engine, how: st
 
 
 # contract: M6
-def test_a_second_signal_ends_them_at_once(kill_kit, engine: sa.Engine) -> None:
+def test_a_second_signal_ends_all_processes_immediately(kill_kit, engine: sa.Engine) -> None:
     _, supervisor, begun = busy(kill_kit, 2)
     supervisor.term()
     supervisor.interrupt()
@@ -91,9 +91,7 @@ def test_a_second_signal_ends_them_at_once(kill_kit, engine: sa.Engine) -> None:
 
 # contract: K1; case: C93
 @all_on_sqlite("bound", ["--max-jobs=5", "--max-memory=1"])
-def test_a_process_that_has_done_enough_is_replaced_between_two_jobs(
-    kill_kit, engine: sa.Engine, bound: str, dialect: str
-) -> None:
+def test_a_process_is_recycled_between_two_jobs(kill_kit, engine: sa.Engine, bound: str, dialect: str) -> None:
     kit = kill_kit(
         """
 @jobs.job(name="work", max_attempts=1, timeout=30)
@@ -123,7 +121,7 @@ async def work(ctx: Context) -> None:
 
 
 # contract: M6
-def test_a_signal_during_the_start_ends_it(kill_kit, engine: sa.Engine) -> None:
+def test_a_signal_during_startup_ends_the_supervisor(kill_kit, engine: sa.Engine) -> None:
     slow = "\nnote('importing', None)\ntime.sleep(2)\n"
     kit = kill_kit(WORK, after=slow)
     supervisor = kit.run("run", f"{kit.name}:app", "--processes", "3")
@@ -143,7 +141,7 @@ def test_a_program_that_cant_start_says_so_once(kill_kit, engine: sa.Engine) -> 
 
 
 # contract: K7
-def test_a_changed_program_starts_again(kill_kit, engine: sa.Engine) -> None:
+def test_a_code_change_reloads_the_workers(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(WORK.replace('"start"', '"old"').replace("await ahold", "#"), job=JOB)
     kit.module.work.enqueue()
     supervisor = kit.start("--reload")
@@ -172,7 +170,7 @@ def test_a_second_process_that_is_refused_ends_the_command(kill_kit, engine: sa.
 
 
 @pytest.mark.databases("sqlite", reason="C6: elsewhere, any number of processes can serve these tables")
-def test_one_that_must_be_alone_ends_before_the_next_one_starts(kill_kit, engine: sa.Engine) -> None:
+def test_an_exclusive_process_ends_before_its_replacement_starts(kill_kit, engine: sa.Engine) -> None:
     # contract: K1, C6
     kit = kill_kit(
         f"""{VIDEOS}

@@ -1,4 +1,4 @@
-"""A record that kills its process comes to an end, and takes no other record with it, however it is held (C5)."""
+"""A job that kills its process ends up dead and takes no other job with it (C5)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ FORMS = {"lease": "Lease(1.2)", "row lock": "RowLock()", "advisory lock": 'Advis
 
 # contract: C5; case: C05
 @pytest.mark.parametrize("held", ["jobs", *FORMS])
-def test_a_record_that_kills_its_process_dies_alone(kill_kit, engine: sa.Engine, dialect: str, held: str) -> None:
+def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
+    kill_kit, engine: sa.Engine, dialect: str, held: str
+) -> None:
     """Nine records in work at once; each may be tried three times."""
     if held == "row lock" and dialect == "sqlite":
         pytest.skip("C1: SQLite has no row locks")

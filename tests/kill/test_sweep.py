@@ -1,4 +1,4 @@
-"""A worker that is killed in the middle of a sweep: another one goes on when its turn has ended (N3)."""
+"""Another worker resumes a killed worker's sweep when the lease expires (N3)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def work(ctx: Context) -> None:
 
 
 @mostly_slow("mariadb")
-def test_a_sweep_goes_on_after_a_kill(kill_kit: Callable[..., KillKit], engine: sa.Engine) -> None:
+def test_a_sweep_continues_after_a_kill(kill_kit: Callable[..., KillKit], engine: sa.Engine) -> None:
     # contract: N3, N2
     kit = kill_kit(SOURCE)
     kit.module.app.migrate()

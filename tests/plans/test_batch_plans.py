@@ -1,4 +1,4 @@
-"""A worker's look at batches stays quick, however many have ended and however large one is (P3, S5)."""
+"""Polling batches stays cheap, whatever their number and size (P3, S5)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def table(database: Database) -> Iterator[JobTable]:
         yield made
 
 
-def test_a_look_reads_only_what_open_batches_wait_for(table: JobTable, engine: sa.Engine) -> None:
+def test_a_poll_reads_only_the_jobs_of_open_batches(table: JobTable, engine: sa.Engine) -> None:
     # contract: P3, K3, S5
     last = App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare()
     with engine.begin() as connection:

@@ -1,5 +1,6 @@
-"""Where few records are in work: an optimizer that finds an index of all of them as good as the primary key would wait
-for rows that others have locked (L4, L6), and lock rows that nobody asked for (C2).
+"""Statements use the primary key even when few jobs are running.
+
+An index scan would wait for rows that others have locked (L4, L6) and lock unrelated rows (C2).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from support.jobtable import JobTable
 @pytest.mark.databases(
     "mariadb", "mysql", reason="L4: InnoDB locks every row that a statement reads; the other plans are measured"
 )
-def test_rows_that_are_named_are_found_by_their_ids(database: Database, engine: sa.Engine) -> None:
+def test_rows_are_accessed_by_primary_key(database: Database, engine: sa.Engine) -> None:
     # contract: L4, C2
     sent: list[tuple[str, Any]] = []
 

@@ -1,4 +1,4 @@
-"""What claiming from and settling in a user's table reads, beside 100,000 that are done or not due yet (C2, S5)."""
+"""Rows read by claims and settlements in a queue table with 100,000 done or future rows (C2, S5)."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ def test_a_waiting_record_that_somebody_has_locked_counts_as_running(
 
 @SERVERS
 @WAYS
-def test_where_no_claim_comes_the_step_carries_it_out(jobs: JobTable, database: Database, how: str) -> None:
+def test_maintenance_applies_a_cancel_if_no_claim_does(jobs: JobTable, database: Database, how: str) -> None:
     # contract: O4, L2
     [id_] = jobs.add(run_at=jobs.now() + timedelta(hours=1))
     with Blocker(database) as blocker:
@@ -215,7 +215,7 @@ def test_a_replay_takes_a_cancel_back_that_came_too_late(jobs: JobTable, categor
 
 
 @SERVERS
-def test_what_carries_cancels_out_passes_a_replay_by(jobs: JobTable, database: Database) -> None:
+def test_cancel_processing_skips_a_concurrent_replay(jobs: JobTable, database: Database) -> None:
     # contract: O4, O2
     [hold] = jobs.running()
     cancel(jobs, hold.id)
@@ -233,7 +233,7 @@ def test_what_carries_cancels_out_passes_a_replay_by(jobs: JobTable, database: D
 
 @SERVERS
 @pytest.mark.parametrize("state", ["dead", "succeeded"])
-def test_a_cancel_that_somebody_has_locked_is_passed_by(jobs: JobTable, database: Database, state: str) -> None:
+def test_a_locked_cancel_request_is_skipped(jobs: JobTable, database: Database, state: str) -> None:
     # contract: O4
     first, second = jobs.running(2)
     for hold in (first, second):
@@ -249,7 +249,7 @@ def test_a_cancel_that_somebody_has_locked_is_passed_by(jobs: JobTable, database
 # --- all at once ------------------------------------------------------------------------------------------------------
 
 
-def test_many_at_once_never_run_what_was_cancelled_before(jobs: JobTable) -> None:
+def test_cancelled_jobs_never_run_under_concurrency(jobs: JobTable) -> None:
     # contract: O4, L1, L6
     ids = jobs.add(60, max_attempts=10_000)
     told: dict[int, float] = {}

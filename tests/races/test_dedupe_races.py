@@ -1,4 +1,4 @@
-"""Enqueues within a window that meet: what comes, runs and succeeds between look and insert is a duplicate too (E5)."""
+"""A job that succeeds between an enqueue's check and its insert still counts as a duplicate (E5)."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def rows(engine: sa.Engine) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-def test_in_a_transaction_of_its_own(
+def test_a_concurrent_success_deduplicates_in_an_own_transaction(
     app: App, charge: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, many: bool
 ) -> None:
     # contract: E5
@@ -90,7 +90,9 @@ def test_in_a_transaction_of_its_own(
     assert [state for key, state in rows(engine) if key] == ["succeeded"] * len(passing.made)
 
 
-async def test_from_a_coroutine(app: App, charge: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_concurrent_success_deduplicates_in_a_coroutine(
+    app: App, charge: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: E5
     passing = Passing(engine, app, charge, monkeypatch)
     try:
@@ -102,7 +104,7 @@ async def test_from_a_coroutine(app: App, charge: Any, engine: sa.Engine, monkey
 
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE", "AUTOCOMMIT"])
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
-def test_in_a_callers_transaction(
+def test_a_concurrent_success_deduplicates_in_the_callers_transaction(
     app: App, charge: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, level: str, many: bool
 ) -> None:
     # contract: E5, E2
@@ -131,7 +133,7 @@ def test_in_a_callers_transaction(
 
 @SERVERS
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE", "AUTOCOMMIT"])
-async def test_in_an_async_callers_transaction(
+async def test_a_concurrent_success_deduplicates_in_an_async_transaction(
     app: App, charge: Any, engine: sa.Engine, async_engine: Any, monkeypatch: pytest.MonkeyPatch, level: str
 ) -> None:
     # contract: E5, E2
@@ -177,7 +179,7 @@ def test_a_rollback_after_a_duplicate_leaves_no_trace(
     assert charge.using(key="a").enqueue().id == passing.made["a"]
 
 
-def test_eight_at_once_after_a_success_are_all_duplicates(app: App, charge: Any, engine: sa.Engine) -> None:
+def test_concurrent_enqueues_after_a_success_are_all_duplicates(app: App, charge: Any, engine: sa.Engine) -> None:
     # contract: E5
     first = charge.using(key="k").enqueue()
     with engine.begin() as conn:

@@ -1,4 +1,4 @@
-"""Leases under contention: what waits for a row, who comes second, and many at once (L1, L2, L4, L7, C4)."""
+"""Leases under contention: lock waits, and concurrent claims, renewals and rescues (L1, L2, L4, L7, C4)."""
 
 from __future__ import annotations
 
@@ -179,7 +179,7 @@ def test_a_lease_that_was_renewed_during_the_wait_stands(
 
 @pytest.mark.parametrize("act", ACTS)
 @pytest.mark.parametrize("change", ["token = 'new'", "state = 'succeeded'", "state = 'pending', token = NULL"])
-def test_who_lost_the_record_during_the_wait_changes_nothing(
+def test_a_holder_that_lost_the_job_while_waiting_changes_nothing(
     jobs: JobTable, database: Database, act: Callable[[JobTable, LeaseRef], bool], change: str
 ) -> None:
     # contract: L1
@@ -194,7 +194,7 @@ def test_who_lost_the_record_during_the_wait_changes_nothing(
 
 
 @pytest.mark.parametrize("act", [renewing, settling])
-def test_a_wait_for_a_row_is_bounded_and_told_apart_from_an_outage(
+def test_a_wait_for_a_row_is_bounded_and_distinguished_from_an_outage(
     database: Database, act: Callable[[JobTable, LeaseRef], bool]
 ) -> None:
     # contract: K2
@@ -236,7 +236,7 @@ def drained_rest(jobs: JobTable, got: list[list[int]]) -> bool:
     return False
 
 
-def test_many_rescuers_move_an_expired_record_on_once(jobs: JobTable) -> None:
+def test_concurrent_rescuers_rescue_a_job_once(jobs: JobTable) -> None:
     # contract: L7; case: C04
     rescuers = [jobs.another() for _ in range(6)]
     for db in rescuers:

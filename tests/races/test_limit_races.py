@@ -1,4 +1,4 @@
-"""Two workers never judge a lock or a limit at the same time (F1, F2)."""
+"""Two workers never evaluate a lock or a limit at the same time (F1, F2)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def jobs(database: Database) -> Iterator[JobTable]:
         yield made
 
 
-def test_a_claim_waits_for_the_one_before(jobs: JobTable, database: Database) -> None:
+def test_claims_under_a_limit_are_serialized(jobs: JobTable, database: Database) -> None:
     # contract: F1, F2
     first, second, other = (jobs.add(wait_key=LIMITED, lock_name=lock)[0] for lock in ("one", "one", "other"))
     has_judged, may_commit = threading.Event(), threading.Event()

@@ -1,4 +1,4 @@
-"""Operators and programs that meet: replays, purges, enqueues of the same keys, claims and pauses (O2, O5, E4)."""
+"""Races between replays, purges, enqueues, claims and pauses (O2, O5, E4)."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def test_two_replays_of_one_record(app: App, table: JobTable) -> None:  # contra
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="E4: SQLite has one write transaction at a time")
-def test_a_replay_that_loses_its_key_between_look_and_write(
+def test_a_replay_that_loses_its_key_between_check_and_write(
     app: App, table: JobTable, database: Database, engine: sa.Engine
 ) -> None:
     # contract: O2, E4

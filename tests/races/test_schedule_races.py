@@ -1,4 +1,4 @@
-"""Two schedulers at one cursor, in each order: who comes second makes nothing again, and says nothing (T5, T7)."""
+"""Two schedulers that race for a cursor enqueue no duplicate and log no error (T5, T7)."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def minutes(table: JobTable) -> list[int]:
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: on SQLite the second waits, see below")
-def test_a_second_scheduler_passes_over_a_cursor_that_is_held(table: JobTable) -> None:
+def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None:
     # contract: T5; case: C41
     tick = job()
     begun(table, tick)
@@ -114,7 +114,7 @@ def test_a_second_scheduler_waits_for_the_file_and_finds_nothing_left(table: Job
     assert minutes(table) == [1, 2, 3]
 
 
-def test_a_look_that_is_old_makes_nothing_again(table: JobTable) -> None:
+def test_a_stale_read_enqueues_no_duplicate(table: JobTable) -> None:
     # contract: T5; case: C42
     tick = job()
     begun(table, tick)
@@ -144,7 +144,7 @@ def test_a_pass_that_fails_leaves_all_of_it_to_the_next(table: JobTable) -> None
     assert minutes(table) == [1, 2, 3]
 
 
-def test_two_first_sights_make_one_cursor(table: JobTable) -> None:
+def test_concurrent_registrations_create_one_cursor(table: JobTable) -> None:
     # contract: T4
     tick = job()
     other = table.another()
@@ -155,7 +155,7 @@ def test_two_first_sights_make_one_cursor(table: JobTable) -> None:
     assert look(table.db).cursors["tick"].last_minute == NOON
 
 
-def test_a_change_waits_for_a_pass_under_way_and_ends_the_old_text(table: JobTable, database: Database) -> None:
+def test_a_change_waits_for_a_running_pass_and_retires_the_old_expression(table: JobTable, database: Database) -> None:
     # contract: T7
     old, new = job("* * * * *"), job("*/2 * * * *")
     begun(table, old)
@@ -176,7 +176,7 @@ def test_a_change_waits_for_a_pass_under_way_and_ends_the_old_text(table: JobTab
     assert minutes(table) == [1, 2, 3, 4, 6]
 
 
-def test_a_cursor_that_is_forgotten_under_a_pass_is_not_judged(table: JobTable) -> None:
+def test_a_cursor_forgotten_during_a_pass_is_skipped(table: JobTable) -> None:
     # contract: T7
     tick = job()
     begun(table, tick)
@@ -187,7 +187,7 @@ def test_a_cursor_that_is_forgotten_under_a_pass_is_not_judged(table: JobTable) 
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: SQLite has one writer")
-def test_of_two_names_both_cursors_are_had_or_none(table: JobTable) -> None:
+def test_the_cursors_of_name_and_alias_are_locked_together(table: JobTable) -> None:
     # contract: J4, T5: a program of the earlier name is in the middle of a pass
     old, new = job(name="old"), job(name="new", aliases=("old",))
     begun(table, old)

@@ -1,4 +1,4 @@
-"""Sweeps in forced order with others: a replay between look and deletion, locked rows, two at once (N2, N3, L2)."""
+"""Sweeps that race with replays, row locks and other sweeps (N2, N3, L2)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def left(table: JobTable) -> list[int]:
     return [row.id for row in table.rows()]
 
 
-def test_a_record_that_is_replayed_between_look_and_deletion_survives(table: JobTable) -> None:
+def test_a_record_that_is_replayed_between_check_and_deletion_survives(table: JobTable) -> None:
     # contract: N2, N3
     first, second, third = ended(table, 3)
     page = table.db.run(sweep.find_due, subject(table.db), 0, None)
@@ -57,7 +57,7 @@ def test_a_record_that_is_replayed_between_look_and_deletion_survives(table: Job
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C7: on SQLite one transaction writes at a time")
-def test_a_row_that_somebody_holds_is_passed_over_and_waited_for_by_nobody(table: JobTable, database: Database) -> None:
+def test_a_row_that_somebody_holds_is_skipped_and_waited_for_by_nobody(table: JobTable, database: Database) -> None:
     # contract: N3, L2
     table.add(2_000, state="dead", finished_at=table.now())  # MariaDB reads a table of five rows whole, and waits
     ids = ended(table, 5)
@@ -107,7 +107,7 @@ def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
     assert left(table) == []
 
 
-def test_a_sweeper_whose_turn_is_lost_deletes_nothing(table: JobTable) -> None:
+def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 3)
     mine = turn_of(table)

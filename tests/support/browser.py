@@ -1,4 +1,4 @@
-"""A real browser, and a web server for what it opens."""
+"""A real browser and a web server for dashboard tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MISSING = "needs a browser: apt-get install chromium, and .venv/bin/pip install 
 
 @contextmanager
 def served(asgi: Any) -> Iterator[str]:
-    """The address of an ASGI application that a thread serves."""
+    """Serve an ASGI application on a thread and yield its address."""
     import uvicorn
 
     server = uvicorn.Server(uvicorn.Config(asgi, port=0, log_config=None, lifespan="off"))

@@ -1,7 +1,7 @@
-"""Who waits for SQLite's write lock, in this process. SQLite itself tells nobody: a waiter polls the file.
+"""Count this process's threads that wait for SQLite's write lock.
 
-So statements that begin to write are counted while they are under way. Whoever holds the write lock meanwhile knows
-that such a statement can only be waiting for it.
+SQLite doesn't expose waiters, so this counts write statements in progress. While the test holds the write lock,
+each of them must be waiting.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ def _failed(context: ExceptionContext) -> None:
 
 
 def watch() -> None:
-    """Begin to count, for all engines of this process; asking twice does no harm."""
+    """Start counting on all engines of this process. Idempotent."""
     if not sa.event.contains(Engine, "before_cursor_execute", _before):
         sa.event.listen(Engine, "before_cursor_execute", _before)
         sa.event.listen(Engine, "after_cursor_execute", _after)
@@ -42,7 +42,7 @@ def watch() -> None:
 
 
 def waiting_on(path: Path) -> int:
-    """How many threads have such a statement under way on this file. The caller holds the write lock."""
+    """Count the threads with a write in progress on this file. The caller holds the write lock."""
     me = threading.get_ident()
     with _lock:
         return sum(1 for thread, file in _under_way.items() if file == str(path) and thread != me)

@@ -30,7 +30,7 @@ class Result:
 
     @property
     def sentence(self) -> str:
-        """What a failed command says: one line on stderr, and nothing else."""
+        """Return a failed command's error, which must be a single line on stderr."""
         assert self.code == 1, self
         assert self.out == "", self
         assert "Traceback" not in self.err, self
@@ -59,7 +59,7 @@ def commands(capsys: pytest.CaptureFixture[str], folder: Path) -> Iterator[Calla
     try:
         yield run
     finally:
-        for number, handler in handlers.items():  # `demo` has one of its own, which would outlive the command here
+        for number, handler in handlers.items():  # `demo` installs a signal handler that would outlive the command
             signal.signal(number, handler)
         failing._Debug.on = False
         group_registry._groups = groups

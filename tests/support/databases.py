@@ -1,7 +1,6 @@
-"""A database of its own for each test, and what the suite asks a database about its sessions and locks.
+"""A separate database for each test, with queries for its sessions and locks.
 
-Measured here: making a PostgreSQL database takes 52 ms and dropping it 38 ms, emptying one 6 ms; so those are kept
-and emptied. MariaDB makes and drops one in 4 ms.
+PostgreSQL databases are emptied and reused (6 ms), because creating and dropping one takes 90 ms.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ class Database:
         return async_url(self.parsed)
 
     def sessions(self) -> list[str]:
-        """One line for each session that this database has; what a test leaves open."""
+        """Describe each open session of this database in one line."""
         raise NotImplementedError
 
     def waiting(self) -> int:
@@ -54,7 +53,7 @@ class Database:
         raise NotImplementedError
 
     def clear(self) -> None:
-        """End its sessions and give it back."""
+        """Terminate the database's sessions and release it."""
 
 
 class SQLite(Database):
@@ -183,5 +182,5 @@ class MySQL(MariaDB):
 
 
 def make_database(server: Server, dialect: str) -> Database:
-    """A new, empty database on this server; `clear()` gives it back."""
+    """Create an empty database on this server. `clear()` releases it."""
     return {"postgresql": PostgreSQL, "mariadb": MariaDB, "mysql": MySQL}[dialect].make(server)

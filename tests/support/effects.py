@@ -1,7 +1,7 @@
-"""What handlers in worker processes did, and points at which they stop until the test lets them go on.
+"""A log of handlers' side effects, and breakpoints at which handlers wait for the test.
 
-A SQLite file of its own, on connections of its own in autocommit: it is there whatever happens to the worker, its
-transactions and its database. Worker processes write to it, the test reads it.
+The log is a separate SQLite file in autocommit mode, so it survives kills, rollbacks and outages.
+Workers write it and the test reads it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def _open() -> Iterator[sqlite3.Connection]:
 
 
 def create(path: Path) -> None:
-    """Make the file, and tell this process and its children of it."""
+    """Create the file and export its path to child processes."""
     os.environ[FILE] = str(path)
     with _open() as connection:
         connection.execute("PRAGMA journal_mode=WAL")
@@ -57,7 +57,7 @@ def create(path: Path) -> None:
 
 
 def note(what: str, ctx: Any = None) -> None:
-    """Append one effect. With the handler's context it says which record and attempt."""
+    """Append an effect, with the job id and attempt if a context is given."""
     row = (what, getattr(ctx, "id", None), getattr(ctx, "job", None), getattr(ctx, "attempt", None), os.getpid())
     with _open() as connection:
         connection.execute(
@@ -66,7 +66,7 @@ def note(what: str, ctx: Any = None) -> None:
 
 
 def hold(point: str, ctx: Any = None) -> None:
-    """Say that this point is reached, and go on only when the test releases it."""
+    """Record that this breakpoint was reached, and wait until the test releases it."""
     note(point, ctx)
     while not _released(point):
         time.sleep(_PAUSE)
@@ -96,13 +96,13 @@ def effects(what: str | None = None, record: int | None = None) -> list[Effect]:
 
 
 def release(point: str) -> None:
-    """Let everybody who is, or will be, at this point go on."""
+    """Release all current and future waiters at this breakpoint."""
     with _open() as connection:
         connection.execute("INSERT OR IGNORE INTO released VALUES (?)", (point,))
 
 
 def listen(name: str, listener: Callable[..., object]) -> None:
-    """Listens to every engine of a worker. A test that imports the same program enqueues with it, and is left alone."""
+    """Listen on every engine in a worker process. Do nothing in the test process."""
     if sys.argv[1:2] == ["run"]:
         import sqlalchemy as sa
 

@@ -1,4 +1,4 @@
-"""What drivers raise when a database fails, for tests that let it fail where they want."""
+"""Driver errors for fault injection."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CODES = {
 
 
 class DriverError(Exception):
-    """What a driver raises, with its own way to tell what happened."""
+    """A fake driver exception with the driver's error code."""
 
     def __init__(self, what: str) -> None:
         self.sqlstate, number, self.sqlite_errorname = CODES[what]
@@ -21,5 +21,5 @@ class DriverError(Exception):
 
 
 def database_error(what: str) -> sa.exc.OperationalError:
-    """As SQLAlchemy gives it on; one of `CODES`. Its text and parameters have a secret, which nobody may show (S6)."""
+    """Build a SQLAlchemy error for one of `CODES`. It contains a secret that must never be shown (S6)."""
     return sa.exc.OperationalError("UPDATE secret", {"payload": "S3CR3T"}, DriverError(what))

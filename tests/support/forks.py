@@ -21,7 +21,7 @@ def die_after(engine: sa.Engine, pattern: str) -> None:
 
 
 def forked(work: Callable[[], object]) -> int:
-    """Runs `work` in a child process; answers its pid."""
+    """Run `work` in a child process and return its pid."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # from Python 3.12 on, beside a thread of the suite
         if pid := os.fork():
@@ -36,5 +36,5 @@ def forked(work: Callable[[], object]) -> int:
 
 
 def ended(pid: int) -> int:
-    """A child's exit code."""
+    """Wait for a child and return its exit code."""
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

@@ -26,7 +26,7 @@ HELD = ("row lock", "advisory")
 
 
 class End(NamedTuple):
-    """What is left of a record; `attempt` is the number of its next execution."""
+    """The state of a row. `attempt` is the number of its next execution."""
 
     state: str
     attempt: int | None
@@ -50,22 +50,22 @@ class Work:
 
     @property
     def keys(self) -> list[str]:
-        """Of the first records, by the default template."""
+        """Return the lock keys of the first rows, using the default template."""
         return [f"work-{n}" for n in range(1, 50)]
 
     def end(self, id_: int) -> End:
-        """How the record stands."""
+        """Return the row's current state."""
         if (row := self.rows.row(id_)) is not None:
             return End("pending", row.attempt)
         return End("succeeded" if self.rows.row(id_, self.letters) is None else "dead", None)
 
     def pending(self) -> int:
-        """How many are not done with."""
+        """Count the unfinished rows."""
         return len(self.rows.rows())
 
 
 def locks(database: Database, keys: Iterable[str]) -> list[int]:
-    """Sessions that have a lock on one of these keys, or on any key where the server tells; each once."""
+    """Return the sessions that lock one of these keys, or any key if the server can list them."""
     assert database.server is not None
     if isinstance(database, PostgreSQL):
         rows = database.server.run(
@@ -80,7 +80,7 @@ def locks(database: Database, keys: Iterable[str]) -> list[int]:
 
 
 def transactions(database: Database) -> list[int]:
-    """Sessions in an open transaction, the one that began first in front."""
+    """Return the sessions with an open transaction, oldest first."""
     assert database.server is not None
     if isinstance(database, PostgreSQL):
         rows = database.server.run(
@@ -89,7 +89,7 @@ def transactions(database: Database) -> list[int]:
             name=database.parsed.database,
         )
         return [row[0] for row in rows]
-    # Not information_schema.innodb_trx: it answers from a copy that polling keeps from being made anew.
+    # Not information_schema.innodb_trx: frequent polling keeps its cache from being refreshed.
     status = database.server.run("SHOW ENGINE INNODB STATUS")[0][2]
     blocks = [re.search(r", ACTIVE (?:\(PREPARED\) )?(\d+) sec.*?thread id (\d+)", block, re.DOTALL)
               for block in status.split("---TRANSACTION ")]  # fmt: skip
@@ -99,7 +99,7 @@ def transactions(database: Database) -> list[int]:
 
 
 def terminate(database: Database, sessions: Iterable[int]) -> None:
-    """The server ends these sessions."""
+    """Terminate these sessions on the server."""
     assert database.server is not None
     for session in sessions:
         if isinstance(database, PostgreSQL):

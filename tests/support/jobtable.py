@@ -32,7 +32,7 @@ LEASE_MS = 60_000
 
 
 class MovedClock:
-    """Stands still; only the test moves it."""
+    """A clock that moves only when the test advances it."""
 
     def __init__(self) -> None:
         self.time = NOON
@@ -58,7 +58,7 @@ class JobTable:
         ready.migrate(database, lambda: self.db.run(migrate))
 
     def another(self) -> Store:
-        """One more process, as far as the database can tell: connections of its own."""
+        """Simulate another process, with separate connections."""
         made = Store("default", self.database.url, clock=self._clock, wait_ms=self.wait_ms, features=FEATURES)
         self._others.append(made)
         return made
@@ -73,7 +73,7 @@ class JobTable:
     # --- rows ----------------------------------------------------------------------------------------------------
 
     def add(self, number: int = 1, **columns: Any) -> list[int]:
-        """Insert rows as another program or an operator might; answers their ids, in order."""
+        """Insert rows directly and return their ids in order."""
         now = self.now()
         row = {
             "job": "a", "fingerprint": FINGERPRINT, "payload": "{}", "queue": "default", "priority": 100,
@@ -91,11 +91,11 @@ class JobTable:
             return list(ids.scalars())
 
     def dead(self, number: int = 1, **columns: Any) -> list[int]:
-        """Rows of what was given up just now."""
+        """Insert jobs that have just died."""
         return self.add(number, **{"state": "dead", "error_category": "failed", "finished_at": self.now(), **columns})
 
     def running(self, number: int = 1, *, lease: timedelta = timedelta(minutes=1), **columns: Any) -> list[LeaseRef]:
-        """Rows that somebody holds; `lease` from now."""
+        """Insert running jobs whose leases expire `lease` from now."""
         now = self.now()
         ids = self.add(number, state="running", attempt=1, lease_expires_at=now + lease, claimed_at=now, **columns)
         if "token" in columns:
@@ -119,18 +119,18 @@ class JobTable:
             return list(connection.execute(query))
 
     def states(self, ids: Iterable[int] | None = None) -> list[str]:
-        """Of these records in this order, or of all."""
+        """Return the states of these jobs in order, or of all jobs."""
         found = {row.id: row.state for row in self.rows()}
         return [found[id_] for id_ in (found if ids is None else ids)]
 
     def cancels(self) -> dict[int, str | None]:
-        """The records in work that somebody asked to cancel, and who."""
+        """Return the cancel requests of running jobs, with their actors."""
         with self.db.engine().connect() as connection:
             c = schema.cancel.c
             return {row.id: row.asked_by for row in connection.execute(sa.select(c.id, c.asked_by).order_by(c.id))}
 
     def now(self) -> datetime:
-        """The clock of the statements: the test's, or the database's."""
+        """Return the current time as the statements see it."""
         if self._clock.bound is not None:
             return self.clock.now()
 
@@ -183,9 +183,9 @@ def statements(engine: sa.Engine) -> Iterator[list[str]]:
 def failing(
     engines: Any, wanted: Callable[[str], bool], make: Callable[[], BaseException], times: int
 ) -> Iterator[list[str]]:
-    """The driver raises in place of the next `times` statements that are `wanted`; answers those that failed.
+    """Fail the next `times` statements that match `wanted`, and yield the list of failed ones.
 
-    `engines` is an Engine, or the class for every engine of this process.
+    `engines` is an Engine, or the Engine class for all engines of this process.
     """
     failed: list[str] = []
 

@@ -72,10 +72,10 @@ def is_gone(pid: int) -> bool:
 
 
 class Worker:
-    """One process. Whatever the test does, it is reaped at its end."""
+    """A worker process that is always reaped when the test ends."""
 
     def __init__(self, command: list[str], folder: Path, url: str, number: int, *, fork: bool = False) -> None:
-        """`fork`: of a process that has imported everything already; `command` is then what follows `rowlock`."""
+        """Start the process. With `fork`, fork the zygote, and `command` holds the arguments of `rowlock`."""
         self.command = ["rowlock", *command] if fork else command
         self._log = folder / f"worker-{number}.log"
         paths = [str(folder), str(TESTS), os.environ.get("PYTHONPATH", "")]
@@ -95,7 +95,7 @@ class Worker:
 
     @property
     def stderr(self) -> str:
-        """What it printed so far, to stderr and stdout."""
+        """Return the output so far, both stderr and stdout."""
         return self._log.read_text(errors="replace")
 
     @property
@@ -103,7 +103,7 @@ class Worker:
         return self.process.poll() is None
 
     def ready(self, timeout: float = BOUND) -> Worker:
-        """Wait for its line `ready: …`; from then on it claims."""
+        """Wait for the `ready: …` line, after which the worker claims jobs."""
         wait_until(lambda: "ready:" in self.stderr or not self.running, timeout, self._story)
         assert "ready:" in self.stderr, self._story()
         return self
@@ -123,14 +123,14 @@ class Worker:
         self.signal(signal.SIGINT)
 
     def pause(self) -> None:
-        """SIGSTOP: the whole process stands still, its renewals too."""
+        """Freeze the process with SIGSTOP, including its lease renewals."""
         self.signal(signal.SIGSTOP)
 
     def resume(self) -> None:
         self.signal(signal.SIGCONT)
 
     def wait(self, timeout: float = 40.0) -> int:
-        """Its exit code, once it has ended by itself or by a signal."""
+        """Wait for the process to exit and return its exit code."""
         try:
             return self.process.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -147,7 +147,7 @@ class Worker:
 
 
 class KillKit:
-    """An application in a folder of its own, run by any number of processes; `module` is it in this process."""
+    """A generated application that worker processes run. `module` imports it into the test."""
 
     def __init__(
         self,
@@ -160,7 +160,7 @@ class KillKit:
         beside: bool = False,
         **settings: Any,
     ) -> None:
-        """`after` is source that needs `app`. `beside`: workers see that others on this machine are gone."""
+        """`after` is source code that needs `app`. `beside` lets workers detect dead workers on this host."""
         self.folder, self.database, self.url = folder, database, database.url
         self.name = f"app_{secrets.token_hex(4)}"
         self.workers: list[Worker] = []
@@ -168,7 +168,7 @@ class KillKit:
         text = ("" if beside else ELSEWHERE) + HEADER + textwrap.dedent(source) + FOOTER.format(settings=settings)
         text += textwrap.dedent(after)
         (folder / f"{self.name}.py").write_text(text)
-        patch.setenv(effects.FILE, "")  # put back to what it was after the test
+        patch.setenv(effects.FILE, "")  # restored after the test
         patch.setenv(URL, self.url)
         effects.create(folder / "effects.db")
         patch.syspath_prepend(folder)
@@ -200,7 +200,7 @@ class KillKit:
         return effects.effects(what, record)
 
     def wait_for(self, what: str, count: int = 1, timeout: float = BOUND) -> list[Effect]:
-        """The effects of this kind, once there are `count` of them."""
+        """Wait for `count` effects of this kind and return them."""
         wait_until(lambda: len(self.effects(what)) >= count, timeout, lambda: f"{count} of {what!r}. {self.story()}")
         return self.effects(what)
 
@@ -212,7 +212,7 @@ class KillKit:
         return "\n".join([f"effects: {effects.effects()}", *(worker._story() for worker in self.workers)])
 
     def close(self) -> None:
-        """End all workers, and give back what the module here holds."""
+        """Stop all workers and close the imported application."""
         for worker in self.workers:
             worker.reap()
         if module := sys.modules.pop(self.name, None):

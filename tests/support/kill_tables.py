@@ -1,4 +1,4 @@
-"""Tables of the user's own in the programs of kill tests: `TABLES` is source, `Rows` writes and reads them."""
+"""Queue tables for kill tests. `TABLES` is their source code, and `Rows` reads and writes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a test left behind: threads, asyncio tasks, database sessions, a lock."""
+"""Detect threads, asyncio tasks, database sessions and locks that a test leaked."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ GRACE = 10.0  # seconds; servers notice a closed connection a moment later, busy
 
 
 class LeakWatch:
-    """Taken before a test; `findings()` after it says what is there that was not there before."""
+    """A snapshot taken before a test. `findings()` lists the leaks afterwards."""
 
     def __init__(self, database: Database | None, patch: pytest.MonkeyPatch) -> None:
         self.database = database
         self.threads = set(threading.enumerate())
         self.tasks: list[str] = []
-        # asyncio.run cancels what is left over without a word; the test should hear of it.
+        # asyncio.run silently cancels leftover tasks, which would hide the leak.
         cancel_all = asyncio.runners._cancel_all_tasks
 
         def noting(loop: asyncio.AbstractEventLoop) -> None:

@@ -1,7 +1,4 @@
-"""Letters that did not arrive: their job, and its records as the last attempt or the blocking left them.
-
-What operators replay, purge and release is one of these.
-"""
+"""A sample job with dead and blocked rows, for tests of replay, purge and release."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ class Letter:
 
 
 def declared(jobs: JobGroup, deliver: Callable[[], object] = lambda: None) -> Any:
-    """The job `post`, once `mail`, whose handler calls `deliver`."""
+    """Declare the job `post` (alias `mail`), whose handler calls `deliver`."""
 
     @jobs.job(name="post", aliases=("mail",), max_attempts=3, timeout=5)
     def post(letter: Letter) -> None:
@@ -34,7 +31,7 @@ NO_ARGUMENTS = JobGroup().declare("ping", max_attempts=1, timeout=1)._parameters
 
 
 def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:
-    """Records as the last attempt leaves them."""
+    """Insert dead jobs."""
     now = table.now()
     row = {
         "job": "post", "fingerprint": FINGERPRINT, "payload": '{"letter":{"to":"a"}}', "attempt": 3,
@@ -47,5 +44,5 @@ def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:
 
 
 def blocked(table: JobTable, number: int = 1, **columns: Any) -> list[int]:
-    """Records that a program without their job set aside."""
+    """Insert jobs that were blocked as unknown."""
     return dead(table, number, **{"state": "blocked", "attempt": 1, "error_category": "unknown_job", **columns})

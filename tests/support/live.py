@@ -29,7 +29,7 @@ EVENTS = ("enqueued", "claimed", "settled", "lost", "blocked", "rescued", "outag
 
 
 class Live:
-    """`job` are settings of that section; `runtime` others; `url` sends it through a proxy."""
+    """An application with short intervals. `job` and `runtime` are settings, and `url` can name a proxy."""
 
     def __init__(
         self, app_factory: Callable[..., App], database: Database, *, runtime: dict[str, Any] | None = None,
@@ -80,7 +80,7 @@ class Live:
     async def until(
         self, which: Enqueued | int, fact: Callable[[JobRecord], object], timeout: float = BOUND
     ) -> JobRecord:
-        """The record, once `fact` holds of it."""
+        """Wait until `fact` is true of the job, and return the job."""
         id_ = which if isinstance(which, int) else which.id
         seen: list[JobRecord] = []
 
@@ -92,5 +92,5 @@ class Live:
         return seen[-1]
 
     async def ended(self, which: Enqueued | int, timeout: float = BOUND) -> JobRecord:
-        """The record, once it has ended in whichever way."""
+        """Wait until the job ends in any state, and return it."""
         return await self.until(which, lambda record: record.state in ENDED, timeout)

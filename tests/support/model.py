@@ -1,7 +1,6 @@
-"""What becomes of records, said a second time: plain Python over a dict, with no code of the store's.
+"""A reference model of job states in plain Python, sharing no code with the store.
 
-tests/contract/test_model.py lets the store and this go the same way and compares them after each step. Times are whole
-microseconds since the test began.
+tests/contract/test_model.py compares the two after each step. Times are microseconds since the test began.
 """
 
 from __future__ import annotations
@@ -37,9 +36,9 @@ class Model:
     now: int = 0
     records: dict[int, Record] = field(default_factory=dict)
     locked: set[int] = field(default_factory=set)
-    """Rows that somebody outside has locked."""
+    """Rows locked by another session."""
     asked: set[int] = field(default_factory=set)
-    """Cancels beside records that were in work."""
+    """Cancel requests for running jobs."""
 
     def owns(self, id_: int, token: str) -> bool:
         record = self.records.get(id_)
@@ -57,7 +56,7 @@ class Model:
         return found[0] if found else None
 
     def claimable(self, jobs: Iterable[str]) -> list[int]:
-        """In claim order."""
+        """Return the claimable jobs in claim order."""
         free = [
             (each.priority, each.due, id_)
             for id_, each in self.records.items()
@@ -106,7 +105,7 @@ class Model:
                 self._wait(record, self.now + wait_ms * MS, kind)
             case "retry" | "retry_at" if last:
                 self._leave(record, "dead", "attempts_exhausted")
-            case "retry" | "retry_at":  # an instant that has passed is now
+            case "retry" | "retry_at":  # a past time means now
                 self._wait(record, max(self.now + wait_ms * MS, self.now), None)
             case "dead":
                 self._leave(record, "dead", "rejected")
@@ -122,7 +121,7 @@ class Model:
                 record.attempt -= record.handed_back < FREE_HAND_BACKS
                 record.handed_back += 1
                 self._wait(record, record.due, record.category)
-            case _:  # what must not be run as it is
+            case _:  # the job can't run unchanged
                 record.attempt -= 1
                 self._leave(record, "blocked", kind)
 
@@ -133,7 +132,7 @@ class Model:
         record.state, record.category, record.due, record.lease_expires_at = "pending", category, due, None
 
     def rescue(self) -> dict[int, str]:
-        """What leases no longer cover: each id, and what it is now."""
+        """Rescue jobs with expired leases. Return each id with its new state."""
         moved: dict[int, str] = {}
         for id_, record in self.records.items():
             if record.state == "running" and record.lease_expires_at <= self.now and id_ not in self.locked:
@@ -146,7 +145,7 @@ class Model:
         return moved
 
     def bury(self) -> dict[int, str]:
-        """What no claim may take: each id, and what it is now."""
+        """End jobs that have no attempts left. Return each id with its new state."""
         moved: dict[int, str] = {}
         for id_, record in self.records.items():
             if record.state == "pending" and record.attempt >= record.most and id_ not in self.locked:
@@ -157,7 +156,7 @@ class Model:
         return moved
 
     def carry_out(self) -> set[int]:
-        """Ends what somebody asked to cancel and nobody holds; answers what became cancelled."""
+        """Apply the cancel requests of jobs that aren't held. Return the cancelled ids."""
         cancelled: set[int] = set()
         for id_ in list(self.asked - self.locked):
             record = self.records.get(id_)
@@ -184,7 +183,7 @@ class Model:
         return "running"
 
     def release(self, id_: int) -> str:
-        """Blocked, and this program knows it."""
+        """Release a blocked job that this program knows."""
         record = self.records[id_]
         if record.state != "blocked" or record.category not in CURABLE or not 1 <= record.most <= 100:
             return "refused"

@@ -29,7 +29,7 @@ BINARIES = {"postgresql": "ROWLOCK_TEST_POSTGRES", "mysql": "ROWLOCK_TEST_MYSQLD
 
 
 class CannotStart(Exception):
-    """A throw-away server can't be had here; the message says why."""
+    """A throw-away server can't be started. The message says why."""
 
 
 def free_port() -> int:
@@ -44,7 +44,7 @@ def _scratch() -> str:
 
 
 class OwnServer:
-    """The life of one server process. Its data survive `stop` and `kill`; they go when the suite ends."""
+    """A server process. Its data survives `stop` and `kill`, and is deleted when the suite ends."""
 
     users: tuple[str, ...] = ("nobody",)
     scheme: str
@@ -98,7 +98,7 @@ class OwnServer:
 
     @property
     def url(self) -> URL:
-        """Over TCP, so that a proxy can stand before it."""
+        """Return a TCP URL, so that a proxy can be put in front."""
         return URL.create(self.scheme, self.superuser, host="127.0.0.1", port=self.port, database=self.database)
 
     def log(self) -> str:
@@ -110,7 +110,7 @@ class OwnServer:
         shutil.rmtree(self.folder, ignore_errors=True)
         atexit.unregister(self.remove)
 
-    # --- what each kind fills in ---
+    # --- implemented by subclasses ---
 
     superuser: str
     database: str
@@ -122,7 +122,7 @@ class OwnServer:
     def install(self) -> None:
         raise NotImplementedError
 
-    # --- inside ---
+    # --- internals ---
 
     def _unprivileged(self) -> pwd.struct_passwd | None:
         if os.geteuid() != 0:
@@ -167,7 +167,7 @@ class OwnServer:
         self.process.send_signal(how)
         self.process.send_signal(signal.SIGCONT)
         self.process.wait(60)
-        # PostgreSQL's children see by themselves that their parent died; port and shared memory are theirs until then.
+        # PostgreSQL's children keep the port and shared memory until they notice that their parent died.
         wait_until(
             lambda: not set(children) & {pid for pid, _ in _processes()}, 30, f"{plain(self.url)}: all processes ended"
         )
@@ -180,7 +180,7 @@ class OwnServer:
 
 
 def _processes() -> list[tuple[int, int]]:
-    """(pid, parent) of all that live; a zombie holds nothing any more."""
+    """Return (pid, parent pid) of all processes except zombies."""
     listing = subprocess.run(["ps", "-A", "-o", "pid=,ppid=,stat="], capture_output=True, text=True, check=True).stdout
     rows = [line.split() for line in listing.splitlines()]
     return [(int(pid), int(parent)) for pid, parent, state in rows if not state.startswith("Z")]
@@ -322,7 +322,7 @@ class OwnMySQL(OwnServer):
             "--performance-schema=OFF",  # as on many hosted servers
             "--innodb-flush-log-at-trx-commit=2",
             "--innodb-doublewrite=OFF",
-            "--loose-innodb-log-writer-threads=OFF",  # they spin
+            "--loose-innodb-log-writer-threads=OFF",  # these threads busy-wait
         ]
 
     def _unprivileged(self) -> None:

@@ -51,7 +51,7 @@ class Block:
 
 
 def blocks(text: str) -> Iterator[Block]:
-    """All fenced blocks of a page that a marker or their language makes ours."""
+    """Return the fenced blocks that have a marker or a runnable language."""
     lines = text.splitlines()
     number, marker = 0, None
     while number < len(lines):
@@ -76,7 +76,7 @@ def blocks(text: str) -> Iterator[Block]:
 
 
 def commands(code: str) -> list[str]:
-    """The `$ ` lines; a backslash at the end of one goes on in the next."""
+    """Return the `$ ` lines, joining backslash continuations."""
     found: list[str] = []
     goes_on = False
     for line in code.splitlines():
@@ -91,7 +91,7 @@ def commands(code: str) -> list[str]:
 
 
 class Page:
-    """One page on its way through its blocks."""
+    """The state of a page while its blocks run."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -154,7 +154,7 @@ class Page:
 
     def _started(self, command: str, log: Path, *, alone: bool) -> Forked | subprocess.Popen[bytes]:
         log.touch()
-        if re.fullmatch(r"rowlock [^$|&;<>()]+", command):  # nothing for a shell in it, and most of what pages show
+        if re.fullmatch(r"rowlock [^$|&;<>()]+", command):  # most commands need no shell
             return Forked(shlex.split(command)[1:], Path.cwd(), self.env, log)
         shell = ["bash", "-euo", "pipefail", "-c", f"exec {command}" if alone else command]
         with log.open("wb") as out:

@@ -17,14 +17,12 @@ from typing import Any
 import sqlalchemy as sa
 
 STEPS_OF_A_ROW = 120
-"""SQLite's instructions for a row that is read, judged, changed and written to five indexes.
-
-A scan takes few for each of very many rows."""
+"""SQLite VM instructions to read and update one row with five indexes. A full scan costs far more in total."""
 
 
 @dataclass
 class Read:
-    """What was read by the statements of one function, and what it answered."""
+    """The rows that a function's statements read, and its return value."""
 
     answer: Any = None
     rows: int = 0
@@ -34,7 +32,7 @@ class Read:
 
 
 def measure(conn: sa.Connection, act: Callable[[], Any]) -> Read:
-    """Runs `act`, whose statements are on `conn`. On PostgreSQL each runs twice: once for its plan, undone again."""
+    """Run `act` and measure its statements on `conn`. PostgreSQL also runs each once for its plan, rolled back."""
     ways = {"sqlite": _sqlite, "postgresql": _postgresql}
     return ways.get(conn.engine.name, _mariadb)(conn, act)
 
@@ -98,7 +96,7 @@ def _of_node(node: dict[str, Any], read: Read, *, top: bool = True) -> None:
 
 def _mariadb(conn: sa.Connection, act: Callable[[], Any]) -> Read:
     own = _handler_reads(conn)
-    own = _handler_reads(conn) - own  # to ask is a read of its own
+    own = _handler_reads(conn) - own  # querying the counters adds reads
     before = _handler_reads(conn)
     answer = act()
     return Read(answer, _handler_reads(conn) - before - own)
@@ -136,11 +134,11 @@ def _sqlite(conn: sa.Connection, act: Callable[[], Any]) -> Read:
 
 
 def _is_search(step: str) -> bool:
-    """A step of a plan that reads the job table by a named index or by id; or does not read it at all."""
+    """Return whether a plan step avoids a full scan of the job table."""
     if "TEMP B-TREE" in step:
         return False
     if step.endswith("USING INDEX rowlock_job_expired"):
-        return True  # it has only the records in work
+        return True  # this index has only running jobs
     if step.startswith("SEARCH"):
         return bool(
             re.search(

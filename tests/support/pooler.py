@@ -1,4 +1,4 @@
-"""PgBouncer in transaction mode before the suite's server: each transaction in the next of a few sessions."""
+"""PgBouncer in transaction mode, which rotates transactions over a few server sessions."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ SESSIONS = 6
 
 
 def found() -> str | None:
-    """The program, where it is installed."""
+    """Find the pgbouncer executable."""
     return shutil.which("pgbouncer", path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
 
 
 @contextmanager
 def pooled(database: Database) -> Iterator[str]:
-    """The URL of the database through the pooler. No session of it lasts longer than the block."""
+    """Yield the database's URL through a pooler that stops when the block ends."""
     program = found()
     assert program is not None
     url = make_url(database.url)
@@ -37,7 +37,7 @@ def pooled(database: Database) -> Iterator[str]:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     password = f" password={url.password}" if url.password else ""
-    folder = Path(tempfile.mkdtemp(prefix="rowlock-pooler-"))  # where a user without rights can read
+    folder = Path(tempfile.mkdtemp(prefix="rowlock-pooler-"))  # readable by an unprivileged user
     folder.chmod(0o755)
     config, log = folder / "pgbouncer.ini", folder / "log"
     config.write_text(

@@ -59,7 +59,7 @@ def _without_tls(greeting: bytes) -> bytes:
 
 
 class Proxy:
-    """Runs on a thread of its own from `with` to its end. `cut` is set when `after` has done its work."""
+    """A proxy that runs on a thread during its `with` block. `cut` is set when `after` has triggered."""
 
     def __init__(self, target: URL | str) -> None:
         self._target = make_url(target)
@@ -71,7 +71,7 @@ class Proxy:
         self.port = 0
         self.cut = Signal("the proxy cut a connection")
         self.says: dict[bytes, bytes] = {}
-        """What the client gets instead of these bytes of the server's: another server's words."""
+        """Byte replacements in the server's responses, to imitate another server."""
 
     @property
     def url(self) -> str:
@@ -92,7 +92,7 @@ class Proxy:
         self._thread.join(BOUND)
 
     def mode(self, mode: Mode, seconds: float = 0.2) -> None:
-        """From now on, also for open connections. `seconds` is the delay of each chunk in mode `delay`."""
+        """Set the mode for new and open connections. `seconds` is the delay per chunk in mode `delay`."""
         self._do(lambda: self._set(mode, seconds))
 
     def after(self, pattern: bytes, then: Literal["blackhole", "reset"] = "blackhole", *, commit: bool = False) -> None:

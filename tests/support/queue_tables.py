@@ -50,16 +50,16 @@ TYPES: dict[str, Any] = {
     "lease": Instant, "token": sa.String(32), "headers": sa.Text, "payload": sa.Text, "partition": sa.String(50),
 }  # fmt: skip
 NAMES = {"group": "kind", "payload": "body", "lease": "locked_until"}
-"""Where a column is not called as its role: as users' own are not."""
+"""Column names that differ from their roles, as in real tables."""
 
 
 def every_form(dialect: str) -> Sequence[str]:
-    """The forms that a database has."""
+    """Return the claim forms that a database supports."""
     return FORMS[1:] if dialect == "sqlite" else FORMS
 
 
 def skip_missing(form: str, dialect: str) -> str:
-    """The form, for a fixture that is parametrized by `FORMS`."""
+    """Return the claim form, or skip the test if the database doesn't support it."""
     if form not in every_form(dialect):
         pytest.skip("C1: SQLite has no row locks")
     return form
@@ -113,7 +113,7 @@ class Queue:
     # --- rows, as the user writes and reads them ---------------------------------------------------------------------
 
     def add(self, *bodies: Any, table: sa.Table | None = None, **columns: Any) -> list[Any]:
-        """Inserts a row for each payload; answers the ids."""
+        """Insert a row for each payload and return the ids."""
         own = self.table if table is None else table
         with self.live.store.engine().connect() as connection:
             last = 0
@@ -138,7 +138,7 @@ class Queue:
         return next((row for row in self.rows(table) if row.id == id_), None)
 
     def bodies(self, table: sa.Table | None = None) -> list[Any]:
-        """The payloads alone: of rows in which something else can not be read."""
+        """Return only the payloads, for rows with unreadable columns."""
         own = self.table if table is None else table
         with self.live.store.engine().connect() as connection:
             return list(connection.execute(sa.select(own.c.body).order_by(own.c.id)).scalars())
@@ -149,7 +149,7 @@ class Queue:
     async def until(
         self, fact: Callable[[list[Any]], object], table: sa.Table | None = None, timeout: float = BOUND
     ) -> list[Any]:
-        """The rows, once `fact` holds of them."""
+        """Wait until `fact` is true of the rows, and return them."""
         seen: list[list[Any]] = []
 
         def look() -> bool:
@@ -161,9 +161,9 @@ class Queue:
 
 
 class Hand:
-    """One who claims and settles by the store's functions, where the order of steps matters: as a process of its own.
+    """A simulated worker that claims and settles step by step through the store.
 
-    It holds what it took last. `clock` is for databases whose time the test moves.
+    It holds the rows of its last claim. `clock` replaces the database's clock.
     """
 
     def __init__(self, queue: Queue, *, clock: Clock = SYSTEM, seconds: float = 30, **options: Any) -> None:
@@ -176,7 +176,7 @@ class Hand:
         self.form: Any
         self._held: Any = None
         self._tokens: set[str] = set()
-        """Of what it has in work."""
+        """The tokens of the rows that it holds."""
         if self.leased:
             self.form = (
                 LeasedRows(table_queue)
@@ -201,7 +201,7 @@ class Hand:
         return self.leased and not isinstance(self.form, LeasedRows)
 
     def vanish(self) -> None:
-        """As a process that is killed: its sessions are gone."""
+        """Drop all sessions, as a killed process would."""
         if self._held is not None:
             self._held.sync.invalidate()
             self._held.close()
@@ -220,7 +220,7 @@ class Hand:
         return records
 
     def end(self, records: Sequence[Claimed], *ends: End) -> list[SettleResult]:
-        """Settles them: with one end for all, or one for each."""
+        """Settle the rows, with one outcome for all or one for each."""
         each = ends if len(ends) > 1 else (ends or (Returned(None),)) * len(records)
         settlements = [self.said(record, end) for record, end in zip(records, each, strict=True)]
         self._tokens -= {record.token for record in records}
@@ -229,7 +229,7 @@ class Hand:
         return self.db.run(_call, self.form.settle, settlements)
 
     def renew(self, records: Sequence[Claimed]) -> set[Any]:
-        """Of leases: the ids of those that still stand."""
+        """Renew the leases and return the ids that are still held."""
         holds = [LeaseRef(record.id, record.token, record.lease_ms) for record in records]
         return self.db.run(_call, self.form.renew, holds).renewed
 

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class Blocker:
-    """A session of its own in one open transaction. Leaving the `with` rolls back what was not ended."""
+    """A separate session with an open transaction, rolled back when the `with` block ends."""
 
     def __init__(self, database: Database) -> None:
         self.database = database
@@ -58,7 +58,7 @@ class Blocker:
         return self.execute(f"SELECT * FROM {table} WHERE {where}{'' if self._sqlite else ' FOR UPDATE'}", **key)[0]
 
     def execute(self, sql: str, **values: object) -> list[sa.Row]:
-        """Any statement within the transaction; a write locks what it writes."""
+        """Execute a statement in the transaction."""
         self.begin()
         result = self._connection.execute(sa.text(sql), values)
         return list(result) if result.returns_rows else []
@@ -93,7 +93,7 @@ def wait_for_waiters(database: Database, count: int = 1, timeout: float = BOUND)
 
 
 def in_background(function: Callable[[], T]) -> Future[T]:
-    """Run the function on a thread of its own; `.result(timeout)` is its answer or failure."""
+    """Run the function on a new thread and return a future."""
     future: Future[T] = Future()
 
     def run() -> None:

@@ -1,8 +1,7 @@
-"""Rowlock's tables in a test's empty database at once, where a test does not look at how they are made.
+"""Create Rowlock's tables quickly, for tests that aren't about migrations.
 
-The first database of a server is migrated for real, and what came of it is noted as SQL; the next ones get that in one
-go. Measured here: a migration takes 380 ms on MariaDB, where each step commits, and this 50 ms. On SQLite the first
-file is copied, which takes 2 ms instead of 80.
+A server's first database is migrated normally, and the resulting DDL is replayed for the others (50 ms instead of
+380 on MariaDB). On SQLite the first file is copied (2 ms instead of 80).
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _files: list[bytes] = []  # a migrated SQLite file, once there is one
 
 
 def migrate(database: Database, migration: Callable[[], object]) -> None:
-    """What `migration` does to `database`; on an empty one the short way, if there is one."""
+    """Migrate `database`, using the cached schema if the database is empty."""
     if isinstance(database, SQLite):
         _migrate_file(database, migration)
         return
@@ -68,7 +67,7 @@ def _migrate_file(database: SQLite, migration: Callable[[], object]) -> None:
 
 
 def _noted(database: Database, migration: Callable[[], object]) -> list[str]:
-    """Migrates, and answers the statements by which the same tables are made: the last of them fill rowlock_meta."""
+    """Migrate, and return statements that recreate the tables and fill rowlock_meta."""
     made: list[str] = []
 
     def note(_conn: object, _cursor: object, sql: str, *_: object) -> None:
@@ -85,7 +84,7 @@ def _noted(database: Database, migration: Callable[[], object]) -> list[str]:
         if database.dialect in {
             "mariadb",
             "mysql",
-        }:  # each of the steps rebuilds or commits; the tables as they are now do not
+        }:  # creating the final tables is faster than replaying each step
             names = conn.exec_driver_sql("SHOW TABLES").scalars().all()
             made = [conn.exec_driver_sql(f"SHOW CREATE TABLE {name}").one()[1] for name in names]
             made = [re.sub(r" AUTO_INCREMENT=\d+", "", one).replace("%", "%%") for one in made]

@@ -1,4 +1,4 @@
-"""A user's own tables, and rows of any age in them: for retention."""
+"""User tables with rows of any age, for retention tests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def stamp(engine: sa.Engine, ago: timedelta, column: sa.Column[Any]) -> datetime
 
 @contextmanager
 def made(engine: sa.Engine, *tables: sa.Table) -> Iterator[None]:
-    """The tables are there within the block."""
+    """Create the tables for the duration of the block."""
     for table in tables:
         table.create(engine)
     yield
@@ -34,7 +34,7 @@ def insert(engine: sa.Engine, table: sa.Table, rows: list[dict[str, Any]]) -> No
 
 
 def values(engine: sa.Engine, column: sa.Column[Any]) -> list[Any]:
-    """Of every row, in order."""
+    """Return the column's values in order."""
     with engine.connect() as conn:
         return list(conn.execute(sa.select(column).order_by(column)).scalars())
 

@@ -1,10 +1,7 @@
-"""A scheduler in a process of its own, on a clock that runs fast.
+"""A scheduler process with a fast clock: `python -m support.schedulers URL BEGAN SPEED MINUTES`.
 
-`python -m support.schedulers URL BEGAN SPEED MINUTES`
-
-It stands at `BEGIN` until the file `BEGAN` has the host's time at which it begins to run, `SPEED` times as fast as
-that one, and stands still `MINUTES` later. So schedulers of any number of processes see one clock. The process ends
-when that is reached and nothing is left to make.
+The clock stays at `BEGIN` until the file `BEGAN` holds a start time. It then runs at `SPEED` times real time for
+`MINUTES`, so all processes share one clock. The process exits when the clock has stopped and nothing is due.
 """
 
 from __future__ import annotations
@@ -66,7 +63,7 @@ async def main(url: str, began: Path, speed: float, minutes: int) -> None:
         last = now() == BEGIN + timedelta(minutes=minutes)
         try:
             wait = await passes.work()
-        except DATABASE_FAILURES as error:  # as the loop does: a lock that was waited for too long, say
+        except DATABASE_FAILURES as error:  # retry as the real loop does, for example after a lock timeout
             print(f"{type(error).__name__}", flush=True)
             await asyncio.sleep(0.01)
             continue

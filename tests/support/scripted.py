@@ -1,6 +1,6 @@
-"""A database whose answers a test scripts, for pieces of the runtime that need none.
+"""A stub database for unit tests of the worker.
 
-It stores nothing and knows no SQL: each statement's function is answered by a callable of the test's, by its name.
+It runs no SQL. The test supplies a callable for each store function, by name.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class ScriptedDatabase:
 
 
 class Settled:
-    """In the settler's place: keeps what it is given."""
+    """A stub settler that records its settlements."""
 
     def __init__(self) -> None:
         self.given: list[Settlement] = []
@@ -85,7 +85,7 @@ class Settled:
 
 
 class Lane:
-    """The slots of a queue on the running loop with everything around them, and records to hand over to them."""
+    """A queue's slots with their dependencies, on the running loop."""
 
     def __init__(self, *groups: JobGroup, db: Any = None, settler: Any = None, slots: int = 4, **settings: Any) -> None:
         self.app = App("sqlite:///unused.db", include=groups, settings={"job": settings})
@@ -104,7 +104,7 @@ class Lane:
         self.held: dict[str, Any] = {}
         transactions: Any = SimpleNamespace(health=self.service_health("handlers"))
         self.slots = Slots(self.floor, self.roster, self.held, self.settler, transactions, queue="default", size=slots)
-        self.job: Any = None  # the one that a test is about, if it is about one
+        self.job: Any = None  # the job under test, if there is only one
         self._ids = iter(range(1, 1_000_000))
 
     @property
@@ -131,7 +131,7 @@ class Lane:
         return record._replace(**changes)
 
     def start(self, *records: Claimed) -> list[Any]:
-        """Hands the records over; answers their attempts."""
+        """Dispatch the records and return their attempts."""
         self.slots.hand_over(records, monotonic())
         return [self.held[record.token] for record in records]
 
@@ -141,7 +141,7 @@ class Lane:
             await self.slots.until(lambda: not self.slots.running and self.slots.open <= 0)
 
     async def run(self, job: Job[Any, Any], payload: str = "{}", /, **changes: Any) -> Settlement:
-        """Runs one record to its end, and answers its settlement."""
+        """Run one record and return its settlement."""
         before = len(self.settler.given)
         self.start(self.record(job, payload, **changes))
         await self.ended()
@@ -153,7 +153,7 @@ class Lane:
 
 
 def all_of(verdict: SettleResult) -> Callable[..., list[SettleResult]]:
-    """An answer for `settle`: the same verdict for each."""
+    """Build a stub for `settle` that returns the same verdict for every record."""
 
     def answer(settlements: Sequence[Settlement], **_: Any) -> list[SettleResult]:
         return [verdict] * len(settlements)

@@ -25,22 +25,22 @@ SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql
 
 
 class NoServer(Exception):
-    """No server of this kind can be had; the message says what was tried."""
+    """No server of this kind is available. The message says what was tried."""
 
 
 @dataclass
 class Server:
-    """A running server on which the suite may make databases. `url` names a database to be in meanwhile."""
+    """A running server on which tests create databases. `url` names its maintenance database."""
 
     url: URL
     origin: str
     local: bool
     engine: sa.Engine = field(init=False)
     emptied: list[str] = field(default_factory=list)  # PostgreSQL databases for the next test
-    tables: list[str] = field(default_factory=list)  # what makes Rowlock's schema at once; see support/ready.py
+    tables: list[str] = field(default_factory=list)  # cached DDL; see support/ready.py
 
     def __post_init__(self) -> None:
-        # pool_pre_ping: tests stop and start servers of their own under it.
+        # pool_pre_ping, because tests restart their servers.
         self.engine = sa.create_engine(
             sync_url(self.url), isolation_level="AUTOCOMMIT", pool_size=1, max_overflow=2, pool_pre_ping=True
         )
@@ -62,7 +62,7 @@ class Server:
 
 
 def find(dialect: str) -> Server:
-    """The server for this dialect, by the order of the module's first line. Raises NoServer."""
+    """Return a configured, local or throw-away server, in that order. Raises NoServer."""
     if named := os.environ.get(NAMED[dialect]):
         return _named(dialect, make_url(named))
     tried = []
@@ -114,7 +114,7 @@ def _refusal(dialect: str, url: URL) -> str | None:
 
 
 def _tidied(server: Server) -> Server:
-    """Drop what suites that were killed left behind on this machine: databases whose process is gone."""
+    """Drop the databases that killed test runs left behind."""
     if server.url.get_backend_name() == "postgresql":
         names = [row[0] for row in server.run(r"SELECT datname FROM pg_database WHERE datname LIKE 'rl\_%'")]
     else:

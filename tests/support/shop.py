@@ -76,7 +76,7 @@ def shop(url: str) -> App:
 
 
 def lively(app: App) -> None:
-    """Let the shop work and fail, and then have more to do."""
+    """Run some jobs, let some fail, and enqueue a backlog."""
     jobs = app.declared_jobs
     now = quarter_of(datetime.now(UTC))
     day = [
@@ -115,7 +115,7 @@ def opened(*, busy: bool) -> Iterator[tuple[App, str]]:
 
 
 def pictures(chromium: Any) -> None:
-    """Take those of the documentation."""
+    """Take the screenshots for the documentation."""
     with opened(busy=True) as (app, url):
         page = chromium.new_page(viewport={"width": 1240, "height": 640}, device_scale_factor=1.5)
         [failed] = app.jobs.list(state="dead", job="shop.send_invoice", limit=1).items

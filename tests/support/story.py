@@ -1,4 +1,4 @@
-"""What kill tests read and say: records as plain SQL shows them, workers' logs, limits for each database."""
+"""Helpers for kill tests: job rows, worker logs and lease settings."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ import sqlalchemy as sa
 from support.kill import Worker
 from support.waiting import BOUND, wait_until
 
-# The line `ready: …`, the command's last words, and its log but for errors.
+# Expected output: the `ready: …` line, the exit message, and log lines below ERROR.
 _EXPECTED = re.compile(r"ready: |rowlock: |[-0-9]+T[:.0-9]+Z (INFO|WARNING) rowlock: ")
 
 
 def mostly_slow(
     brief: str, names: tuple[str, ...] = ("sqlite", "postgresql", "mariadb", "mysql")
 ) -> pytest.MarkDecorator:
-    """For what takes long, or has little to do with databases: the short run takes one of them, the long run all."""
+    """Parametrize over all databases, marking all but one as `slow`."""
     return pytest.mark.parametrize(
         "dialect", [pytest.param(name, marks=() if name == brief else pytest.mark.slow) for name in names]
     )
 
 
 def all_on_sqlite(name: str, values: Iterable[Any]) -> pytest.MarkDecorator:
-    """For values that no database treats differently: the short run takes all on SQLite, one on each server."""
+    """Parametrize over values and databases. On servers, all values but one are `slow`."""
     listed = list(values)
     short = {("sqlite", value) for value in listed} | {
         ("postgresql", listed[0]),
@@ -86,7 +86,7 @@ class Table:
     def wait(
         self, fact: Callable[[list[Any]], Any], timeout: float = BOUND, story: Callable[[], str] | None = None
     ) -> Any:
-        """What `fact` says of the rows, once it is true."""
+        """Wait until `fact(rows)` is truthy and return its value."""
         told = story or (lambda: "")
         return wait_until(lambda: fact(self.rows()), timeout, lambda: f"jobs: {self.rows()}; {told()}")
 
@@ -114,7 +114,7 @@ def wait_logged(worker: Worker, level: str, text: str, timeout: float = BOUND) -
 
 
 def complaints(workers: Iterable[Worker], *, dead: int | None = None) -> list[str]:
-    """What a worker should never print: errors of its own, tracebacks, warnings of Python and of drivers.
+    """Return unexpected worker output: errors, tracebacks and warnings.
 
     `dead` is the id of a job whose death is expected.
     """

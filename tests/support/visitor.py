@@ -12,7 +12,7 @@ ADA, EVE = "ada", "eve"
 
 
 def by_name(request: Any) -> Any:
-    """Ada may do everything, Eve may read, and nobody else gets in. Their browser says who they are."""
+    """Authorize by the name in the request: Ada has full access, Eve may read, others are denied."""
     from rowlock import Access
 
     return {ADA: Access(ADA, act=True, payloads=True), EVE: Access(EVE)}.get(request.headers.get("x-user"))
@@ -27,7 +27,7 @@ class Visitor:
         return self.client.get(self.prefix + path, headers=headers)
 
     def text(self, path: str) -> str:
-        """What a page that opens says, without its tags."""
+        """Fetch a page and return its text without tags."""
         response = self.get(path)
         assert response.status_code == 200, response.text
         body = response.text.partition("<body")[2].partition(">")[2]
@@ -41,6 +41,6 @@ class Visitor:
         return self.client.post(self.prefix + path, data=data, headers=headers or {})
 
     def told(self, response: Any) -> str:
-        """Where a form leads, and what that page says."""
+        """Follow the redirect after a form and return the text of that page."""
         assert response.status_code == 303, response.text
         return self.text(response.headers["location"].removeprefix(self.prefix))

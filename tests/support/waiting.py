@@ -1,4 +1,4 @@
-"""Waiting for facts, with a bound. The only place of the suite that polls; a test never sleeps for time."""
+"""Wait for conditions with a timeout. Tests use these helpers instead of sleeping."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import TypeVar
 
 T = TypeVar("T")
 POLL = 0.005
-BOUND = 20.0  # seconds; generous, as a wait that succeeds costs only what it takes
+BOUND = 20.0  # seconds; generous, because a successful wait returns early
 
 
 class TookTooLong(AssertionError):
-    """What a test waited for did not become true within the bound."""
+    """A condition didn't become true before the timeout."""
 
 
 def wait_until(predicate: Callable[[], T], timeout: float = BOUND, what: str | Callable[[], str] = "") -> T:
-    """Call `predicate` until it is truthy and return what it answered; `what` says what was waited for."""
+    """Poll `predicate` until it is truthy and return its value. `what` is for the timeout message."""
     end = time.monotonic() + timeout
     while not (answer := predicate()):
         if time.monotonic() > end:
@@ -51,7 +51,7 @@ def _sentence(predicate: object, answer: object, timeout: float, what: str | Cal
 
 
 class Signal:
-    """A fact that one side states and the other waits for, across threads and loops. It can carry a value."""
+    """An event with an optional value that works across threads and loops."""
 
     def __init__(self, name: str = "signal") -> None:
         self.name = name
@@ -92,12 +92,12 @@ class Signals:
 
 
 def barrier(parties: int, timeout: float = BOUND) -> threading.Barrier:
-    """A barrier whose `wait()` is bounded: a party that never comes breaks it for all."""
+    """Return a barrier whose `wait()` has a timeout."""
     return threading.Barrier(parties, timeout=timeout)
 
 
 def in_threads(*functions: Callable[[], T], timeout: float = BOUND) -> list[T]:
-    """Run the functions at the same moment, one thread each; return their answers, or raise the first failure."""
+    """Run the functions concurrently on threads. Return their results or raise the first error."""
     start, answers, failures = barrier(len(functions), timeout), {}, []
 
     def run(number: int, function: Callable[[], T]) -> None:
@@ -120,5 +120,5 @@ def in_threads(*functions: Callable[[], T], timeout: float = BOUND) -> list[T]:
 
 
 async def work_for(seconds: float) -> None:
-    """What a handler does that takes its time, where the time is the point."""
+    """Simulate slow work in a handler."""
     await asyncio.sleep(seconds)

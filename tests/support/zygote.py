@@ -1,9 +1,7 @@
-"""Starts Python processes in a twentieth of the time: a process that has imported everything, and forks on request.
+"""Start Python processes quickly by forking a process that has already imported everything.
 
-A fork is a process of its own, with its own pid, signals and connections; what it shares is only what `import` made.
-Whatever is about the command's own first moments starts `python -m rowlock` instead.
-
-`run_python("-m", "pytest", folder=folder)` runs a program to its end; `Forked` is one that a test stops.
+Tests of the command's startup use `python -m rowlock` instead.
+`run_python("-m", "pytest", folder=folder)` runs a program to completion. `Forked` is a process that a test controls.
 """
 
 from __future__ import annotations
@@ -25,14 +23,14 @@ from typing import Any, TextIO
 
 TESTS = Path(__file__).parents[1]
 PYTHONPATH = os.environ.get("PYTHONPATH")
-"""As it was before the first test: later it may name the folder of a test's own program, for all that come after."""
+"""Captured before the first test, because tests add their own folders to it."""
 
 
 # --- in the test's process -----------------------------------------------------------------------------------
 
 
 class Zygote:
-    """The forking process, started when first asked; it ends with the process that asks."""
+    """The fork server. It starts on first use and exits with the test process."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -50,7 +48,7 @@ class Zygote:
             return json.loads(answer)
 
     def split_off(self) -> None:
-        """Let a fork of this process be the one that forks, as this one has imported everything, too."""
+        """Fork the zygote from this process, which has already imported everything."""
         ours, theirs = socket.socketpair()
         if os.fork() == 0:
             ours.close()
@@ -121,7 +119,7 @@ class Forked:
 def run_python(
     *arguments: str | Path, folder: Path, timeout: float = 60, **environment: str
 ) -> subprocess.CompletedProcess[str]:
-    """`python ARGUMENTS` (`-m MODULE …`, or a program's path) in `folder`, to its end; `environment` comes on top."""
+    """Run `python ARGUMENTS` in `folder` to completion, with `environment` added."""
     command = [str(argument) for argument in arguments]
     with tempfile.TemporaryDirectory() as kept:
         printed, errors = Path(kept, "out"), Path(kept, "err")
@@ -139,7 +137,7 @@ def run_python(
 
 
 def serve() -> None:
-    """Answers requests until its input ends; then nothing that it forked is left."""
+    """Serve fork requests until stdin closes, then kill all children."""
     _import_everything()
     pids: set[int] = set()
     for line in os.fdopen(0, closefd=False):
@@ -205,7 +203,7 @@ def _import_everything() -> None:
     )
     for name in names.split():
         importlib.import_module(name)
-    gc.freeze()  # or each fork copies all of this when it collects, and when it ends
+    gc.freeze()  # otherwise garbage collection makes each fork copy these pages
 
 
 if __name__ == "__main__":

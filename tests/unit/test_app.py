@@ -197,7 +197,7 @@ def test_a_module_without_jobs_is_refused(
         App(include=[package(files) + module])
 
 
-def test_what_a_module_fails_with_passes_through(package: Callable[..., str]) -> None:
+def test_a_modules_import_error_propagates(package: Callable[..., str]) -> None:
     # contract: J5
     name = package({"job.py": "import nowhere_to_be_found", "other.py": "1 / 0"})
     with pytest.raises(ModuleNotFoundError, match="nowhere_to_be_found"):
@@ -207,7 +207,7 @@ def test_what_a_module_fails_with_passes_through(package: Callable[..., str]) ->
 
 
 @pytest.mark.parametrize("include", ["newsroom.job", [5], 5, [Publish]])
-def test_other_things_are_not_included(include: Any) -> None:
+def test_include_refuses_other_types(include: Any) -> None:
     # contract: J11 Z1
     with pytest.raises(DeclarationError, match=r"include (is|contains) .*; give a"):
         App(include=include)
@@ -243,7 +243,7 @@ def test_a_url_in_code_and_in_settings_is_refused() -> None:
 
 
 @pytest.mark.parametrize("target", [5, Session, object(), b"sqlite://"])
-def test_other_things_are_no_database(target: Any) -> None:
+def test_an_invalid_database_type_is_refused(target: Any) -> None:
     # contract: J5 Z1
     with pytest.raises(DeclarationError, match="the database 'default' is"):
         App(target)
@@ -260,7 +260,7 @@ def test_a_wrong_url_is_refused_where_it_is_given() -> None:
 # --- what a start refuses (J5) ---------------------------------------------------------------------------------
 
 
-def test_everything_wrong_is_said_at_once() -> None:
+def test_all_problems_are_reported_together() -> None:
     # contract: J5 L5 M2
     app = App("sqlite:///a.db", databases={"twin": "sqlite:///a.db"}, settings={"job": {"queues": {"billing": 2}}})
     app.declare("elsewhere", **POLICY, database="reports")
@@ -315,7 +315,7 @@ def test_a_driver_that_a_handlers_transaction_lacks_is_refused(monkeypatch: pyte
     assert all("pip install 'rowlock[sqlite-async]'" in message for message in found)
 
 
-def test_a_pool_that_is_too_small_is_refused_with_the_arithmetic() -> None:
+def test_a_pool_that_is_too_small_is_refused_with_the_calculation() -> None:
     # contract: C8 J5
     app = App("sqlite:///a.db", settings={"database": {"default": {"pool": 1}}})
     with pytest.raises(StartRefused, match=r"database 'default': pool=1 is too small: .*= 2"):
@@ -366,7 +366,7 @@ def test_a_queue_of_jobs_has_no_claim_form(claim: Any) -> None:
         App().queue("a", claim=claim)
 
 
-def test_the_slots_of_a_subscription_stand_among_those_of_queues() -> None:
+def test_subscription_slots_are_configured_like_queue_slots() -> None:
     # contract: M1 M2
     app = App("sqlite:///a.db", settings={"job": {"queues": {"mail": 2, "billing": 3}}})
 
@@ -403,7 +403,7 @@ def test_hooks_are_collected_and_given_back() -> None:
     assert hooks.events == {"settled": [settled]}
 
 
-def test_other_hooks_are_refused() -> None:
+def test_invalid_hooks_are_refused() -> None:
     # contract: H2 J5
     app = App()
 
@@ -418,7 +418,7 @@ def test_other_hooks_are_refused() -> None:
         app.on("setled")
 
 
-def test_enqueued_is_told_of_what_was_created(news: News) -> None:
+def test_enqueued_is_emitted_for_created_jobs(news: News) -> None:
     # contract: H2
     seen: list[Any] = []
     news.app.on("enqueued")(seen.append)
@@ -451,7 +451,7 @@ def opened(news: News, kind: str) -> Any:
 
 @pytest.mark.parametrize("bound", [False, True], ids=["given", "bound"])
 @pytest.mark.parametrize("kind", ["Session", "scoped_session", "Connection"])
-def test_an_enqueue_lives_and_dies_with_the_callers_transaction(news: News, kind: str, bound: bool) -> None:
+def test_an_enqueue_joins_the_callers_transaction(news: News, kind: str, bound: bool) -> None:
     # contract: E2 (C17)
     caller = opened(news, kind)
 
@@ -476,7 +476,7 @@ def test_an_enqueue_lives_and_dies_with_the_callers_transaction(news: News, kind
 
 @pytest.mark.parametrize("bound", [False, True], ids=["given", "bound"])
 @pytest.mark.parametrize("kind", ["AsyncSession", "async_scoped_session", "AsyncConnection"])
-def test_so_does_an_async_one(news: News, kind: str, bound: bool) -> None:
+def test_an_async_enqueue_joins_the_callers_transaction(news: News, kind: str, bound: bool) -> None:
     # contract: E2 (C17)
     async def scenario() -> None:
         engine = create_async_engine(news.url.replace("sqlite:", "sqlite+aiosqlite:"))
@@ -622,7 +622,7 @@ def test_sync_and_async_do_not_mix(news: News) -> None:
 # --- binding (E2) ----------------------------------------------------------------------------------------------
 
 
-def test_detached_leaves_the_bound_one_aside(news: News) -> None:
+def test_detached_ignores_the_bound_connection(news: News) -> None:
     # contract: E2
     with news.engine.connect() as connection, news.app.bind(connection):
         news.publish.using(key="detached", detached=True).enqueue(Publish(1))
@@ -631,7 +631,7 @@ def test_detached_leaves_the_bound_one_aside(news: News) -> None:
             news.publish.using(connection, detached=True).enqueue(Publish(1))
 
 
-def test_a_given_connection_goes_before_a_bound_one(news: News) -> None:
+def test_a_given_connection_overrides_a_bound_one(news: News) -> None:
     # contract: E2
     with news.engine.connect() as bound, news.engine.connect() as given:
         with news.app.bind(bound):
@@ -652,7 +652,7 @@ def test_nested_binds_restore_the_outer_one(news: News) -> None:
         assert binding.current() is None
 
 
-def test_applications_bind_apart(news: News) -> None:
+def test_bindings_are_per_application(news: News) -> None:
     # contract: E2
     with news.engine.connect() as connection, news.app.bind(connection):
         assert App()._binding.current() is None

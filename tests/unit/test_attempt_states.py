@@ -9,7 +9,7 @@ def after(state: AttemptState, trigger: Trigger) -> AttemptState:
     return TRANSITIONS.get((state, trigger), state)
 
 
-def test_only_close_closes_and_only_lose_loses_and_both_are_final() -> None:
+def test_closed_and_lost_are_final_and_have_one_event_each() -> None:
     for state in AttemptState:
         for trigger in Trigger:
             assert (after(state, trigger) in CLOSED_STATES) == (state in CLOSED_STATES or trigger is Trigger.CLOSE)

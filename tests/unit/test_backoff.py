@@ -79,13 +79,13 @@ def test_bounds(base: float, cap: float | timedelta, says: str) -> None:
 
 
 @pytest.mark.parametrize("value", [True, b"1"])
-def test_another_kind_is_a_type_error(value: object) -> None:
+def test_a_wrong_type_is_a_type_error(value: object) -> None:
     # contract: J5
     with pytest.raises(DeclarationError, match=r"base is of type .*, not a timedelta, seconds or a string"):
         Backoff(base=value, cap=300)  # type: ignore[arg-type]
 
 
-def test_is_a_value() -> None:
+def test_backoff_has_value_semantics() -> None:
     policy = Backoff(base=1, cap=timedelta(minutes=5))
     assert policy == Backoff(timedelta(seconds=1), 300)
     assert hash(policy) == hash(Backoff(1, 300))

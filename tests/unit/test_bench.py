@@ -1,4 +1,4 @@
-"""`make bench` measures all that it says, goes on where it was, and finds Rowlock within ten times its bounds."""
+"""`make bench` runs every measurement, can resume, and stays within ten times its limits."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def within_ten_times_the_bounds(found: list[dict[str, Any]]) -> None:
 
 
 @pytest.mark.rest
-def test_it_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_an_interrupted_benchmark_resumes(tmp_path: Path) -> None:
     parts = ("--database", "sqlite", "claims", "enqueue")
     first = bench(tmp_path, "--quick", *SMALL, *parts)
     assert first.returncode == 0, first.stderr

@@ -1,4 +1,4 @@
-"""Tasks that have to end do, also when a driver loses the first word (M6, K2)."""
+"""A task is cancelled again if a driver swallows the first cancellation (M6, K2)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from rowlock.worker.timeouts import end_all
 
 
 # contract: M6
-async def test_a_task_that_forgets_a_cancellation_is_told_again(monkeypatch) -> None:
+async def test_a_task_that_swallows_a_cancellation_is_cancelled_again(monkeypatch) -> None:
     monkeypatch.setattr(timeouts, "AGAIN_S", 0.01)
     forgotten = 0
 

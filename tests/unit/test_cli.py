@@ -70,7 +70,7 @@ def cli(folder: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Cli]:
 # --- starting ------------------------------------------------------------------------------------------------
 
 
-def test_help_is_there_before_sqlalchemy_is() -> None:
+def test_help_does_not_import_sqlalchemy() -> None:
     # contract: M6, a command listens for signals before it imports what takes long
     code = (
         "import sys\nfrom rowlock.cli import main\n"
@@ -96,7 +96,7 @@ def test_python_m_rowlock_is_the_same_command() -> None:
     assert done.stdout.startswith("rowlock ")
 
 
-def test_a_shell_can_complete_it() -> None:
+def test_shell_completion_works() -> None:
     env = {**os.environ, "_ROWLOCK_COMPLETE": "complete_bash", "COMP_WORDS": "rowlock jo", "COMP_CWORD": "1"}
     command = [sys.executable, "-c", "from rowlock.cli import main; main()"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60)
@@ -138,11 +138,11 @@ def test_a_module_with_one_application_is_enough(cli: Cli, folder: Path) -> None
         ("news:app.declared_jobs", "is of type builtins.mappingproxy, not a rowlock.App"),
     ],
 )
-def test_a_wrong_reference_is_one_sentence(cli: Cli, reference: str, says: str) -> None:
+def test_a_wrong_reference_gives_a_one_line_error(cli: Cli, reference: str, says: str) -> None:
     assert says in cli("check", reference).sentence
 
 
-def test_without_any_reference_it_says_where_one_can_stand(cli: Cli) -> None:
+def test_a_missing_app_reference_explains_where_to_set_it(cli: Cli) -> None:
     said = cli("jobs", "counts").sentence
     assert "give APP" in said
     assert "$ROWLOCK_APP" in said
@@ -158,7 +158,7 @@ def test_without_any_reference_it_says_where_one_can_stand(cli: Cli) -> None:
         ("[project]\nname = 'x'\n", "no application is named"),
     ],
 )
-def test_a_pyproject_that_names_none_is_one_sentence(cli: Cli, folder: Path, text: str, says: str) -> None:
+def test_a_pyproject_that_names_none_gives_a_one_line_error(cli: Cli, folder: Path, text: str, says: str) -> None:
     (folder / "pyproject.toml").write_text(text)
     assert says in cli("check").sentence
 
@@ -173,7 +173,9 @@ def test_a_pyproject_that_names_none_is_one_sentence(cli: Cli, folder: Path, tex
         ("raise ValueError('postgresql://me:S3CR3T@host/x')\n", "ValueError: postgresql://me:***@host/x (broken.py:1)"),
     ],
 )
-def test_a_module_that_fails_is_one_sentence_with_its_place(cli: Cli, folder: Path, text: str, says: str) -> None:
+def test_a_module_that_fails_gives_a_one_line_error_with_its_location(
+    cli: Cli, folder: Path, text: str, says: str
+) -> None:
     (folder / "broken.py").write_text(text)
     said = cli("migrate", "broken:app").sentence
     assert says in said
@@ -404,7 +406,7 @@ def test_check_passes_a_program_that_only_enqueues(cli: Cli, folder: Path) -> No
 # --- settings ------------------------------------------------------------------------------------------------
 
 
-def test_settings_show_what_holds_where_it_is_from_and_its_bounds(cli: Cli, folder: Path) -> None:
+def test_settings_show_value_source_and_bounds(cli: Cli, folder: Path) -> None:
     # contract: M1, M2
     (folder / "set.py").write_text(
         "from rowlock import App\n"
@@ -440,7 +442,7 @@ def test_settings_show_what_holds_where_it_is_from_and_its_bounds(cli: Cli, fold
         (["--queue", "nowhere"], "queue 'nowhere' isn't served by this program"),
     ],
 )
-def test_run_refuses_what_the_program_can_not_do(folder: Path, arguments: list[str], says: str) -> None:
+def test_run_refuses_what_the_program_cannot_do(folder: Path, arguments: list[str], says: str) -> None:
     # contract: M3
     done = run_python("-m", "rowlock", "run", "news:app", *arguments, folder=folder)
     assert done.returncode == 1
@@ -450,7 +452,7 @@ def test_run_refuses_what_the_program_can_not_do(folder: Path, arguments: list[s
     assert not (folder / "news.db").exists()
 
 
-def test_uvloop_that_is_not_there_is_refused_with_its_remedy(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uvloop_that_is_not_there_is_refused_with_its_fix(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     monkeypatch.setattr("rowlock.worker.process.signals.SIGNALS.install", lambda: None)
     assert "pip install 'rowlock[fast]'" in cli("run", "news:app", "--uvloop").sentence
@@ -462,12 +464,12 @@ def test_uvloop_that_is_not_there_is_refused_with_its_remedy(cli: Cli, monkeypat
 @pytest.mark.parametrize(
     ("text", "seconds"), [("90", 90), ("90s", 90), ("15m", 900), ("12h", 43_200), ("7d", 604_800), ("2 w", 1_209_600)]
 )
-def test_a_span_is_a_number_and_a_unit(text: str, seconds: int) -> None:
+def test_a_duration_is_a_number_and_a_unit(text: str, seconds: int) -> None:
     assert records.age(text) == timedelta(seconds=seconds)
 
 
 @pytest.mark.parametrize("text", ["", "h", "1,5h", "-1h", "1 hour", "999999999999y", "٣h"])
-def test_any_other_span_is_refused_by_its_name(text: str) -> None:
+def test_an_invalid_duration_is_refused_by_option_name(text: str) -> None:
     with pytest.raises(CommandError, match="--older-than is"):
         records.age(text)
 
@@ -477,7 +479,7 @@ def test_the_audit_can_be_asked_for_each_action() -> None:
     assert get_args(Actions) == tuple(Action)
 
 
-def test_stored_text_can_not_steer_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_terminal_escapes_in_stored_text_are_neutralized(capsys: pytest.CaptureFixture[str]) -> None:
     output.table(("key",), [("a\x1b[2Jb\nc",)])
     assert capsys.readouterr().out == "key\na\\x1b[2Jb\\nc\n"
 

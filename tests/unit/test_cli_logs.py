@@ -70,7 +70,7 @@ def test_a_programs_own_configuration_stays(monkeypatch: pytest.MonkeyPatch, cap
     assert "--log-format json has no effect" in caplog.text
 
 
-def test_above_fifty_a_second_ended_attempts_are_summed_up(
+def test_above_fifty_attempts_a_second_logs_are_summarized(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: H5; case: U11

@@ -1,4 +1,4 @@
-"""The settings file as the command reads it: strict, the only place that configures, the same as the object (M1)."""
+"""How the command loads and validates the settings file (M1)."""
 
 from __future__ import annotations
 
@@ -57,9 +57,7 @@ def cli(folder: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Cli]:
         yield run
 
 
-def test_the_file_is_what_the_command_shows_and_what_an_object_would_be(
-    cli: Cli, folder: Path, write: Callable[[Any], None]
-) -> None:
+def test_settings_file_command_output_and_object_agree(cli: Cli, folder: Path, write: Callable[[Any], None]) -> None:
     # contract: M1
     shown = cli("settings", "filed:app", "--json").json
     assert shown["settings"]["job"] == {**shown["settings"]["job"], "lease_ms": 5_000, "queues": {"mail": 2}}

@@ -1,4 +1,4 @@
-"""How often a worker looks for batches that have ended (P3)."""
+"""How often a worker polls for finished batches (P3)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from support.scripted import ScriptedDatabase
 
 
-async def test_with_many_open_batches_a_look_takes_longer_and_there_are_fewer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_batch_polls_run_less_often(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: P3, K3
     monkeypatch.setattr(closing, "monotonic", partial(next, count(0.0, 0.02)))  # what 10,000 open batches take
     db: Any = ScriptedDatabase(end_batches=lambda _after: EndedPage([], 0))

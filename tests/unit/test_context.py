@@ -29,7 +29,7 @@ def context(**changes: Any) -> Context:
     return Context(**{**values, **changes})
 
 
-def test_has_what_the_record_says() -> None:
+def test_the_context_has_the_jobs_fields() -> None:
     # contract: R7
     ctx = context(headers={"traceparent": "00-1"})
     assert (ctx.id, ctx.job, ctx.key, ctx.queue) == (7, "news.publish", "publish:1", "web")
@@ -59,7 +59,7 @@ def test_has_what_the_record_says() -> None:
         ("\ud800", {}),
     ],
 )
-def test_headers_are_a_map_of_texts_whatever_is_stored(stored: object, read: Mapping[str, str]) -> None:
+def test_headers_are_a_map_of_strings_whatever_is_stored(stored: object, read: Mapping[str, str]) -> None:
     # contract: R7, C5
     ctx = context(headers=stored)
     assert ctx.headers == read
@@ -76,12 +76,12 @@ def test_headers_are_read_only_and_the_contexts_own() -> None:
         ctx.headers["a"] = "3"  # type: ignore[index]
 
 
-def test_the_reasons_are_words() -> None:
+def test_stop_reasons_are_strings() -> None:
     # contract: R7
     assert [str(reason) for reason in StopReason] == ["shutdown", "cancelled", "lost", "deadline"]
 
 
-def test_a_drain_stops_before_it_has_a_reason() -> None:
+def test_a_drain_sets_stopping_without_a_reason() -> None:
     # contract: R7, M6
     ctx = context()
     ctx._stop()
@@ -104,7 +104,7 @@ def test_the_first_reason_stays_except_for_a_lost_hold() -> None:
     assert ctx.stop_reason is StopReason.LOST
 
 
-def test_a_sync_handler_sees_it_on_its_thread() -> None:
+def test_a_sync_handler_sees_the_stop_on_its_thread() -> None:
     # contract: R7
     ctx, started, seen = context(), threading.Event(), list[StopReason | None]()
 
@@ -151,6 +151,6 @@ def test_repr_never_shows_headers_or_key() -> None:
     assert repr(ctx) == str(ctx) == "<Context id=7 job='news.publish' attempt=2/5>"
 
 
-def test_nothing_can_be_hung_on_it() -> None:
+def test_the_context_refuses_new_attributes() -> None:
     with pytest.raises(AttributeError):
         context().other = 1  # type: ignore[attr-defined]

@@ -128,13 +128,13 @@ REFUSED = [
 
 
 @pytest.mark.parametrize(("text", "index", "values"), ACCEPTED)
-def test_what_a_field_admits(text: str, index: int, values: set[int]) -> None:
+def test_field_syntax(text: str, index: int, values: set[int]) -> None:
     # contract: T1
     assert Cron(text).fields[index] == values
 
 
 @pytest.mark.parametrize(("text", "says"), REFUSED)
-def test_what_is_refused_and_what_to_write(text: str, says: str) -> None:
+def test_invalid_expressions_are_refused_with_a_fix(text: str, says: str) -> None:
     # contract: T1; case: C47, U27
     with pytest.raises(CronError) as raised:
         Cron(text)
@@ -147,7 +147,7 @@ def test_what_is_refused_and_what_to_write(text: str, says: str) -> None:
     assert isinstance(raised.value, RowlockError)
 
 
-def test_512_bytes_are_the_most() -> None:
+def test_the_max_length_is_512_bytes() -> None:
     # contract: T1
     longest = f"*/{'1'.zfill(502)} * * * *"
     assert len(longest) == 512
@@ -157,7 +157,7 @@ def test_512_bytes_are_the_most() -> None:
 
 
 @pytest.mark.parametrize("value", [None, 5, b"* * * * *", ["*"] * 5, object()])
-def test_what_is_no_text(value: object) -> None:
+def test_a_non_string_is_refused(value: object) -> None:
     # contract: T1
     with pytest.raises(CronError) as raised:
         Cron(value)  # pyright: ignore[reportArgumentType]
@@ -165,7 +165,7 @@ def test_what_is_no_text(value: object) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_any_text_is_a_cron_or_a_sentence(seed: int) -> None:
+def test_any_string_parses_or_gives_a_clear_error(seed: int) -> None:
     # contract: T1
     rng = random.Random(seed)
     for _ in range(2_000):
@@ -272,7 +272,7 @@ def crons(seed: int, count: int) -> list[Cron]:
 
 @pytest.mark.rest
 @pytest.mark.parametrize("seed", range(6))
-def test_next_agrees_with_every_minute_looked_at(seed: int) -> None:
+def test_next_agrees_with_brute_force(seed: int) -> None:
     # contract: T1, T2: 300 expressions over four years. Of each every day, and of some days every minute.
     first = at("2024-01-01")
     calendar = [first + timedelta(days=n) for n in range(1461)]
@@ -342,7 +342,7 @@ def test_the_instant_itself_is_neither_next_nor_previous() -> None:
     assert daily.previous(at("2026-11-30 09:00:00.000001")) == at("2026-11-30 09:00")
 
 
-def test_several_are_a_list() -> None:
+def test_several_occurrences_are_returned_as_a_list() -> None:
     # contract: T1
     daily = Cron("0 9 * * *")
     assert daily.next(at("2026-12-30 10:00"), n=3) == [
@@ -383,7 +383,7 @@ def test_the_calendar_ends() -> None:
         every.next(datetime.max.replace(tzinfo=timezone(timedelta(hours=-1))))
 
 
-def test_years_pass_quickly() -> None:
+def test_searching_across_years_is_fast() -> None:
     # contract: T1: no walk minute by minute. The bound is far above what it takes, and far below a walk.
     leap = Cron("0 0 29 2 *")
     begin = process_time()  # not the clock's: other processes may have the machine meanwhile
@@ -417,7 +417,7 @@ def local(cron: Cron, after: str, count: int) -> list[str]:
         ("0 9 * * *", ["27 09:00 08:00Z", "28 09:00 07:00Z"], ["30 09:00 07:00Z", "31 09:00 08:00Z"]),
     ],
 )  # fmt: skip
-def test_both_days_on_which_the_clock_changes(text: str, march: list[str], october: list[str]) -> None:
+def test_both_daylight_saving_transitions(text: str, march: list[str], october: list[str]) -> None:
     # contract: T1; case: U19
     cron = Cron(text, timezone="Europe/Berlin")
     assert local(cron, "2027-03-26 23:00", len(march)) == march
@@ -432,7 +432,7 @@ ZONES = [
 
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.rest
-def test_zones_agree_with_another_library_and_with_every_minute_looked_at(zone: str) -> None:
+def test_zones_agree_with_another_library_and_brute_force(zone: str) -> None:
     # contract: T1, T2, on the days around each change of the clock, and on others
     rng, compared = random.Random(zone), 0
     info = ZoneInfo(zone)
@@ -549,11 +549,11 @@ def test_the_fingerprint_never_changes() -> None:
         ("0 0 1-31 * 1", "at 00:00 on Monday (UTC)"),
     ],
 )
-def test_in_words(text: str, words: str) -> None:
+def test_the_description_in_english(text: str, words: str) -> None:
     # contract: T8; case: C46
     assert Cron(text).describe() == words
 
 
-def test_it_shows_its_text() -> None:
+def test_a_cron_shows_its_expression() -> None:
     assert repr(Cron("0 9 * * *")) == "Cron('0 9 * * *')"
     assert Cron("0 9 * * *").text == "0 9 * * *"

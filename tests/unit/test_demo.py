@@ -78,7 +78,7 @@ def masked(text: str, home: Path) -> str:
     return re.sub(r"\d+(\.\d+)?", "#", re.sub(r"(?m)^ +(?=\d)", "  ", text))
 
 
-def test_the_plain_form(played: tuple[Path, str]) -> None:
+def test_the_demo_runs_with_plain_output(played: tuple[Path, str]) -> None:
     home, printed = played
     assert masked(printed, home) == PLAIN
     assert "\x1b" not in printed
@@ -131,9 +131,7 @@ def proven(played: tuple[Path, str], tmp_path: Path) -> Callable[[str], dict[str
 
 
 @pytest.mark.parametrize(("claim", "statement"), TAMPERED.items(), ids=TAMPERED)
-def test_a_claim_that_does_not_hold_is_seen(
-    proven: Callable[[str], dict[str, bool]], claim: str, statement: str
-) -> None:
+def test_a_violated_guarantee_is_detected(proven: Callable[[str], dict[str, bool]], claim: str, statement: str) -> None:
     before, after = proven("SELECT 1"), proven(statement)
     assert list(before) == list(TAMPERED)
     assert all(before.values())
@@ -167,7 +165,7 @@ def test_reading_takes_any_folder(tmp_path: Path) -> None:
     assert notes == [f"{tmp_path / 'large.md'} is left out: it is larger than 1 MiB"]
 
 
-def test_the_package_has_a_handful_of_its_own() -> None:
+def test_the_package_ships_sample_pages() -> None:
     found, notes = reading.stories([OWN])
     assert len(found) >= 5
     assert notes == []
@@ -183,7 +181,7 @@ def test_the_package_has_a_handful_of_its_own() -> None:
         (["--output", "full/mine.txt"], "is not a directory"),
     ],
 )
-def test_what_it_can_not_work_with_is_one_sentence(
+def test_invalid_input_gives_a_one_line_error(
     cli: Callable[..., Result], tmp_path: Path, arguments: list[str], says: str
 ) -> None:
     (tmp_path / "empty").mkdir()

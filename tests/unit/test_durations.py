@@ -61,7 +61,7 @@ def test_takes_timedelta_and_seconds_up_to_both_bounds(given_value: object, expe
         pytest.param(-(10**5000), id="more-digits-than-python-prints"),
     ],
 )
-def test_out_of_bounds_is_a_refusal_of_the_value(value: object) -> None:
+def test_an_out_of_bounds_value_is_refused(value: object) -> None:
     # contract: J1, J5, E6
     with pytest.raises(DeclarationError, match=r"job 'a\.b': timeout.*1 ms to 3,600 s"):
         ask(value)
@@ -76,7 +76,7 @@ def test_the_message_has_the_value() -> None:
 
 
 @pytest.mark.parametrize("value", [True, False, None, b"30", Decimal(30), [30], 1j, object()])
-def test_another_kind_is_a_refusal_of_the_kind(value: object) -> None:
+def test_a_wrong_type_is_refused(value: object) -> None:
     # contract: J1, J5
     with pytest.raises(DeclarationError, match=r"job 'a\.b': timeout.*" + type(value).__name__):
         ask(value)
@@ -106,7 +106,7 @@ def test_a_subclass_of_timedelta_becomes_a_plain_one() -> None:
 
 
 @given(st.one_of(st.floats(), st.integers(), st.timedeltas()))
-def test_answers_within_bounds_or_refuses(value: object) -> None:
+def test_any_input_is_within_bounds_or_refused(value: object) -> None:
     # contract: E6
     try:
         answer = ask(value)
@@ -126,7 +126,7 @@ def test_answers_within_bounds_or_refuses(value: object) -> None:
         (timedelta(days=3653), "3,653 d"),
     ],
 )
-def test_show(span: timedelta, text: str) -> None:
+def test_durations_are_formatted(span: timedelta, text: str) -> None:
     assert show(span) == text
 
 

@@ -147,7 +147,7 @@ class Half(TypedDict):
 
 
 @pytest.mark.parametrize("tp", [Reordered, AsStruct, AsTypedDict, AsAttrs, AsModel])
-def test_the_spelling_of_a_schema_does_not_show(tp: Any) -> None:  # contract: W4
+def test_equivalent_schemas_have_one_fingerprint(tp: Any) -> None:  # contract: W4
     assert of_type(tp) == of_type(AsDataclass)
 
 
@@ -165,7 +165,7 @@ def test_the_spelling_of_a_schema_does_not_show(tp: Any) -> None:  # contract: W
         (Id[Article], Id[Article, int]),
     ],
 )
-def test_what_does_not_matter(one: Any, other: Any) -> None:  # contract: W4
+def test_irrelevant_changes_keep_the_fingerprint(one: Any, other: Any) -> None:  # contract: W4
     assert of(one) == of(other)
 
 
@@ -178,7 +178,7 @@ ALL_DIFFERENT: list[Any] = [
 ]  # fmt: skip
 
 
-def test_each_material_difference_shows() -> None:  # contract: W4, J9
+def test_each_relevant_change_alters_the_fingerprint() -> None:  # contract: W4, J9
     prints = {str(annotation): of(annotation) for annotation in ALL_DIFFERENT}
     assert len(set(prints.values())) == len(ALL_DIFFERENT)
     assert of(int) != of(int, int)
@@ -202,7 +202,7 @@ class Pair:
     second: Even
 
 
-def test_recursion_is_told_by_depth() -> None:  # contract: W4
+def test_recursion_is_encoded_by_depth() -> None:  # contract: W4
     assert of_type(Even) != of_type(Odd)
     assert len(of_type(Pair)) == 64
     again = make_dataclass("Again", [("second", Even), ("first", Even)])
@@ -283,7 +283,7 @@ def fits(old: Any, new: Any) -> bool:
     return parameters_of(new).can_read(json.loads(parameters_of(old).schema))
 
 
-def test_only_what_has_a_default_may_have_come_later() -> None:
+def test_only_fields_with_defaults_may_be_added() -> None:
     # contract: J10
     def made(*names: str, **defaults: int) -> Any:
         fields = [(name, int, field(default=value)) for name, value in defaults.items()]

@@ -111,7 +111,7 @@ def test_a_template_is_literals_and_fields(template: str, names: Any, key: str) 
         ("{a{b}}", "unmatched brace"),
     ],
 )
-def test_what_is_no_template_is_refused_with_its_remedy(template: str, words: str) -> None:
+def test_an_invalid_template_is_refused_with_a_fix(template: str, words: str) -> None:
     # contract: C6 J5
     with pytest.raises(DeclarationError, match=f"AdvisoryLock: the template.*{re.escape(words)}"):
         AdvisoryLock(template)
@@ -123,7 +123,7 @@ def test_another_kind_of_template_is_a_type_error() -> None:
         AdvisoryLock(5)  # type: ignore[arg-type]
 
 
-def test_a_template_may_have_so_many_bytes() -> None:
+def test_template_length_is_limited() -> None:
     # contract: C6
     assert AdvisoryLock("é" * 512).fields == ()
 
@@ -168,7 +168,7 @@ class Mixed(str, Enum):  # noqa: UP042  # its text is another one than a StrEnum
         (Mixed.ONE, "one"),
     ],
 )
-def test_a_value_has_one_text_wherever_it_is_read(value: object, text: str) -> None:
+def test_a_value_has_one_canonical_string(value: object, text: str) -> None:
     # contract: C6
     key = AdvisoryLock("k-{a}").render([value])
     assert key == f"k-{text}"

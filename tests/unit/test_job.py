@@ -209,7 +209,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
         ({"accepts": ((OldPublish, 5),)}, "accepts has 5 as an upgrade"),
     ],
 )
-def test_a_wrong_kind_of_value_is_refused(options: dict[str, Any], words: str) -> None:
+def test_a_wrong_type_is_refused(options: dict[str, Any], words: str) -> None:
     # contract: J1 J5 Z1
     with pytest.raises(DeclarationError, match=words):
 
@@ -223,7 +223,7 @@ def blocks() -> None: ...
 async def awaits() -> None: ...
 
 
-def test_a_process_of_its_own_is_for_functions_that_block(jobs: JobGroup) -> None:  # contract: R3
+def test_the_process_executor_needs_a_sync_function(jobs: JobGroup) -> None:  # contract: R3
     def local() -> None: ...
 
     assert jobs.job(**POLICY, executor="process")(blocks).executor == "process"
@@ -262,7 +262,7 @@ def test_a_result_that_cannot_be_kept_is_refused_at_the_declaration(returns: Any
         JobGroup().declare("elsewhere", **POLICY, keep_result="1h")  # type: ignore[call-overload]
 
 
-def test_asking_for_nothing_of_what_is_not_built_is_harmless(jobs: JobGroup) -> None:
+def test_unsupported_options_are_accepted_when_empty(jobs: JobGroup) -> None:
     # contract: J1
     @jobs.job(**POLICY, schedule=None, executor="thread", overlap=None)
     def job() -> None: ...
@@ -270,7 +270,7 @@ def test_asking_for_nothing_of_what_is_not_built_is_harmless(jobs: JobGroup) -> 
     assert jobs.jobs == [job]
 
 
-def test_a_message_names_job_place_parameter_value_and_rule() -> None:
+def test_a_message_names_job_location_parameter_value_and_rule() -> None:
     # contract: J5
     with pytest.raises(DeclarationError) as caught:
 
@@ -302,7 +302,7 @@ def test_the_default_name_is_module_and_qualified_name() -> None:
         ({}, "__main__.handler"),
     ],
 )
-def test_a_program_that_is_run_names_its_jobs_as_those_who_import_it(module: dict[str, Any], name: str) -> None:
+def test_jobs_in_main_get_their_importable_name(module: dict[str, Any], name: str) -> None:
     # contract: J4
     names: dict[str, Any] = {"__name__": "__main__", **module}
     exec("def handler() -> None: ...", names)
@@ -434,7 +434,7 @@ def test_types_may_come_from_the_handlers_closure() -> None:
         Annotated[Retry | None, "why"], "Retry | None",
     ],
 )  # fmt: skip
-def test_it_returns_none_or_outcomes(annotation: Any) -> None:
+def test_a_handler_may_return_none_or_outcomes(annotation: Any) -> None:
     # contract: J3 R6
     def handler() -> None: ...
 
@@ -512,7 +512,7 @@ def test_a_job_is_not_a_function(publish: Job[Publish, Any]) -> None:
 
 
 @pytest.mark.parametrize("word", ["delay", "send", "apply_async", "defer", "defer_async"])
-def test_words_of_other_libraries_lead_to_enqueue(publish: Any, host: Host, word: str) -> None:
+def test_method_names_of_other_libraries_point_to_enqueue(publish: Any, host: Host, word: str) -> None:
     # contract: J1; case: U23
     with pytest.raises(DirectCall, match=r"job 'news.publish': .*\.delay\(…\).* write \.enqueue\(…\)"):
         getattr(publish, word)(Publish(1), countdown=5)
@@ -636,7 +636,7 @@ def test_a_failing_upgrade_passes_its_error_on() -> None:
         job._decode(job.fingerprints[1], b'{"old":{"article":1}}')
 
 
-def test_an_upgrade_to_something_else_is_an_error() -> None:
+def test_an_upgrade_to_a_wrong_type_is_an_error() -> None:
     # contract: J10
     job = accepting(lambda old: old)
     with pytest.raises(TypeError, match=r"must return .* first argument: .* needs a Publish, not .* OldPublish"):
@@ -784,7 +784,7 @@ def test_options_out_of_bounds_are_refused_before_any_write(
         ({"session": 5}, "unknown option 'session'; did you mean connection"),
     ],
 )
-def test_options_of_a_wrong_kind_are_refused_before_any_write(
+def test_options_of_a_wrong_type_are_refused_before_any_write(
     publish: Job[Publish, Any], host: Host, options: dict[str, Any], words: str
 ) -> None:
     # contract: E1 Z1
@@ -793,7 +793,7 @@ def test_options_of_a_wrong_kind_are_refused_before_any_write(
     assert host.calls == 0
 
 
-def test_options_that_are_none_are_not_given(publish: Job[Publish, Any], host: Host) -> None:
+def test_none_options_count_as_omitted(publish: Job[Publish, Any], host: Host) -> None:
     # contract: E1
     publish.using(key=None, run_at=None, delay=None, priority=None, queue=None, headers=None).enqueue(Publish(1))
     publish.using(headers={}).enqueue(Publish(1))
@@ -843,7 +843,7 @@ def test_a_job_without_input_takes_none(jobs: JobGroup, host: Host) -> None:
         job.enqueue(Publish(1))
 
 
-def test_many_are_one_call_in_order(publish: Job[Publish, Any], host: Host) -> None:
+def test_enqueue_many_is_one_ordered_call(publish: Job[Publish, Any], host: Host) -> None:
     # contract: E1
     answers = publish.enqueue_many(
         (Publish(n) if n % 2 else publish.using(key=str(n), delay=n).prepare(Publish(n)) for n in range(4)),
@@ -870,7 +870,7 @@ def test_one_bad_item_refuses_the_whole_call_and_is_named(
     assert host.calls == 0
 
 
-def test_the_async_doors_ask_for_the_same(publish: Job[Publish, Any], host: Host) -> None:
+def test_async_methods_send_the_same_request(publish: Job[Publish, Any], host: Host) -> None:
     # contract: E1
     def finished(coroutine: Any) -> Any:
         with pytest.raises(StopIteration) as ended:

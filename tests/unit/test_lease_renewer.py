@@ -1,4 +1,4 @@
-"""What the renewer renews, verifies and calls lost, with scripted answers of the database. contract: L3, L4"""
+"""The lease renewer, against a scripted database (L3, L4)."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Holds:
         self.lane.close()
 
 
-async def test_a_third_of_the_lease_is_renewed_set_wise_and_the_rest_verified_with_one_read() -> None:
+async def test_due_leases_are_renewed_in_bulk_and_the_rest_verified_in_one_read() -> None:
     """contract: L4, L3"""
     holds = Holds()
     young, one, two, middle = await holds.begin(0.0, 25.0, 30.0, 10.0)
@@ -77,7 +77,7 @@ async def test_a_third_of_the_lease_is_renewed_set_wise_and_the_rest_verified_wi
     await holds.end()
 
 
-async def test_nothing_is_asked_when_nothing_is_held() -> None:
+async def test_no_query_runs_when_nothing_is_held() -> None:
     """contract: K3"""
     holds = Holds()
     await holds.begin(0.0)
@@ -86,7 +86,7 @@ async def test_nothing_is_asked_when_nothing_is_held() -> None:
     await holds.end()
 
 
-async def test_a_hold_that_the_database_does_not_confirm_is_told_at_once() -> None:
+async def test_a_hold_that_the_database_does_not_confirm_is_reported_at_once() -> None:
     """contract: L3"""
     holds = Holds(
         renew=lambda asked: Renewal(set(), {hold.id for hold in asked}, set()),
@@ -104,7 +104,7 @@ async def test_a_hold_that_the_database_does_not_confirm_is_told_at_once() -> No
     assert holds.lane.settler.given == []
 
 
-async def test_a_lease_that_ran_out_here_is_lost_without_asking() -> None:
+async def test_a_locally_expired_lease_is_lost_without_a_query() -> None:
     """A process that was stopped, or cut off for longer than the lease. contract: L3"""
     holds = Holds()
     [attempt] = await holds.begin(60.0)
@@ -174,7 +174,7 @@ async def test_progress_that_cannot_be_written_holds_up_no_renewal() -> None:
     await holds.end()
 
 
-async def test_what_was_settled_while_the_answer_was_on_its_way_is_not_lost() -> None:
+async def test_a_job_settled_during_renewal_is_not_lost() -> None:
     """contract: L3"""
     holds = Holds()
     [attempt] = await holds.begin(5.0)
@@ -189,7 +189,7 @@ async def test_what_was_settled_while_the_answer_was_on_its_way_is_not_lost() ->
     await holds.end()
 
 
-async def test_the_thread_survives_a_defect_and_ends_when_told() -> None:
+async def test_the_thread_survives_a_bug_and_stops_on_request() -> None:
     """contract: H1"""
     holds = Holds()
     await holds.begin(25.0)

@@ -49,7 +49,7 @@ def test_a_window_is_any_duration(text: Any, span: timedelta) -> None:
         "101y", "999999999y", "9" * 30 + "d", timedelta(0), timedelta(days=-1), timedelta(days=36_501),
     ],
 )  # fmt: skip
-def test_what_is_no_window_is_refused_with_the_value(text: Any) -> None:
+def test_an_invalid_window_is_refused_with_its_value(text: Any) -> None:
     # contract: N1
     for declare in (Retention, lambda value: Ttl("at", value), lambda value: Archive("old", value)):
         with pytest.raises(DeclarationError, match=r"; (write a number|write days|give a duration)") as refused:
@@ -58,7 +58,7 @@ def test_what_is_no_window_is_refused_with_the_value(text: Any) -> None:
 
 
 @pytest.mark.parametrize("value", [True, None, b"7d", object()])
-def test_a_window_of_another_kind_is_a_type_error(value: Any) -> None:
+def test_a_window_of_a_wrong_type_is_a_type_error(value: Any) -> None:
     # contract: N1
     with pytest.raises(DeclarationError, match="timedelta"):
         Retention(value)
@@ -118,13 +118,13 @@ def test_an_unknown_class_is_refused() -> None:
         (lambda: Lifecycle("audit", archive="old"), r"Archive\(…\)"),
     ],
 )
-def test_what_stands_in_the_wrong_place_is_refused_with_the_right_one(declare: Any, place: str) -> None:
+def test_a_misplaced_option_is_refused_with_the_right_place(declare: Any, place: str) -> None:
     # contract: N1
     with pytest.raises(DeclarationError, match=place):
         declare()
 
 
-def test_only_when_says_which_rows() -> None:
+def test_only_when_selects_rows() -> None:
     # contract: N1
     assert Retention("7d").only_when == {}
     assert Ttl("at", "7d", only_when={"status": ["sent", None]}).only_when == {"status": ["sent", None]}
@@ -200,7 +200,7 @@ def test_a_record_has_no_window_to_override() -> None:
     assert "forever" in violation
 
 
-def test_two_reports_make_one() -> None:
+def test_reports_can_be_merged() -> None:
     # contract: N8
     one = SweepReport(3, 1, ("a",), ("v",), 10, True, 1.0, (TableSweep("default", "t", 3, 1),))
     two = SweepReport(2, 0, ("a", "b"), ("v",), 5, False, 0.5, (TableSweep("other", "t", 2),))

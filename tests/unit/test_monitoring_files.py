@@ -25,7 +25,7 @@ def metrics() -> dict[str, tuple[str, ...]]:
     return {names[metric.name]: metric.labels for metric in every}
 
 
-def test_every_expression(metrics: dict[str, tuple[str, ...]]) -> None:  # contract: H6
+def test_every_expression_uses_existing_metrics(metrics: dict[str, tuple[str, ...]]) -> None:  # contract: H6
     dashboard = json.loads((DOCS / "assets" / "rowlock-grafana.json").read_text())
     alerts = re.findall(r"expr: (.*)", (DOCS / "assets" / "rowlock-alerts.yml").read_text())
     assert len(alerts) == 5
@@ -38,6 +38,6 @@ def test_every_expression(metrics: dict[str, tuple[str, ...]]) -> None:  # contr
         assert {label for label in asked if label} <= labels, expression
 
 
-def test_the_documentation_names_all(metrics: dict[str, tuple[str, ...]]) -> None:  # contract: H6
+def test_the_documentation_names_every_metric(metrics: dict[str, tuple[str, ...]]) -> None:  # contract: H6
     text = (DOCS / "monitoring.md").read_text()
     assert [name for name in metrics if f"`{name}`" not in text] == []

@@ -1,4 +1,4 @@
-"""`make mutants` finds in the source what it leaves out, and what it makes of it is still Python."""
+"""Every mutant still applies to the source and yields valid Python."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ def test_a_smaller_pool_is_refused_with_the_sum() -> None:
         (["post", "film"], 13),
     ],
 )
-def test_a_worker_needs_what_it_serves(queues: list[str], connections: int) -> None:
+def test_needed_connections_depend_on_served_queues(queues: list[str], connections: int) -> None:
     # contract: C8, M1
     assert needs_of(shop(), queues)["default"].connections == connections
     shop(connections).validate(queues=queues)
@@ -70,7 +70,7 @@ def test_a_worker_needs_what_it_serves(queues: list[str], connections: int) -> N
         shop(connections - 1).validate(queues=queues)
 
 
-def test_row_locks_on_sqlite_are_refused_with_the_remedy() -> None:
+def test_row_locks_on_sqlite_are_refused_with_the_fix() -> None:
     # contract: C1, J6
     app = App("sqlite:///a.db")
     table = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))

@@ -95,7 +95,7 @@ def test_retry_on_the_last_attempt_is_dead(outcome: Outcome, attempt: int) -> No
 
 
 @pytest.mark.parametrize("outcome", [Ack(), Drop(), Snooze(1), Dead("no")])
-def test_the_others_do_not_look_at_the_number_of_attempts(outcome: Outcome) -> None:
+def test_other_outcomes_ignore_the_attempt_count(outcome: Outcome) -> None:
     # contract: R6
     assert settle(Returned(outcome), 3) == settle(Returned(outcome), 1)
 
@@ -144,14 +144,14 @@ def test_an_absurd_value_fails_the_attempt(make: object) -> None:
         lambda: Dead(None),
     ],
 )
-def test_a_wrong_kind_fails_the_attempt(make: object) -> None:
+def test_a_wrong_type_fails_the_attempt(make: object) -> None:
     # contract: R6
     with pytest.raises(OutcomeError) as caught:
         make()  # type: ignore[operator]
     assert isinstance(caught.value, ValueError)
 
 
-def test_bounds_are_inside() -> None:
+def test_bounds_are_inclusive() -> None:
     # contract: E6
     assert settle(Returned(Snooze(timedelta(days=3650)))).delay_ms == 3650 * 86_400_000
     assert settle(Returned(Retry(at=LAST_INSTANT))).at == LAST_INSTANT
@@ -200,7 +200,7 @@ def test_a_proxy_that_is_not_bound_is_a_failure() -> None:
 
 
 @pytest.mark.parametrize("value", [Own(), UnfinishedSnooze(), UnfinishedDead()])
-def test_an_outcome_that_says_nothing_is_a_failure(value: Outcome) -> None:
+def test_an_empty_outcome_is_a_failure(value: Outcome) -> None:
     # contract: R6
     assert settle(Returned(value)).category is ErrorCategory.FAILED
     assert settle(Raised(value)).category is ErrorCategory.FAILED
@@ -301,18 +301,18 @@ def test_blocked_gives_the_attempt_back(category: ErrorCategory) -> None:
     assert settle(Blocked(category), 3) == Settlement(7, "t", State.BLOCKED, "blocked", refund=True, category=category)
 
 
-def test_given_back_is_not_spent_and_keeps_its_place() -> None:
+def test_a_requeue_spends_no_attempt_and_keeps_its_position() -> None:
     # contract: C3, M6
     assert settle(GivenBack(), 3) == pending("interrupted", refund=True)
     assert settle(GivenBack(started=True), 3) == pending("interrupted", refund=True, handed_back=True)
 
 
-def test_cancelled() -> None:
+def test_a_cancellation_settles_as_cancelled() -> None:
     # contract: O4
     assert settle(Cancelled()) == Settlement(7, "t", State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)
 
 
-def test_the_words_of_states_and_categories() -> None:
+def test_state_and_category_values() -> None:
     # contract: S3, R2, S4
     assert [str(s) for s in State] == ["pending", "running", "succeeded", "dead", "blocked", "cancelled"]
     assert [str(c) for c in ErrorCategory] == [
@@ -433,13 +433,13 @@ def test_the_error_class_is_a_dotted_path() -> None:
     assert error_class(type("A", (Exception,), {"__module__": "m\udcff\0"})()) == "m\\udcff\\x00.A"
 
 
-def test_a_metaclass_can_not_end_a_settlement() -> None:
+def test_a_metaclass_cannot_end_a_settlement() -> None:
     # contract: S6, R4
     assert error_class(Masked()).endswith("Masked")
     assert settle(Returned(Masked)).category is ErrorCategory.FAILED
 
 
-def test_outcomes_that_say_the_same_are_equal() -> None:  # contract: R6
+def test_outcomes_compare_by_value() -> None:  # contract: R6
     class Mine(Retry): ...
 
     at = datetime(2027, 1, 1, tzinfo=UTC)

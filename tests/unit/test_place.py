@@ -1,4 +1,4 @@
-"""The place that one holder at a time has, over processes (L8)."""
+"""An exclusive file lock across processes (L8)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_one_holder_at_a_time(tmp_path: Path) -> None:
     other.give_back()
 
 
-def test_it_is_free_again_when_its_process_has_died(tmp_path: Path) -> None:
+def test_the_lock_is_freed_when_its_process_dies(tmp_path: Path) -> None:
     # contract: L8
     path = tmp_path / "place"
     source = (

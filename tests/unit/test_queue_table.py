@@ -131,7 +131,7 @@ class Epoch(TypeDecorator[datetime]):
     cache_ok = True
 
 
-def test_types_of_the_users_own_are_taken_at_their_word() -> None:
+def test_custom_column_types_are_trusted() -> None:
     # contract: Q1
     work = table(Column("id", Integer, primary_key=True), Column("at", Epoch), Column("n", Epoch))
     assert set(QueueTable(work, id="id", run_at="at", attempt="n").roles) == {"id", "run_at", "attempt"}
@@ -180,7 +180,7 @@ class Unmapped:
 
 
 @pytest.mark.parametrize("given", [None, "mail", Unmapped, Mail(), 5])
-def test_what_is_no_table_is_refused(given: Any) -> None:
+def test_a_non_table_is_refused(given: Any) -> None:
     # contract: Q1 Z1
     with pytest.raises(DeclarationError, match=r"QueueTable \(.*\): .* isn't a table; give a"):
         QueueTable(given, id="id")
@@ -210,7 +210,7 @@ def test_what_is_no_table_is_refused(given: Any) -> None:
         ({"id": "id", "attempt_from": 2}, r"attempt_from is 2, outside 0\.\.1"),
     ],
 )
-def test_a_description_that_can_not_work_is_refused(options: dict[str, Any], words: str) -> None:
+def test_a_description_that_cannot_work_is_refused(options: dict[str, Any], words: str) -> None:
     # contract: Q1 C1 C6 J5
     with pytest.raises(DeclarationError, match=rf"QueueTable of 'mail' \(.*test_queue_table.py:\d+\).*{words}"):
         QueueTable(Mail, **options)
@@ -224,7 +224,7 @@ def test_a_description_that_can_not_work_is_refused(options: dict[str, Any], wor
         ({"attempt_from": True}, "attempt_from is True, not an int"),
     ],
 )
-def test_another_kind_of_thing_is_a_type_error(options: dict[str, Any], words: str) -> None:
+def test_a_wrong_type_is_a_type_error(options: dict[str, Any], words: str) -> None:
     # contract: Q1 Z1
     with pytest.raises(DeclarationError, match=words):
         QueueTable(Mail, id="id", **options)

@@ -51,7 +51,7 @@ def attempt(deadline: float, told: list[float]) -> Any:
     return made
 
 
-def test_it_is_set_to_the_earliest_and_rings_for_those_that_are_due(now: list[float]) -> None:
+def test_the_timer_fires_at_the_earliest_deadline_for_due_attempts(now: list[float]) -> None:
     # contract: R3
     loop, told = Hand(), list[float]()
     running = {str(deadline): attempt(deadline, told) for deadline in (130.0, 110.0, 110.0004, 120.0)}
@@ -65,7 +65,7 @@ def test_it_is_set_to_the_earliest_and_rings_for_those_that_are_due(now: list[fl
     assert [timer.delay for timer in loop.armed] == [10.0]
 
 
-def test_it_rings_for_nobody_once_and_then_waits_for_those_that_are_there(now: list[float]) -> None:
+def test_the_timer_rearms_after_firing_with_nothing_due(now: list[float]) -> None:
     # contract: R3, H3
     loop, told = Hand(), list[float]()
     running = {"gone": attempt(110.0, told)}

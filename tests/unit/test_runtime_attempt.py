@@ -1,4 +1,4 @@
-"""One attempt, with a settler that only keeps what it is given. contract: R1, R3, R4, R6, S4, S6, H2"""
+"""One attempt, with a stub settler (R1, R3, R4, R6, S4, S6, H2)."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ async def test_whatever_a_handler_raises_is_a_failed_attempt(error: type[BaseExc
 
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit])
-async def test_a_task_that_a_handler_started_can_not_end_the_loop(error: type[BaseException]) -> None:
+async def test_a_task_that_a_handler_started_cannot_end_the_loop(error: type[BaseException]) -> None:
     """contract: R4"""
     jobs, told = JobGroup(), list[Any]()
 
@@ -148,7 +148,7 @@ async def test_a_cancel_that_the_library_did_not_send_is_a_failure() -> None:
     assert (await lane.run(awaits_a_cancelled_task)).category is ErrorCategory.FAILED
 
 
-async def test_the_deadline_cancels_and_says_why_before() -> None:
+async def test_the_deadline_sets_the_reason_before_it_cancels() -> None:
     """contract: R3, R7"""
     jobs, reasons = JobGroup(), list[Any]()
 
@@ -192,7 +192,7 @@ async def test_a_handler_that_blocks_the_loop_past_its_deadline_is_timed_out() -
     assert (await lane.run(blocks)).category is ErrorCategory.TIMED_OUT
 
 
-async def test_after_the_overrun_it_is_settled_while_its_slot_stays_taken(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(caplog: pytest.LogCaptureFixture) -> None:
     """contract: R3, H1"""
     jobs, go_on = JobGroup(), threading.Event()
 
@@ -237,7 +237,7 @@ async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
     assert lane.lost == 1
 
 
-async def test_after_a_freeze_the_first_question_says_that_the_record_is_lost(
+async def test_the_first_check_after_a_freeze_reports_the_lost_hold(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """contract: L3; case: U4, U10"""
@@ -285,7 +285,7 @@ async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_pro
     lane.close()
 
 
-async def test_a_record_that_can_not_be_run_is_blocked_and_keeps_its_attempt() -> None:
+async def test_a_record_that_cannot_be_run_is_blocked_and_keeps_its_attempt() -> None:
     """contract: S4, W5"""
     jobs = JobGroup()
 
@@ -388,7 +388,7 @@ async def test_a_handover_that_fails_gives_every_record_back_unspent() -> None:
     assert not lane.slots.running
 
 
-async def test_what_has_not_started_when_the_worker_drains_goes_back_unspent() -> None:
+async def test_a_drain_requeues_unstarted_jobs_without_spending_attempts() -> None:
     """contract: M6"""
     jobs, ran = JobGroup(), list[Any]()
 
@@ -406,7 +406,7 @@ async def test_what_has_not_started_when_the_worker_drains_goes_back_unspent() -
     assert not any(each.handed_back for each in lane.settler.given), "they were not running"
 
 
-async def test_at_the_end_of_the_shutdown_running_attempts_are_handed_back() -> None:
+async def test_at_the_end_of_the_shutdown_running_attempts_are_requeued() -> None:
     """contract: M6"""
     jobs, reasons, release = JobGroup(), list[Any](), threading.Event()
 

@@ -1,4 +1,4 @@
-"""Batches whose handler works in a transaction: what becomes of the others when one record is lost. contract: L8, Q4"""
+"""A transactional multi-row attempt that loses one of its rows (L8, Q4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A look for cancels each poll, for what is in work (O4, K3)."""
+"""Polling for cancel requests of running jobs (O4, K3)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def attempt(id_: int, told: list[int]) -> Any:
     return SimpleNamespace(id=id_, cancelled=False, closed=False, ended=None, cancel=lambda: told.append(id_))
 
 
-async def test_who_is_in_work_is_asked_for_once_a_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: O4, K3
     told, slept = list[int](), list[float]()
     held = {"a": attempt(1, told), "b": attempt(2, told)}

@@ -1,4 +1,4 @@
-"""The one place of a file's transactional handlers: one holder over processes, and a gap after each (L8)."""
+"""Transactional handlers on SQLite run one at a time, with a gap for other writers (L8)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Hand:
 
 
 @pytest.mark.parametrize(("took_s", "gap_s"), [(0.0, 0.002), (0.05, 0.05), (3_600.0, 0.11)])
-def test_between_two_handlers_the_file_is_free_for_what_waits(
+def test_the_write_lock_is_free_between_two_handlers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, took_s: float, gap_s: float
 ) -> None:
     # contract: L8

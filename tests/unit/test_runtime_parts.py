@@ -83,7 +83,7 @@ async def test_a_hung_thread_does_not_keep_the_others_from_ending() -> None:
     assert threads.close(5.0)
 
 
-def test_pauses_grow_to_the_cap() -> None:
+def test_retry_delays_grow_to_the_cap() -> None:
     """contract: K2"""
     pauses = Pauses()
     taken = [pauses.next() for _ in range(40)]
@@ -93,7 +93,7 @@ def test_pauses_grow_to_the_cap() -> None:
     assert pauses.next() <= 0.05
 
 
-def test_an_outage_is_one_line_and_its_end_another(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_outage_logs_one_line_at_its_start_and_one_at_its_end(caplog: pytest.LogCaptureFixture) -> None:
     """contract: K2"""
     told = list[Any]()
     health, events = Health(), Events(Hooks(events={"outage": [told.append]}))
@@ -115,7 +115,7 @@ def test_an_outage_is_one_line_and_its_end_another(caplog: pytest.LogCaptureFixt
     assert "secret" not in caplog.text
 
 
-def test_a_deadlock_is_nothing_to_talk_about_and_three_in_a_row_are(caplog: pytest.LogCaptureFixture) -> None:
+def test_deadlocks_are_logged_only_after_three_in_a_row(caplog: pytest.LogCaptureFixture) -> None:
     """contract: K2"""
     db = ScriptedDatabase()
     db.dialect.errors.is_conflict = lambda _error: True
@@ -132,7 +132,7 @@ def test_a_deadlock_is_nothing_to_talk_about_and_three_in_a_row_are(caplog: pyte
     assert len(caplog.records) == 1
 
 
-def test_one_loop_that_works_again_calls_the_others_out_of_their_pauses() -> None:
+def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
     """contract: K2"""
     calls = list[int]()
     outage = Outage(ScriptedDatabase(), Events(Hooks()))  # type: ignore[arg-type]
@@ -145,7 +145,7 @@ def test_one_loop_that_works_again_calls_the_others_out_of_their_pauses() -> Non
     assert calls == [1]
 
 
-def test_patience_doubles_for_a_slow_server_and_comes_back() -> None:
+def test_the_timeout_doubles_for_a_slow_server_and_resets() -> None:
     guard = ServiceHealth(Outage(ScriptedDatabase(), Events(Hooks())), Health().beat("claim"))  # type: ignore[arg-type]
     first = guard.patience_s
     guard.failed(TimeoutError())
@@ -154,7 +154,7 @@ def test_patience_doubles_for_a_slow_server_and_comes_back() -> None:
     assert guard.patience_s == first
 
 
-async def test_a_loop_that_ends_by_a_defect_is_restarted_and_after_five_ends_given_up() -> None:
+async def test_a_crashed_loop_is_restarted_until_its_fifth_crash() -> None:
     """contract: H1"""
     health, stuck, ends = Health(), list[str](), list[int]()
 
@@ -169,7 +169,7 @@ async def test_a_loop_that_ends_by_a_defect_is_restarted_and_after_five_ends_giv
 
 
 @pytest.mark.parametrize(("apart_s", "given_up"), [(14.9, True), (15.1, False)])
-async def test_ends_that_are_more_than_a_minute_apart_stop_nothing(
+async def test_crashes_over_a_minute_apart_stop_nothing(
     monkeypatch: pytest.MonkeyPatch, apart_s: float, given_up: bool
 ) -> None:
     """contract: H1: five within a minute"""
@@ -216,7 +216,7 @@ def test_a_failing_listener_is_logged_once_and_hurts_nobody(caplog: pytest.LogCa
     assert len(caplog.records) == 1
 
 
-def test_what_is_said_of_a_foreign_error_has_no_text() -> None:
+def test_a_foreign_error_is_described_without_its_message() -> None:
     """contract: S6"""
     try:
         raise ValueError("secret")
@@ -268,7 +268,7 @@ def test_a_fault_is_raised_once_and_only_where_it_was_armed() -> None:
         fault_points.arm("nowhere", ValueError())
 
 
-async def test_what_a_program_knows_is_said_at_the_start_and_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     """contract: S7"""
     jobs, clock = JobGroup(), [1_000.0]
     jobs.declare("elsewhere", max_attempts=1, timeout=1)

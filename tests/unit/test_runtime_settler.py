@@ -49,7 +49,7 @@ async def flushed(settler: Settler) -> None:
         await settler.flush()
 
 
-async def test_what_collects_while_a_statement_is_under_way_goes_with_the_next() -> None:
+async def test_settlements_queued_during_a_statement_share_the_next() -> None:
     """contract: L6"""
     go_on = asyncio.Event()
 
@@ -69,7 +69,7 @@ async def test_what_collects_while_a_statement_is_under_way_goes_with_the_next()
         assert lane.outcomes["succeeded"] == 701
 
 
-async def test_a_lost_verdict_is_told_for_that_record_alone() -> None:
+async def test_a_lost_verdict_is_reported_for_that_record_alone() -> None:
     """contract: L6, L3"""
 
     def second_is_lost(settlements: Sequence[Settlement], **_: Any) -> list[SettleResult]:
@@ -109,7 +109,7 @@ async def test_a_failed_statement_is_repeated_and_recognises_its_own_effect(capl
     ]
 
 
-async def test_one_settlement_that_can_not_be_written_does_not_stop_the_others() -> None:
+async def test_one_settlement_that_cannot_be_written_does_not_stop_the_others() -> None:
     """contract: L6"""
 
     def refuses_the_third(settlements: Sequence[Settlement], **_: Any) -> list[SettleResult]:
@@ -148,7 +148,7 @@ async def test_a_locked_row_delays_only_its_own_settlement() -> None:
         assert lane.outcomes["succeeded"] == 7
 
 
-async def test_what_waits_for_a_locked_row_is_given_up_when_its_hold_is_lost() -> None:
+async def test_a_settlement_waiting_for_a_lock_is_dropped_when_its_hold_is_lost() -> None:
     """contract: L3"""
 
     async def for_ever(*_: Any, **__: Any) -> SettleResult:
@@ -164,7 +164,7 @@ async def test_what_waits_for_a_locked_row_is_given_up_when_its_hold_is_lost() -
         assert lane.held == {}
 
 
-async def test_a_defect_in_the_loop_loses_no_settlement() -> None:
+async def test_a_bug_in_the_loop_loses_no_settlement() -> None:
     """contract: H1"""
     async with settling(settle=all_of(SettleResult.SETTLED)) as (lane, settler):
         for error in (RuntimeError("armed"), SystemExit(1)):

@@ -57,7 +57,7 @@ def test_every_option_of_a_schedule() -> None:
         ({"overlap": "skip"}, "overlap is 'skip'"),
     ],
 )
-def test_what_is_refused_names_the_job_the_option_and_the_rule(options: dict[str, Any], says: str) -> None:
+def test_a_refusal_names_job_option_and_rule(options: dict[str, Any], says: str) -> None:
     # contract: J1, J5, T1, T3, T6
     with pytest.raises(DeclarationError, match=says) as refused:
         declared(**options)
@@ -74,7 +74,7 @@ def test_what_is_refused_names_the_job_the_option_and_the_rule(options: dict[str
         {"schedule": "* * * * *", "catch_up_max": b"7d"},
     ],
 )
-def test_another_kind_of_thing_is_refused(options: dict[str, Any]) -> None:
+def test_a_wrong_type_is_refused(options: dict[str, Any]) -> None:
     # contract: J1, J5
     with pytest.raises(DeclarationError):
         declared(**options)
@@ -124,7 +124,7 @@ def test_nothing_is_planned_while_nothing_is_due(catch_up: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_passes_one_after_the_other_make_each_minute_of_the_look_back_once(seed: int) -> None:
+def test_consecutive_passes_enqueue_each_missed_minute_once(seed: int) -> None:
     # contract: T5, T6: whatever the text, the gap and the look-back
     import random
 

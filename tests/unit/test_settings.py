@@ -80,7 +80,7 @@ def test_defaults() -> None:
         assert settings.retention.overrides == {}
 
 
-def test_the_tours_file(tmp_path: Path) -> None:
+def test_the_example_settings_file_loads(tmp_path: Path) -> None:
     # contract: M1
     file = tmp_path / "setting.json"
     file.write_text(json.dumps(TOUR))
@@ -123,7 +123,7 @@ def test_the_tours_file(tmp_path: Path) -> None:
         ("health.port", 0, 65_535),
     ],
 )
-def test_bounds_are_inside_and_what_is_outside_is_refused(path: str, low: int, high: int) -> None:
+def test_bounds_are_inclusive_and_enforced(path: str, low: int, high: int) -> None:
     # contract: M1, M2
     for value in (low, high):
         assert look(Settings.load(nested(path, value)), path) == value
@@ -171,7 +171,7 @@ def test_the_base_must_not_exceed_the_cap() -> None:
         ("retention.overrides.rowlock_job", ("14d", "nonsense", ""), (14, None, {})),
     ],
 )
-def test_words_and_flags(path: str, good: tuple[object, ...], bad: tuple[object, ...]) -> None:
+def test_enum_and_boolean_settings(path: str, good: tuple[object, ...], bad: tuple[object, ...]) -> None:
     # contract: M1, N5
     for value in good:
         assert look(Settings.load(nested(path, value)), path) == value
@@ -190,7 +190,7 @@ def test_a_section_is_an_object(path: str, value: object) -> None:
 
 
 @pytest.mark.parametrize("value", [[], 5, "", True, b"{}"])
-def test_the_whole_is_an_object(value: object, tmp_path: Path) -> None:
+def test_the_root_is_an_object(value: object, tmp_path: Path) -> None:
     # contract: M1
     if not isinstance(value, bytes | str):
         file = tmp_path / "s.json"
@@ -222,7 +222,7 @@ def test_an_unknown_key_is_refused_with_its_path(path: str, near: str) -> None:
     assert "S3CR3T" not in said
 
 
-def test_keys_are_texts() -> None:
+def test_keys_are_strings() -> None:
     # contract: M1
     assert "of type int" in refusal({"job": {"queues": {5: 1}}})
     assert "of type int" in refusal({5: {}})
@@ -249,7 +249,7 @@ def test_workers_of_a_queue() -> None:
     assert settings.workers_for("other") == 9
 
 
-def test_what_was_given_is_known() -> None:
+def test_explicit_settings_are_tracked() -> None:
     # contract: M1, M2
     settings = Settings.load(TOUR)
     for path in ("job", "job.queues", "job.queues.billing", "job.workers", "database.default.url", "health.port"):
@@ -288,7 +288,7 @@ def test_later_changes_of_the_object_do_not_matter() -> None:
         (b'{"job": {"queues": {"a": 1, "b": 2, "a": 1}}}', "'a' appears twice in the same object"),
     ],
 )
-def test_a_file_that_is_no_settings_is_one_sentence(tmp_path: Path, content: bytes, says: str) -> None:
+def test_an_invalid_file_gives_a_one_line_error(tmp_path: Path, content: bytes, says: str) -> None:
     # contract: M1
     file = tmp_path / "setting.json"
     file.write_bytes(content)
@@ -299,7 +299,7 @@ def test_a_file_that_is_no_settings_is_one_sentence(tmp_path: Path, content: byt
     assert "S3CR3T" not in said
 
 
-def test_a_file_that_can_not_be_read(tmp_path: Path) -> None:
+def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     # contract: M1
     assert "No such file" in refusal(tmp_path / "none.json")
     assert "Is a directory" in refusal(str(tmp_path))
@@ -380,7 +380,7 @@ def test_a_reference_is_followed_when_it_is_used(tmp_path: Path, monkeypatch: py
         {"file": 5},
     ],
 )
-def test_a_url_that_is_none_is_refused_unseen(value: object) -> None:
+def test_an_invalid_url_is_refused_without_showing_it(value: object) -> None:
     # contract: M1, S6
     # case: C64
     said = refusal({"database": {"default": {"url": value}}})
@@ -440,7 +440,7 @@ def test_no_password_is_ever_shown(password: str) -> None:
     assert "S3" not in masked(f"postgresql+asyncpg://app:{password}@db:5432/shop?a=b")
 
 
-def test_effective_settings_are_settings() -> None:
+def test_effective_settings_can_be_loaded_again() -> None:
     # contract: M1
     for source in (TOUR, {}, {"job": {"overrun_ms": 5}}, {"database": {"default": {"pooler": "transaction"}}}):
         effective = Settings.load(source).as_effective()

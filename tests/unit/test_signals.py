@@ -1,4 +1,4 @@
-"""When a signal drains, when it ends the process, and when it is only an echo. contract: M6"""
+"""The first signal drains, the second exits, and an immediate repeat is ignored (M6)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def attached(told: list[str]) -> Signals:
     return made
 
 
-def test_the_same_signal_at_once_is_an_echo_of_the_first(clock: list[float]) -> None:
+def test_an_immediately_repeated_signal_is_ignored(clock: list[float]) -> None:
     told = list[str]()
     handler = attached(told)
     handler._handle(signal.SIGTERM, None)
@@ -51,7 +51,7 @@ def test_the_same_signal_at_once_is_an_echo_of_the_first(clock: list[float]) -> 
         handler._handle(signal.SIGTERM, None)
 
 
-def test_the_other_signal_is_a_second_one_whenever_it_comes(clock: list[float]) -> None:
+def test_a_different_signal_always_counts_as_the_second(clock: list[float]) -> None:
     handler = attached([])
     handler._handle(signal.SIGTERM, None)
     with pytest.raises(Left):

@@ -151,7 +151,7 @@ def test_every_option_is_kept() -> None:
     assert taking(list[Mail], batch_size=1000, poll=0.001).batch_size == 1000
 
 
-def test_none_is_as_good_as_nothing_said() -> None:
+def test_none_options_count_as_omitted() -> None:
     # contract: Q5
     names = "group", "workers", "batch_size", "max_attempts", "dead_letter", "timeout", "backoff", "poll"
     send = subscribed(**dict.fromkeys((*names, "on_decode_error", "overrun", "database")))
@@ -240,7 +240,7 @@ def test_a_group_that_no_row_can_have_is_refused(kind: Any, given: Any, words: s
 # --- dead letters (Q6) ---------------------------------------------------------------------------------------
 
 
-def test_a_text_is_a_group_where_there_are_groups() -> None:
+def test_a_string_dead_letter_names_a_group_if_there_are_groups() -> None:
     # contract: Q6 Q7
     send = subscribed(group="welcome", max_attempts=5, dead_letter="failed")
     assert send.dead_letter is not None
@@ -249,7 +249,7 @@ def test_a_text_is_a_group_where_there_are_groups() -> None:
     assert subscribed(max_attempts=5, dead_letter="failed").dead_letter is not None
 
 
-def test_a_text_is_a_table_with_the_same_columns_where_there_are_no_groups() -> None:
+def test_a_string_dead_letter_names_a_table_without_groups() -> None:
     # contract: Q6
     work = Table(
         "work", MetaData(), Column("id", Integer, primary_key=True), Column("kind", sa.Enum(Kind), key="k"),
@@ -267,7 +267,7 @@ def test_a_text_is_a_table_with_the_same_columns_where_there_are_no_groups() -> 
 
 @pytest.mark.parametrize("given", [FailedMail, FailedMail.__table__])
 @pytest.mark.parametrize("table", [GROUPED, PAYLOAD])
-def test_a_table_or_model_is_a_table(table: QueueTable, given: Any) -> None:
+def test_a_dead_letter_can_be_a_table_or_model(table: QueueTable, given: Any) -> None:
     # contract: Q6
     dead = subscribed(table, max_attempts=1, dead_letter=given).dead_letter
     assert dead is not None
@@ -341,7 +341,7 @@ def test_a_value_out_of_bounds_is_refused(options: dict[str, Any], words: str) -
         ({"schedule": "* * * * *"}, "there is no option schedule; the options are backoff, batch_size,"),
     ],
 )
-def test_a_wrong_kind_of_value_is_refused(options: dict[str, Any], words: str) -> None:
+def test_a_wrong_type_is_refused(options: dict[str, Any], words: str) -> None:
     # contract: Q5 Z1
     with pytest.raises(DeclarationError, match=words):
         subscribed(**options)
@@ -444,7 +444,7 @@ def refused(text: str, table: QueueTable = PAYLOAD, **options: Any) -> str:
         ("handler = lambda: None", {}, "a lambda can't be a handler; write a plain function"),
     ],
 )
-def test_a_handler_of_another_shape_is_refused_with_its_remedy(text: str, options: dict[str, Any], words: str) -> None:
+def test_a_handler_of_another_shape_is_refused_with_its_fix(text: str, options: dict[str, Any], words: str) -> None:
     # contract: J3 Q4 J5
     said = refused(text, **options)
     assert said.startswith("subscription to 'mail' (")
@@ -517,7 +517,7 @@ def engine() -> Iterator[sa.Engine]:
     engine.dispose()
 
 
-def test_a_row_is_as_a_query_would_answer_it(engine: sa.Engine) -> None:
+def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
     # contract: Q4
     row = taking(MailJob, ROWS).read(RAW)
     state: Any = sa.inspect(row)
@@ -596,7 +596,7 @@ def test_a_model_may_name_classes_that_are_not_there_yet(jobs: JobGroup) -> None
 # --- applications (J11, Q3) ----------------------------------------------------------------------------------
 
 
-def test_an_application_gets_the_subscriptions_of_before_and_after(jobs: JobGroup) -> None:
+def test_subscriptions_declared_before_and_after_include_are_registered(jobs: JobGroup) -> None:
     # contract: J11
     @jobs.subscribe(GROUPED, group="a")
     def first(input: Mail) -> None: ...
@@ -626,7 +626,7 @@ def test_a_table_and_group_is_subscribed_to_once(jobs: JobGroup) -> None:
 def idle() -> None: ...
 
 
-def test_one_without_a_group_takes_all_over_groups_of_jobs(jobs: JobGroup) -> None:
+def test_an_ungrouped_subscription_conflicts_across_job_groups(jobs: JobGroup) -> None:
     # contract: Q3
     host = Host()
     jobs._include_in(host)
@@ -658,7 +658,9 @@ def test_one_without_a_group_takes_all_over_groups_of_jobs(jobs: JobGroup) -> No
         ({"attempt": "owner_id"}, {"max_attempts": 5, "dead_letter": "failed_mail"}, []),
     ],
 )
-def test_what_a_table_can_not_keep_is_doubted(roles: dict[str, Any], options: dict[str, Any], words: list[str]) -> None:
+def test_options_that_a_table_cannot_support_warn(
+    roles: dict[str, Any], options: dict[str, Any], words: list[str]
+) -> None:
     # contract: Q5 J1
     table = QueueTable(MailJob, id="id", payload="body", **roles)
     doubts = list(taking(Mail, table, **options).doubts())

@@ -70,7 +70,7 @@ def says(text: str) -> str:
     return textwrap.dedent(text).strip()
 
 
-def test_answers_what_it_found(t: TestApp) -> None:
+def test_returns_the_matches(t: TestApp) -> None:
     # contract: X1
     ids = [notify.using(key=f"k{n}").enqueue(Notify(n)).id for n in range(3)]
     found = t.assert_enqueued(notify)
@@ -122,7 +122,7 @@ def test_finds_records_under_an_alias_and_of_an_earlier_type(t: TestApp) -> None
     t.assert_enqueued(notify, where={"article": 7, "channel": "web"}, count=1)
 
 
-def test_a_miss_shows_what_comes_near(t: TestApp) -> None:
+def test_a_failure_shows_near_misses(t: TestApp) -> None:
     # contract: X1
     notify.using(key="k").enqueue(Notify(1, "mail"))
     notify.using(delay=90).enqueue(Notify(2))
@@ -163,7 +163,7 @@ def test_a_wrong_count_shows_what_matches(t: TestApp) -> None:
         t.assert_enqueued(charge, count=0)
 
 
-def test_nothing_at_all_is_said_too(t: TestApp) -> None:
+def test_a_failure_says_when_nothing_was_enqueued(t: TestApp) -> None:
     # contract: X1
     with pytest.raises(AssertionError) as failure:
         t.assert_enqueued(charge)
@@ -175,7 +175,7 @@ def test_nothing_at_all_is_said_too(t: TestApp) -> None:
     )
 
 
-def test_a_refutation_shows_what_is_there(t: TestApp) -> None:
+def test_a_negative_assertion_shows_the_matches(t: TestApp) -> None:
     # contract: X1
     notify.enqueue(Notify(1))
     notify.enqueue(Notify(2))
@@ -197,7 +197,7 @@ def test_many_records_are_not_all_shown(t: TestApp) -> None:
         t.refute_enqueued(notify)
 
 
-def test_a_payload_that_can_not_be_read_is_a_miss(t: TestApp) -> None:
+def test_a_payload_that_cannot_be_read_is_a_miss(t: TestApp) -> None:
     # contract: X1, W5
     notify.enqueue(Notify(1))
     with t.engine().begin() as connection:
@@ -223,7 +223,7 @@ def test_a_misspelt_field_does_not_pass(t: TestApp) -> None:
         t.refute_enqueued(notify, state="done")
 
 
-def test_a_stranger_is_refused(t: TestApp) -> None:
+def test_a_foreign_job_is_refused(t: TestApp) -> None:
     # contract: X1, Z1
     other = App().declare("notify", max_attempts=1, timeout=1)
     with pytest.raises(KitValueError, match="not one of this application"):

@@ -48,7 +48,7 @@ def chain(app: App, name: str = "chain") -> Job[None, Any]:
 # --- X5 ------------------------------------------------------------------------------------------------------
 
 
-def test_a_case_without_jobs_needs_no_database(app: App, temporary: Path) -> None:
+def test_a_test_app_without_jobs_needs_no_database(app: App, temporary: Path) -> None:
     # contract: X5
     threads = set(threading.enumerate())
     with TestApp(app) as t:
@@ -59,7 +59,7 @@ def test_a_case_without_jobs_needs_no_database(app: App, temporary: Path) -> Non
         assert set(threading.enumerate()) == threads
 
 
-def test_a_case_leaves_no_file_and_no_thread(app: App, temporary: Path) -> None:
+def test_a_test_app_leaves_no_file_and_no_thread(app: App, temporary: Path) -> None:
     # contract: X5
     threads = set(threading.enumerate())
     job = chain(app)
@@ -83,7 +83,7 @@ def test_a_secret_that_the_settings_refer_to_is_not_needed(temporary: Path) -> N
         assert t.drain() == 2
 
 
-def test_cases_may_end_in_any_order(app: App) -> None:
+def test_test_apps_may_end_in_any_order(app: App) -> None:
     # contract: X5
     job = chain(app)
     first, second = TestApp(app), TestApp(app)
@@ -98,7 +98,7 @@ def test_cases_may_end_in_any_order(app: App) -> None:
         assert third.enqueued(job) == []
 
 
-async def test_cases_of_one_loop_run_beside_each_other(app: App) -> None:
+async def test_test_apps_of_one_loop_run_beside_each_other(app: App) -> None:
     # contract: X5
     job = chain(app)
     both = asyncio.Barrier(2)
@@ -128,7 +128,7 @@ def test_a_thread_of_the_test_belongs_to_the_case(app: App) -> None:
         assert len(t.enqueued(job)) == 1
 
 
-def test_applications_do_not_mind_each_other(app: App) -> None:
+def test_applications_are_isolated(app: App) -> None:
     # contract: X5
     other = App("sqlite:////nowhere/else.db")
     job, same = chain(app), chain(other)
@@ -141,7 +141,7 @@ def test_applications_do_not_mind_each_other(app: App) -> None:
 # --- the block -----------------------------------------------------------------------------------------------
 
 
-def test_outside_of_its_block_a_case_is_closed(app: App) -> None:
+def test_outside_of_its_block_a_test_app_is_closed(app: App) -> None:
     # contract: X1, Z1
     job = chain(app)
     t = TestApp(app)
@@ -156,7 +156,7 @@ def test_outside_of_its_block_a_case_is_closed(app: App) -> None:
         t.refute_enqueued(job)
 
 
-def test_a_case_is_of_an_application() -> None:
+def test_a_test_app_needs_an_application() -> None:
     # contract: X1, Z1
     wrong: Any = "newsroom.main:app"
     with pytest.raises(TypeError, match=r"rowlock\.App"):
@@ -201,7 +201,7 @@ def test_a_drain_keeps_the_context_of_the_test_to_itself(app: App) -> None:
     assert seen == ["", ""], "as in a worker"
 
 
-def test_a_case_takes_no_loop_of_the_thread_away(app: App) -> None:
+def test_a_test_app_keeps_the_threads_event_loop(app: App) -> None:
     # contract: X1
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
@@ -238,7 +238,7 @@ def failing(app: App) -> Any:
     return fails
 
 
-def test_a_failure_that_nobody_looked_at_fails_the_case(app: App, failing: Any) -> None:
+def test_an_unchecked_failure_fails_the_test(app: App, failing: Any) -> None:
     # contract: X1; case: U24
     says = r"(?s)1 attempt failed.*fails #1, attempt 1: ValueError: no paper.*allow_failures=True"
     with pytest.raises(AssertionError, match=says) as failed, TestApp(app) as t:
@@ -254,7 +254,7 @@ def test_a_failure_that_nobody_looked_at_fails_the_case(app: App, failing: Any) 
         t.drain()
 
 
-def test_a_failure_can_be_looked_at_or_allowed(app: App, failing: Any) -> None:
+def test_a_failure_can_be_inspected_or_allowed(app: App, failing: Any) -> None:
     # contract: X1
     with TestApp(app) as t:
         failing.enqueue()
@@ -327,7 +327,7 @@ def case(app: App) -> Iterator[TestApp]:
         yield t
 
 
-async def test_a_case_has_no_worker(app: App, case: TestApp) -> None:
+async def test_a_test_app_has_no_worker(app: App, case: TestApp) -> None:
     # contract: X1
     with pytest.raises(KitError, match=r"starts no worker.*await adrain\(\)"):
         async with app.worker():
@@ -336,7 +336,7 @@ async def test_a_case_has_no_worker(app: App, case: TestApp) -> None:
         pass
 
 
-async def test_an_asgi_application_starts_without_one(app: App, case: TestApp) -> None:
+async def test_an_asgi_application_starts_without_a_worker(app: App, case: TestApp) -> None:
     # contract: X1
     job = chain(app)
     async with app.lifespan():
@@ -345,7 +345,7 @@ async def test_an_asgi_application_starts_without_one(app: App, case: TestApp) -
     assert await case.adrain() == 2
 
 
-def test_a_job_can_not_be_called(app: App, case: TestApp) -> None:
+def test_a_job_cannot_be_called(app: App, case: TestApp) -> None:
     # contract: X4
     job: Any = chain(app)
     with pytest.raises(DirectCall):

@@ -17,7 +17,7 @@ def t() -> TestApp:
     return TestApp(App("sqlite:////nowhere/at/all.db"), now=NOON)
 
 
-def test_starts_at_the_real_time_or_where_it_is_told() -> None:
+def test_starts_at_the_real_or_given_time() -> None:
     # contract: X1
     before = datetime.now(UTC)
     now = StandingClock().now()
@@ -44,7 +44,7 @@ def test_stands_still(t: TestApp) -> None:
         (None, {"seconds": 0}, timedelta(0)),
     ],
 )
-def test_advances_by(t: TestApp, delta: Any, parts: Any, span: timedelta) -> None:
+def test_advances_by_a_duration(t: TestApp, delta: Any, parts: Any, span: timedelta) -> None:
     # contract: X1
     assert t.advance(delta, **parts) == t.now == NOON + span
 
@@ -66,7 +66,7 @@ def test_advances_by(t: TestApp, delta: Any, parts: Any, span: timedelta) -> Non
         (None, {"hours": "1"}, KitValueError, "hours="),
     ],
 )
-def test_refuses_to_advance(t: TestApp, delta: Any, parts: Any, error: type[Exception], says: str) -> None:
+def test_refuses_an_invalid_advance(t: TestApp, delta: Any, parts: Any, error: type[Exception], says: str) -> None:
     # contract: X1, Z1
     with pytest.raises(error, match=says):
         t.advance(delta, **parts)

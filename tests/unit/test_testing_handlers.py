@@ -20,7 +20,7 @@ def publish(ctx: Context) -> None:
         raise RuntimeError
 
 
-def test_a_context_for_a_handler_alone() -> None:
+def test_a_context_for_a_direct_handler_call() -> None:
     # contract: R7, J2
     publish.handler(context(attempt=2))
     with pytest.raises(RuntimeError):
@@ -38,14 +38,14 @@ def test_a_context_has_defaults_of_its_own() -> None:
     assert context(attempt=7).max_attempts == 7
 
 
-def test_a_context_of_a_job_has_what_the_job_says() -> None:
+def test_a_context_takes_the_jobs_options() -> None:
     # contract: R7
     ctx = context(publish, attempt=2)
     assert (ctx.job, ctx.queue, ctx.max_attempts) == ("news.publish", "web", 5)
     assert ctx.deadline == ctx.run_at + timedelta(seconds=90)
 
 
-def test_a_context_of_a_subscription_has_what_it_says() -> None:
+def test_a_context_takes_the_subscriptions_options() -> None:
     # contract: R7, Q4
     table = sa.Table(
         "mails", sa.MetaData(), sa.Column("id", sa.Uuid, primary_key=True), sa.Column("attempt", sa.Integer)
@@ -92,7 +92,7 @@ def test_a_context_has_what_is_given() -> None:
     assert (ctx.deadline, ctx.queue, ctx.run_at, dict(ctx.headers)) == (noon, "q", noon, {"traceparent": "00"})
 
 
-def test_a_context_can_be_told_to_stop() -> None:
+def test_a_context_can_be_stopped() -> None:
     # contract: R7
     ctx = context(stop_reason=StopReason.SHUTDOWN)
     assert (ctx.stopping, ctx.stop_reason) == (True, StopReason.SHUTDOWN)
@@ -100,7 +100,7 @@ def test_a_context_can_be_told_to_stop() -> None:
 
 
 @pytest.mark.parametrize("attempt", [0, 6, -1])
-def test_a_context_refuses_an_attempt_that_can_not_be(attempt: int) -> None:
+def test_a_context_refuses_an_invalid_attempt(attempt: int) -> None:
     # contract: R7, Z1
     with pytest.raises(KitValueError, match=r"1\.\.max_attempts, which is 5"):
         context(attempt=attempt, max_attempts=5)
@@ -117,7 +117,7 @@ def test_a_fault_is_raised_once() -> None:
         fault_points.hit("settling")
 
 
-def test_a_fault_that_is_not_met_ends_with_its_block() -> None:
+def test_an_untriggered_fault_ends_with_its_block() -> None:
     # contract: X1
     with fault("renewer", RuntimeError()), fault("claimed", LookupError()):
         pass
@@ -130,7 +130,7 @@ def test_a_fault_that_is_not_met_ends_with_its_block() -> None:
     fault_points.hit("claimed")
 
 
-def test_a_fault_needs_a_point_that_there_is() -> None:
+def test_an_unknown_fault_point_is_refused() -> None:
     # contract: X1, Z1
     with pytest.raises(ValueError, match="cursor-advanced"), fault("nowhere", RuntimeError()):
         pass

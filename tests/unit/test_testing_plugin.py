@@ -120,7 +120,7 @@ def test_the_application_can_be_given_by_a_fixture(project: Project) -> None:
     assert "1 passed" in printed
 
 
-def test_an_application_that_is_not_named_is_said(project: Project) -> None:
+def test_an_application_that_is_not_named_is_reported(project: Project) -> None:
     # contract: X1, Z1
     project.write("pytest.ini", "[pytest]\npythonpath = .\n")
     printed = project.pytest("def test_it(rowlock_test): ...")
@@ -137,7 +137,7 @@ def test_an_application_that_is_not_named_is_said(project: Project) -> None:
         ("kit_newsroom:not_an_app", "that is of type int, not a rowlock.App"),
     ],
 )
-def test_an_application_that_is_not_found_is_said(
+def test_an_application_that_is_not_found_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, named: str, says: str
 ) -> None:
     # contract: X1, Z1
@@ -177,7 +177,7 @@ def test_a_server_that_is_not_there_skips_loudly(project: Project) -> None:
 
 
 @pytest.mark.parametrize("marker", ['"oracle"', '"postgresql", "mariadb"', '"postgresql", engine=3'])
-def test_a_marker_that_can_not_be_met_is_refused(project: Project, marker: str) -> None:
+def test_a_marker_that_cannot_be_met_is_refused(project: Project, marker: str) -> None:
     # contract: X1, Z1
     printed = project.pytest(f"""
         import pytest
@@ -190,7 +190,7 @@ def test_a_marker_that_can_not_be_met_is_refused(project: Project, marker: str) 
 
 
 @pytest.mark.parametrize("dialect", ["postgresql", "mariadb", "mysql"])
-def test_a_server_gives_each_case_a_database_of_its_own(project: Project, database_url: str, dialect: str) -> None:
+def test_a_server_gives_each_test_app_a_database_of_its_own(project: Project, database_url: str, dialect: str) -> None:
     # contract: X1, X5
     named = NAMED[dialect]
     printed = project.pytest(

@@ -1,4 +1,4 @@
-"""What a thread made for a caller that is gone is given back."""
+"""The result of a thread call is released if its caller was cancelled."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What travels, and comes back as it was: every kind of field and every kind of record."""
+"""Every supported payload type round-trips."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def carried(annotation: Any, value: Any) -> Any:
         (dict[str, list[int | None]], {"a\0b": [1, None], "": []}),
     ],
 )
-def test_comes_back_equal_and_of_its_type(annotation: Any, value: Any) -> None:  # contract: W1, W3
+def test_values_round_trip_with_their_type(annotation: Any, value: Any) -> None:  # contract: W1, W3
     result = carried(annotation, value)
     assert result == value
     assert type(result) is type(value)
@@ -140,7 +140,7 @@ def test_an_equal_subclass_is_carried_by_its_plain_value(annotation: Any, value:
     assert type(result) is plain
 
 
-def test_the_subclass_of_a_driver_is_a_uuid() -> None:  # contract: W1
+def test_a_drivers_uuid_subclass_is_accepted() -> None:  # contract: W1
     class DriverUUID(uuid.UUID):
         pass
 
@@ -156,7 +156,7 @@ def test_odd_offsets_keep_the_instant(zone: Any) -> None:  # contract: W1
     assert carried(datetime, before).astimezone(UTC) == before.astimezone(UTC)
 
 
-def test_both_sides_of_a_repeated_hour_are_told_apart() -> None:  # contract: W1
+def test_both_sides_of_a_repeated_hour_are_distinguished() -> None:  # contract: W1
     for fold in (0, 1):
         moment = datetime(2024, 10, 27, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin"))
         assert carried(datetime, moment).astimezone(UTC) == moment.astimezone(UTC)
@@ -223,7 +223,7 @@ def test_every_kind_of_record(value: Any) -> None:  # contract: W1, W3
 
 
 @pytest.mark.parametrize("tp", [Total, Partial])
-def test_a_typed_dict_may_lack_what_it_says(tp: Any) -> None:  # contract: W1
+def test_a_typed_dict_may_omit_optional_keys(tp: Any) -> None:  # contract: W1
     assert there_and_back(tp, {"a": 1}) == {"a": 1}
     assert there_and_back(tp, {"b": "x", "a": 1}) == {"a": 1, "b": "x"}
     with pytest.raises(EncodeError, match=r"\.a: is missing"):
@@ -238,7 +238,7 @@ def test_all_fields_are_written_by_name_in_declared_order() -> None:  # contract
     assert json.loads(wire_type(Model, where="job t").encode(Model()))["number"] == 1
 
 
-def test_a_validator_that_is_no_fixed_point_does_not_change_what_was_sent() -> None:  # contract: W3
+def test_a_non_idempotent_validator_does_not_change_the_value() -> None:  # contract: W3
     class Hashed(pydantic.BaseModel):
         word: str
         _length: int = pydantic.PrivateAttr(default=0)
@@ -324,7 +324,7 @@ def test_what_could_not_be_decoded_is_refused_when_encoded() -> None:  # contrac
     assert "Model.child: " in str(caught.value)
 
 
-def test_what_a_constructor_refuses_is_corrupt_and_its_text_stays_out() -> None:  # contract: W5, S6
+def test_a_constructor_error_means_corrupt_and_its_message_is_hidden() -> None:  # contract: W5, S6
     @dataclass
     class Even:
         n: int
@@ -403,7 +403,7 @@ def chain(length: int) -> Node:
     return node
 
 
-def test_a_record_may_hold_its_own_kind() -> None:  # contract: W1
+def test_recursive_types_work() -> None:  # contract: W1
     tree = Node(1, Node(2), {"a": [Node(3), Node(4, Node(5))]})
     assert there_and_back(Node, tree) == tree
 
@@ -442,7 +442,7 @@ def test_a_cycle_is_refused() -> None:  # contract: W2
         wire_type(Node, where="job t").encode(node)
 
 
-def test_a_type_that_never_ends_is_refused() -> None:  # contract: W2
+def test_an_infinitely_expanding_type_is_refused() -> None:  # contract: W2
     @dataclass
     class Grow(Generic[T]):
         inner: Grow[list[T]] | None

@@ -1,4 +1,4 @@
-"""What a stored payload may look like after somebody else had it, and what becomes of it then."""
+"""Decoding corrupt payloads."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def refusal(payload: Any) -> str:
     return message
 
 
-def test_the_whole_is_sound() -> None:  # contract: W3
+def test_the_intact_payload_decodes() -> None:  # contract: W3
     assert WIRE.decode(TEXT) == VALUE
     assert WIRE.decode(json.dumps(FIELDS, indent=1)) == VALUE  # as a person would leave it
 
@@ -107,7 +107,7 @@ def test_the_whole_is_sound() -> None:  # contract: W3
         ("extra", [None, {"word": None}, {"other": 1}]),
     ],
 )
-def test_a_wrong_piece_is_named_by_its_path(name: str, values: list[Any]) -> None:  # contract: W5
+def test_an_invalid_field_is_named_by_its_path(name: str, values: list[Any]) -> None:  # contract: W5
     for value in values:
         assert f"Everything.{name}" in refusal(json.dumps(FIELDS | {name: value})), value
 
@@ -123,7 +123,7 @@ def test_a_wrong_piece_is_named_by_its_path(name: str, values: list[Any]) -> Non
         ({"zzz": 1}, "Everything", "1 field that the schema doesn't know"),
     ],
 )
-def test_path_and_rule(change: dict[str, Any], path: str, rule: str) -> None:  # contract: W5
+def test_the_error_names_path_and_rule(change: dict[str, Any], path: str, rule: str) -> None:  # contract: W5
     assert f": {path}: " in (message := refusal(json.dumps(FIELDS | change)))
     assert rule in message
 
@@ -166,7 +166,7 @@ def test_each_missing_field_is_corrupt() -> None:  # contract: W5
     ],
     ids=range(26),
 )
-def test_a_text_that_is_no_payload(payload: Any, rule: str) -> None:  # contract: W5
+def test_a_malformed_payload_is_corrupt(payload: Any, rule: str) -> None:  # contract: W5
     assert rule in refusal(payload)
 
 

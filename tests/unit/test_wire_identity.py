@@ -94,7 +94,7 @@ def id_schema(annotation: Any) -> Any:
     ],
     ids=str,
 )
-def test_whose_id_and_of_which_type(annotation: Any, identity: str, key: str) -> None:  # contract: J9
+def test_an_id_knows_its_model_and_key_type(annotation: Any, identity: str, key: str) -> None:  # contract: J9
     assert id_schema(annotation) == ["id", identity, key]
     assert get_args(annotation)[0] is {"int": int, "str": str, "uuid": uuid.UUID}[key]
 
@@ -162,7 +162,7 @@ def test_misuse_of_id(parameters: Any) -> None:  # contract: J9
         Id[parameters]
 
 
-def test_id_is_no_value() -> None:
+def test_id_cannot_be_instantiated() -> None:
     with pytest.raises(TypeError, match="annotation"):
         Id()  # type: ignore[operator]
 

@@ -1,4 +1,4 @@
-"""Schemas nobody thought of: whatever they hold comes back, and whatever is broken in them is corrupt and no more."""
+"""Property tests with random schemas: values round-trip, and damage is reported as corruption."""
 
 from __future__ import annotations
 
@@ -154,7 +154,7 @@ def same(one: Any, other: Any) -> bool:
 
 @QUICK
 @given(st.data())
-def test_any_value_of_any_schema_comes_back(data: st.DataObject) -> None:  # contract: W1, W3
+def test_any_value_of_any_schema_round_trips(data: st.DataObject) -> None:  # contract: W1, W3
     kind = data.draw(RECORDS)
     wire: WireType[Any] = wire_type(kind.annotation, where="job t")
     for _ in range(3):
@@ -168,7 +168,7 @@ def test_any_value_of_any_schema_comes_back(data: st.DataObject) -> None:  # con
 
 @QUICK
 @given(st.lists(KINDS, min_size=1, max_size=4), st.randoms(use_true_random=False))
-def test_no_kind_of_record_and_no_order_shows(parts: list[Kind], order: random.Random) -> None:  # contract: W4
+def test_struct_kind_and_field_order_do_not_matter(parts: list[Kind], order: random.Random) -> None:  # contract: W4
     fields = [(f"f{n}", part.annotation) for n, part in enumerate(parts)]
     prints: set[str] = set()
     for maker in MAKERS[: -1 if any("Made" in str(hint) for _, hint in fields) else None]:
@@ -197,7 +197,7 @@ PIECES = st.sampled_from(
 
 @QUICK
 @given(st.data())
-def test_a_piece_of_another_kind_is_corrupt_and_does_not_show(data: st.DataObject) -> None:  # contract: W5, S6
+def test_a_wrongly_typed_field_is_corrupt_and_its_value_hidden(data: st.DataObject) -> None:  # contract: W5, S6
     kind = data.draw(RECORDS)
     wire: WireType[Any] = wire_type(kind.annotation, where="job t")
     whole = json.loads(wire.encode(data.draw(kind.values)))

@@ -1,4 +1,4 @@
-"""What does not travel: refused when it is declared or encoded, with the path to the field and never the value."""
+"""Unsupported types and values are refused with the field's path, never its value."""
 
 from __future__ import annotations
 

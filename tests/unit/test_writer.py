@@ -8,7 +8,7 @@ from pathlib import Path
 from rowlock.store.database import Database
 
 
-async def test_a_close_in_between_loses_no_work(tmp_path: Path) -> None:
+async def test_a_concurrent_close_loses_no_work(tmp_path: Path) -> None:
     # contract: E8
     db = Database("default", f"sqlite:///{tmp_path}/jobs.db")
 
@@ -49,7 +49,7 @@ async def test_one_failing_write_leaves_those_beside_it_alone(tmp_path: Path) ->
     await db.aclose()
 
 
-async def test_looks_that_wait_together_take_no_write_lock(tmp_path: Path) -> None:
+async def test_grouped_reads_take_no_write_lock(tmp_path: Path) -> None:
     # contract: C7
     db = Database("default", f"sqlite:///{tmp_path}/jobs.db")
     seen: list[bool] = []
