@@ -398,7 +398,7 @@ async def test_the_context_describes_the_job(make: Callable[..., Live]) -> None:
 
 
 async def test_hooks_and_handler_share_a_thread_or_a_task_and_a_context(make: Callable[..., Live]) -> None:
-    # contract: H2; case: C23
+    # contract: H2
     live, seen = make(), list[tuple[str, Any, Any, Any]]()
 
     def here() -> Any:

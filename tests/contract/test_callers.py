@@ -43,16 +43,15 @@ def counts(engine: sa.Engine) -> tuple[int, int]:
         )
 
 
-# --- C17: what the server saw of the caller's session -----------------------------------------------------------------
+# --- what the server saw of the caller's session ----------------------------------------------------------------------
 
 
-@pytest.mark.databases("postgresql", reason="C17: there each row names its transaction, and a session its own settings")
+@pytest.mark.databases("postgresql", reason="there each row names its transaction, and a session its own settings")
 @pytest.mark.parametrize("commit", [True, False])
 def test_postgresql_sees_one_transaction_and_no_setting_changed(
     app: App, ping: Any, engine: sa.Engine, commit: bool
 ) -> None:
     # contract: E2, E4
-    # case: C17
     def session(conn: sa.Connection) -> tuple[Any, ...]:
         settings = "SELECT md5(string_agg(name || '=' || coalesce(setting, ''), ',' ORDER BY name)) FROM pg_settings"
         facts = f"SELECT pg_backend_pid(), pg_current_xact_id()::text, ({settings})"
@@ -71,13 +70,12 @@ def test_postgresql_sees_one_transaction_and_no_setting_changed(
     assert counts(engine) == ((1, 5) if commit else (0, 0))
 
 
-@pytest.mark.databases("mariadb", "mysql", reason="C17: there the server counts what a session sends, by kind")
+@pytest.mark.databases("mariadb", "mysql", reason="there the server counts what a session sends, by kind")
 @pytest.mark.parametrize("commit", [True, False])
 def test_mariadb_counts_no_statement_but_reads_and_inserts(
     app: App, ping: Any, engine: sa.Engine, commit: bool
 ) -> None:
     # contract: E2, E4
-    # case: C17
     kinds = ("commit", "rollback", "rollback_to_savepoint", "begin", "set_option", "lock_tables", "update", "delete")
 
     def sent(conn: sa.Connection) -> list[Any]:
@@ -105,11 +103,10 @@ def test_mariadb_counts_no_statement_but_reads_and_inserts(
     assert counts(engine) == ((1, 5) if commit else (0, 0))
 
 
-@pytest.mark.databases("sqlite", reason="C17: there the connection itself tells each statement that it runs")
+@pytest.mark.databases("sqlite", reason="there the connection itself tells each statement that it runs")
 @pytest.mark.parametrize("commit", [True, False])
 def test_sqlite_traces_no_statement_but_reads_and_inserts(app: App, ping: Any, engine: sa.Engine, commit: bool) -> None:
     # contract: E2, E4
-    # case: C17
     traced: list[str] = []
     with engine.connect() as conn:
         conn.exec_driver_sql("INSERT INTO business VALUES (1, 1)")
@@ -126,14 +123,13 @@ def test_sqlite_traces_no_statement_but_reads_and_inserts(app: App, ping: Any, e
     assert counts(engine) == ((1, 5) if commit else (0, 0))
 
 
-# --- C18: seen exactly when the caller's rows are ---------------------------------------------------------------------
+# --- seen exactly when the caller's rows are --------------------------------------------------------------------------
 
 
 def test_a_handler_always_finds_what_was_committed_with_its_record(
     app_factory: AppFactory, database: Database, engine: sa.Engine
 ) -> None:
     # contract: E2
-    # case: C18 (its wake-up half belongs to K4)
     with engine.begin() as conn:
         conn.execute(sa.text("CREATE TABLE orders (n integer PRIMARY KEY)"))
     jobs, found, readers = JobGroup(), dict[int, int](), sa.create_engine(database.sync_url)
@@ -175,7 +171,7 @@ def test_a_handler_always_finds_what_was_committed_with_its_record(
     assert {record.state for record in app.jobs.list(limit=500).items} == {State.SUCCEEDED}
 
 
-# --- C19: works, or is refused by one sentence ------------------------------------------------------------------------
+# --- works, or is refused by one sentence -----------------------------------------------------------------------------
 
 
 def refused(error: BaseException) -> None:
@@ -187,7 +183,6 @@ async def test_a_non_connection_is_refused_in_one_line(
     app: App, ping: Any, engine: sa.Engine, async_engine: Any
 ) -> None:
     # contract: E2, Z1
-    # case: C19
     async with async_engine() as aengine, aengine.connect() as aconn, AsyncSession(aengine) as asession:
         pooled = await aconn.get_raw_connection()
         with engine.connect() as conn, Session(engine) as session:
@@ -249,7 +244,6 @@ def lost(engine: sa.Engine) -> sa.Connection:
 @pytest.mark.parametrize("make", [failed_flush, lost])
 def test_a_lost_transaction_is_reported(app: App, ping: Any, engine: sa.Engine, make: Case) -> None:
     # contract: E2, E4, Z1
-    # case: C19
     given = make(engine)
     for call in (lambda: ping.using(given).enqueue(), lambda: ping.enqueue_many([None, None], connection=given)):
         with pytest.raises(TransactionConflict, match="had failed before") as caught:
@@ -264,7 +258,6 @@ def test_a_lost_transaction_is_reported(app: App, ping: Any, engine: sa.Engine, 
 
 def test_a_closed_transaction_or_connection_is_refused(app: App, ping: Any, engine: sa.Engine) -> None:
     # contract: E2, Z1
-    # case: C19
     ended = Session(engine, close_resets_only=False)
     ended.close()
     with engine.begin() as over, Session(engine) as session, session.begin():
@@ -285,7 +278,6 @@ async def test_a_closed_async_transaction_or_connection_is_refused(
     app: App, ping: Any, engine: sa.Engine, async_engine: Any
 ) -> None:
     # contract: E2, Z1
-    # case: C19
     @asynccontextmanager
     async def invalidated(aengine: AsyncEngine) -> AsyncIterator[Any]:
         async with aengine.connect() as conn:

@@ -60,7 +60,7 @@ def answer(way: str) -> Any:
 async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
     make: Callable[..., Live], way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: O4, R7; case: C71
+    # contract: O4, R7
     live, signals = make(), Signals()
 
     @live.jobs.job(max_attempts=3, timeout=60, name="job")
@@ -101,7 +101,7 @@ async def test_an_async_handler_is_cancelled_at_its_next_await_and_knows_why(
 async def test_completed_work_keeps_its_outcome_despite_a_cancel(
     make: Callable[..., Live], kind: str, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: O4; case: C71
+    # contract: O4
     live, signals = make(), Signals()
 
     async def task(ctx: Context) -> Ack | Dead | Retry | None:
@@ -155,7 +155,7 @@ async def test_a_sync_handler_sees_the_cancel_on_its_context(make: Callable[...,
 async def test_a_handler_that_continues_past_its_time_is_cancelled_not_timed_out(
     make: Callable[..., Live], kind: str
 ) -> None:
-    # contract: O4, R3; case: C68
+    # contract: O4, R3
     live, signals = make(lease_ms=60_000), Signals()
 
     async def task() -> None:
@@ -233,7 +233,7 @@ async def test_a_job_can_be_cancelled_during_a_drain(make: Callable[..., Live]) 
 
 
 async def test_a_cancel_between_the_handlers_end_and_its_settlement(make: Callable[..., Live]) -> None:
-    # contract: O4; case: C71
+    # contract: O4
     live = make()
 
     @live.jobs.job(max_attempts=3, timeout=60, name="job")

@@ -127,7 +127,7 @@ def test_a_filter_cancels_pending_and_running_jobs(jobs: JobTable) -> None:
 def test_an_attempt_that_did_not_complete_settles_as_cancelled(
     jobs: JobTable, state: State, outcome: str, values: dict[str, Any], one: bool
 ) -> None:
-    # contract: O4; case: C71
+    # contract: O4
     [hold], [other] = jobs.running(), jobs.running()
     cancel(jobs, hold.id)
     mine, theirs = (Settlement(each.id, each.token, state, outcome, **values) for each in (hold, other))
@@ -151,7 +151,7 @@ def test_an_attempt_that_did_not_complete_settles_as_cancelled(
 def test_completed_work_keeps_its_outcome_despite_a_cancel(
     jobs: JobTable, state: State, outcome: str, values: dict[str, Any]
 ) -> None:
-    # contract: O4; case: C71
+    # contract: O4
     [hold] = jobs.running()
     cancel(jobs, hold.id)
     said = Settlement(hold.id, hold.token, state, outcome, **values)
@@ -163,7 +163,7 @@ def test_completed_work_keeps_its_outcome_despite_a_cancel(
 
 
 def test_an_attempt_without_its_hold_cancels_nothing(jobs: JobTable) -> None:
-    # contract: L1, O4; case: C03
+    # contract: L1, O4
     [hold] = jobs.running(lease=LEASE)
     cancel(jobs, hold.id)
     late = Settlement(hold.id, hold.token, State.CANCELLED, "cancelled", category=ErrorCategory.CANCELLED)

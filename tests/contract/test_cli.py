@@ -235,7 +235,7 @@ def test_a_wrong_filter_gives_a_one_line_error(cli: Cli, news: Any, arguments: l
 def test_run_works_and_drains_and_shows_no_secret(
     cli: Cli, news: Any, run: Callable[..., Running], database: Database
 ) -> None:
-    # contract: M5, M6, S6; field report C64
+    # contract: M5, M6, S6
     ids = [news.publish.enqueue(news.Publish(n)).id for n in range(3)] + [news.doomed.enqueue(news.Publish(5)).id]
     worker = run(database.url, "news:app", "--mode", "worker")
     worker.wait_for("ready: queues=default,mail\n")
@@ -304,7 +304,6 @@ def test_without_the_tables_commands_say_how_to_make_them(cli: Cli, command: lis
 def test_run_fails_within_five_seconds_if_it_may_not_wait(
     database: Database, folder: Path, run: Callable[..., Running]
 ) -> None:
-    # field report C24
     begun = time.monotonic()
     failed = run(nowhere(database, folder), "--no-wait")
     assert failed.process.wait(BOUND) == 1
@@ -319,7 +318,7 @@ def test_run_fails_within_five_seconds_if_it_may_not_wait(
 def test_run_waits_for_the_database_and_reports_it_once(
     database: Database, folder: Path, run: Callable[..., Running]
 ) -> None:
-    # field report C24: working less than 5 s after the database is there
+    # The worker must run within 5 s after the database is back.
     if database.dialect == "sqlite":
         worker = run(nowhere(database, folder), "news:app")
         worker.wait_for("waiting until it is available")
@@ -347,11 +346,10 @@ def test_a_signal_ends_the_waiting(database: Database, folder: Path, run: Callab
     assert worker.end() == 0
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C24: SQLite has no login")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no login")
 def test_a_wrong_login_is_refused_at_once_although_run_may_wait(
     cli: Cli, database: Database, run: Callable[..., Running], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # field report C24
     url = plain(database.parsed.set(username="rl_nobody", password="S3CR3T"))
     failed = run(url, "news:app")
     assert failed.process.wait(BOUND) == 1
@@ -377,7 +375,7 @@ def test_run_refuses_tables_that_it_may_not_make_or_use(
 
 
 def test_jobs_orphaned_by_a_deploy_are_reported_immediately(cli: Cli, folder: Path, database: Database) -> None:
-    # contract: J10, H4, O2, S1; case: U8, U13
+    # contract: J10, H4, O2, S1
     before = App(database.url)
 
     @dataclass(frozen=True)

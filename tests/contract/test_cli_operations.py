@@ -143,7 +143,7 @@ def test_names_precede_the_application_argument(
     assert cli("queues", "pause", "mail", "news:app").out == "queue 'mail' is paused\n"
     assert cli("queues", "resume", "mail", "news:app").out == (
         "queue 'mail' is resumed, and workers claim from it again\n"
-    )  # case: U12
+    )
     assert cli("queues", "resume", "mail", "news:app").out == "queue 'mail' wasn't paused\n"
     assert "nowhere" in cli("schedules", "accept", "nowhere", "news:app").sentence
 
@@ -226,7 +226,7 @@ def test_the_audit_is_filtered_and_paged(cli: Cli, table: JobTable) -> None:  # 
 
 
 def test_show_answers_why_it_failed(cli: Cli, table: JobTable) -> None:
-    # contract: S6, S8, H4; case: U9, U12
+    # contract: S6, S8, H4
     [hold] = table.running(claimed_by="host:1", max_attempts=1)
     failure = {
         "category": ErrorCategory.FAILED,
@@ -245,7 +245,7 @@ def test_show_answers_why_it_failed(cli: Cli, table: JobTable) -> None:
 
 
 def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
-    # contract: P1 P2; case: U20
+    # contract: P1 P2
     [hold] = table.running()
     table.db.run(save_if_current, [Attached(hold.id, hold.token, Attachment("progress", Progress(3, 10, "page 3")))])
     result = result_attachment('{"total": 5}', 60_000_000_000)
@@ -259,7 +259,7 @@ def test_show_has_progress_and_result(cli: Cli, table: JobTable) -> None:
 
 
 def test_show_has_the_batch_and_what_it_waits_for(cli: Cli, table: JobTable) -> None:
-    # contract: P3; case: U20
+    # contract: P3
     batch = table.db.run(begin, App().declare("last", input=BatchEnded, max_attempts=1, timeout=5).prepare())
     done, dead = table.add(state="succeeded") + table.dead(headers=f'{{"rowlock-batch":"{batch}"}}')
     [left] = table.add()

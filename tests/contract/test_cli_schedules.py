@@ -117,7 +117,7 @@ def test_run_pause_and_resume_say_what_they_did(cli: Cli, seen: datetime) -> Non
 
 
 def test_explain_prints_a_description_and_dates(cli: Cli) -> None:
-    # contract: T8; case: C46
+    # contract: T8
     told = cli("schedules", "explain", "0 9 1 * 1", "--from", "2027-03-01T09:00", "--count", "3")
     assert told.out.splitlines() == [
         "at 09:00 on day 1 of the month and also on Monday (one of the two is enough) (UTC)",
@@ -159,7 +159,7 @@ def test_check_reports_an_invalid_cron_expression(cli: Cli, folder: Path) -> Non
 
 
 def test_a_deploy_accepts_changed_schedules_in_its_own_step(cli: Cli, seen: datetime, folder: Path) -> None:
-    # contract: T7, S1; case: U14
+    # contract: T7, S1
     (folder / "news.py").write_text(PROGRAM.replace("0 * * * *", "*/5 * * * *"))
     assert cli("migrate").err.startswith("warning: job 'hourly' (")
     found = cli("migrate", "--check")

@@ -45,7 +45,7 @@ def case(engine: sa.Engine) -> Iterator[Case]:
         yield made
 
 
-# --- C65, C67: when a retry is due ------------------------------------------------------------------------------------
+# --- when a retry is due ----------------------------------------------------------------------------------------------
 
 
 @all_on_sqlite("attempt", [2**31 - 2, 100, 2_000])
@@ -53,7 +53,6 @@ def test_an_attempt_number_beyond_every_limit_runs_nothing_and_fails_nothing(
     case: Case, engine: sa.Engine, attempt: int
 ) -> None:
     # contract: C5, R1, R2
-    # case: C65 (attempts without a limit do not exist: J1 has 1..100)
     @case.jobs.job(max_attempts=100, timeout=5, name="run")
     def run(ctx: Context) -> None:
         case.ran.append(ctx.id)
@@ -73,7 +72,6 @@ def test_an_attempt_number_beyond_every_limit_runs_nothing_and_fails_nothing(
 
 def test_the_retry_delay_counts_from_the_end_of_the_attempt(case: Case) -> None:
     # contract: R1, C2
-    # case: C67
     @case.jobs.job(max_attempts=3, timeout=60, backoff=Backoff(base=2, cap=2), name="fails")
     def fails(ctx: Context) -> None:
         case.ran.append(ctx.id)
@@ -99,7 +97,6 @@ def test_the_retry_delay_counts_from_the_end_of_the_attempt(case: Case) -> None:
 
 async def test_the_retry_delay_uses_the_database_clock(app_factory: AppFactory, database: Database) -> None:
     # contract: R1, L2
-    # case: C67
     live = Live(app_factory, database, retry_base_ms=400, retry_max_ms=400)
 
     @live.jobs.job(max_attempts=2, timeout=5)
@@ -120,14 +117,13 @@ async def test_the_retry_delay_uses_the_database_clock(app_factory: AppFactory, 
     assert (after.state, after.attempt) == ("dead", 2)
 
 
-# --- C72: a timeout is an attempt like any other ----------------------------------------------------------------------
+# --- a timeout is an attempt like any other ---------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
 @pytest.mark.parametrize("lease", [10, 30, 90])
 def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: str, lease: int) -> None:
     # contract: R2, R3, L4
-    # case: C72
     if lease <= 30 and dialect == "sqlite":
         pytest.skip("only postgresql, mariadb: L5: on SQLite a lease covers the timeout")
     case = Case(engine, leases="declared")
@@ -153,7 +149,7 @@ def test_a_timed_out_attempt_starts_once(engine: sa.Engine, dialect: str, kind: 
         assert case.ran == [made.id]
 
 
-# --- C73, C74: a client whose clock is wrong --------------------------------------------------------------------------
+# --- a client whose clock is wrong ------------------------------------------------------------------------------------
 
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L2: SQLite's clock is the host's")
 
@@ -174,7 +170,6 @@ def test_a_client_with_a_wrong_clock_is_served_in_time(
     app_factory: AppFactory, database: Database, engine: sa.Engine, wrong: Callable[[timedelta], None], minutes: int
 ) -> None:
     # contract: L2, E6
-    # case: C73, C74
     jobs, seen = JobGroup(), dict[int, float]()
 
     @jobs.job(max_attempts=1, timeout=30, name="run")
@@ -227,7 +222,7 @@ def test_now_is_the_enqueue_time_in_a_long_transaction(
     app_factory: AppFactory, engine: sa.Engine, jobs: JobGroup, ping: Any
 ) -> None:
     # contract: E6, C2
-    # case: C74 (the order: by the moment of the enqueue, whenever its transaction began or commits)
+    # Jobs are ordered by enqueue time, whenever their transactions begin or commit.
     app = app_factory(jobs)
     with engine.connect() as conn:
         conn.execute(sa.text("SELECT count(*) FROM rowlock_job")).all()  # the transaction has begun
@@ -244,13 +239,12 @@ def test_now_is_the_enqueue_time_in_a_long_transaction(
         assert app.jobs.get(between.id).run_at >= found.run_at
 
 
-# --- C75: times as text -----------------------------------------------------------------------------------------------
+# --- times as text ----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.databases("sqlite", reason="C75: the other databases have a native time type")
+@pytest.mark.databases("sqlite", reason="the other databases have a native time type")
 async def test_every_path_writes_fixed_width_timestamps(app_factory: AppFactory, database: Database) -> None:
     # contract: S5
-    # case: C75
     live, snoozed = Live(app_factory, database, lease_ms=400, unknown_ms=0), list[int]()
 
     raises: dict[str, Callable[[], BaseException]] = {
@@ -309,10 +303,9 @@ async def test_every_path_writes_fixed_width_timestamps(app_factory: AppFactory,
     assert seen > 40
 
 
-@pytest.mark.databases("sqlite", reason="C75: the other databases have a native time type")
+@pytest.mark.databases("sqlite", reason="the other databases have a native time type")
 def test_timestamps_with_and_without_fractions_sort_chronologically(database: Database) -> None:
     # contract: S5, C2
-    # case: C75
     with JobTable(database) as jobs:
         parts = [0, 1, 10, 100_000, 999_999]
         due = [

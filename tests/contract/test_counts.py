@@ -47,7 +47,6 @@ def test_each_state_is_paginated_in_order(
     app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch, near: int
 ) -> None:
     # contract: O1
-    # case: C84
     monkeypatch.setattr(by_state, "NEAR", near)
     rows = history(table, 200, pending=1, running=1, succeeded=20, dead=3, blocked=1, cancelled=1)
     for state in STATES:
@@ -86,7 +85,6 @@ def test_many_ended_records_are_estimated_and_say_so(
     app: App, table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: O1
-    # case: C84
     monkeypatch.setattr(counts, "EXACT", 100)
     monkeypatch.setattr(counts, "RUNS", 100)
     monkeypatch.setattr(counts, "RUN", 5)

@@ -90,7 +90,6 @@ AGES = {
 
 async def test_the_documented_table_is_what_happens(case: Case) -> None:
     # contract: E5, E4
-    # case: C54 (54 rows of scope, state and time, by each door)
     cells = list(documented())
     assert {state for state, _, _ in cells} == {str(state) for state in State}
     number = 0
@@ -120,7 +119,6 @@ async def test_the_documented_table_is_what_happens(case: Case) -> None:
 
 def test_the_window_counts_from_the_enqueue_not_from_when_it_is_due(case: Case) -> None:
     # contract: E5
-    # case: C54
     first = case.charge.using(key="k", delay=HOUR * 24).enqueue()
     case.kit.advance(minutes=30)
     assert case.charge.using(key="k", delay=HOUR * 48).enqueue() == Enqueued(first.id, False, State.PENDING)
@@ -133,7 +131,6 @@ def test_the_window_counts_from_the_enqueue_not_from_when_it_is_due(case: Case) 
 
 def test_the_life_cycle_of_one_key(case: Case) -> None:
     # contract: E5
-    # case: C51, C53
     first = case.charge.using(key="k").enqueue()
     assert first.created
     assert case.charge.using(key="k").enqueue() == Enqueued(first.id, False, State.PENDING)
@@ -157,7 +154,6 @@ def test_the_life_cycle_of_one_key(case: Case) -> None:
 
 def test_a_duplicate_leaves_the_running_job_unchanged(case: Case) -> None:
     # contract: E5, E4
-    # case: C51 (of its scopes Rowlock has "queued and running", and with a window that and succeeded)
     id_ = case.add(
         state="running",
         lease_expires_at=NOON + HOUR,
@@ -221,7 +217,6 @@ def test_without_a_key_nothing_is_a_duplicate(case: Case) -> None:
 @pytest.mark.parametrize("joined", [False, True], ids=["own", "joined"])
 def test_enqueue_many_returns_results_in_order(case: Case, joined: bool) -> None:
     # contract: E5, E1
-    # case: C52
     done = {f"k{n}": case.add(key=f"k{n}") for n in range(0, 50, 5)}
     stale = [case.add(key=f"k{n}", created_at=NOON - HOUR) for n in range(1, 50, 5)]
     keys = [f"k{n}" for n in range(990)] + [f"k{n}" for n in range(100, 110)]
@@ -277,7 +272,6 @@ def test_the_age_is_by_the_databases_clock(
 
 def test_a_window_that_outlasts_the_records_is_refused(app_factory: AppFactory, database: Database) -> None:
     # contract: E5, N4
-    # case: C55 (refused, where the scenario would keep the key apart from the record)
     week = timedelta(days=7)
     for window, shown in (
         (week + timedelta(milliseconds=1), "604,800.001 s"),
@@ -312,7 +306,6 @@ def test_an_override_below_a_window_is_rejected(app_factory: AppFactory, databas
 
 def test_retention_keeps_jobs_within_their_window(engine: sa.Engine) -> None:
     # contract: E5, N2, N4, N5
-    # case: C55
     jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30, name="charge", dedupe_for=timedelta(hours=24))

@@ -254,7 +254,7 @@ async def test_latency_is_from_due_to_claim_by_the_databases_clock(make: Callabl
 async def test_latency_is_not_counted_from_before_the_record_could_be_seen(
     make: Callable[..., Live], database: Database, engine: sa.Engine
 ) -> None:
-    # contract: H2; case: C74
+    # contract: H2
     """Enqueued in a transaction that stays open: it is visible, and late, only from its commit on."""
     live = make()
 

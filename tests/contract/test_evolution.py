@@ -124,7 +124,7 @@ def test_each_earlier_input_is_upgraded_to_the_current_type(version: Callable[..
 
 def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[..., Version]) -> None:
     # contract: J10, S7
-    # "Nothing is migrated silently": V1 can be brought to V2 and V2 to V3, and nobody said that V1 is accepted.
+    # Upgrades don't chain: version 1 converts to 2 and 2 to 3, but version 3 doesn't accept 1.
     first, second = version(V1), version(V2, accepts=((V1, to_2),))
     third = version(V3, accepts=((V2, to_3),))
     old, newer = first.job.enqueue(V1("a")), second.job.enqueue(V2("b"))
@@ -213,7 +213,7 @@ class Order2:
 
 
 def test_pending_jobs_get_the_default_of_a_new_field(version: Callable[..., Version]) -> None:
-    # contract: J10, S7; case: U13
+    # contract: J10, S7
     old = version(Order1)
     new = version(Order2, name="print.new", aliases=("print",))
     there = old.job.enqueue(Order1([Parcel(1)], Parcel(2)))
@@ -252,7 +252,6 @@ def test_adding_a_default_releases_blocked_jobs(
 
 def test_records_of_the_old_name_run_under_the_new_one(version: Callable[..., Version]) -> None:
     # contract: J4, S7
-    # case: C58
     old, new = version(V1, name="old.name"), version(V1, name="new.name", aliases=("old.name",))
     made = old.job.enqueue_many([V1(str(n)) for n in range(5)])
     later = new.job.enqueue(V1("new"))
@@ -268,7 +267,6 @@ def test_jobs_renamed_without_an_alias_stay_pending_with_one_warning(
     version: Callable[..., Version], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: S7, S4, J4
-    # case: C58
     old, new = version(V1, name="old.name"), version(V1, name="new.name", unknown_ms=90_000)
     left = old.job.enqueue_many([old.job.using(priority=0).prepare(V1(str(n))) for n in range(5)])
     with new.app.databases["default"].engine().connect() as connection:  # they have waited, and not for too long
@@ -294,7 +292,6 @@ def test_jobs_renamed_without_an_alias_stay_pending_with_one_warning(
 
 def test_a_name_or_alias_that_is_taken_is_refused_where_it_is_included(app_factory: AppFactory) -> None:
     # contract: J4, J5
-    # case: C58
     for first, second in [
         ({"name": "a"}, {"name": "a"}),
         ({"name": "a"}, {"name": "b", "aliases": ("a",)}),
@@ -307,7 +304,7 @@ def test_a_name_or_alias_that_is_taken_is_refused_where_it_is_included(app_facto
             app_factory(jobs, migrate=False)
 
 
-# --- C59: what a change of the input does -----------------------------------------------------------------------------
+# --- what a change of the input does ----------------------------------------------------------------------------------
 # An added field with a default works. The scenario refuses others as "arguments do not fit", and tries them again.
 # The contract knows each input by its fingerprint (W4): another field is another schema, whose records wait for a
 # program that knows them (S7), or are blocked, whole, when none does (S4); `accepts` says how they run.
@@ -337,7 +334,6 @@ OTHER = {
 @all_on_sqlite("change", SAME)
 def test_changes_that_keep_the_schema_need_no_upgrade(version: Callable[..., Version], change: str) -> None:
     # contract: W4, S7
-    # case: C59
     before, after = SAME[change]
     old, new = version(before), version(after)
     made, back = old.job.enqueue(before(a=1, b=7)), new.job.enqueue(after(a=1, b=8))
@@ -359,7 +355,6 @@ def example(of: type) -> Any:
 @all_on_sqlite("change", OTHER)
 def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[..., Version], change: str) -> None:
     # contract: S7, S4, W4, J10
-    # case: C59
     before, after = OTHER[change]
     old, new, impatient = version(before), version(after), version(after, unknown_ms=0)
     made, theirs = old.job.enqueue(example(before)), new.job.enqueue(example(after))
@@ -394,7 +389,6 @@ def test_a_payload_that_does_not_fit_its_fingerprint_is_corrupt_and_shows_no_val
     version: Callable[..., Version], payload: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: W5, S4, S6
-    # case: C59
     kind = input_type(a=int)
     new = version(kind)
     made, behind = new.job.enqueue(kind(a=1)), new.job.enqueue(kind(a=2))
@@ -494,7 +488,6 @@ def test_a_program_that_only_enqueues_imports_no_handler(
     app_factory: AppFactory, database_url: str, modules: Callable[..., str], tmp_path: Path
 ) -> None:
     # contract: J8
-    # case: C63 (the untyped enqueue by a name's text is not there: J8 gives the same typing)
     heavy = modules("heavy", "import decimal\n")
     handlers = modules("handlers", HANDLERS.format(heavy=heavy))
     declared = modules("declared", DECLARED)
@@ -523,7 +516,6 @@ def test_a_program_that_only_enqueues_imports_no_handler(
 
 def test_a_worker_with_the_declaration_alone_leaves_its_records_to_others(version: Callable[..., Version]) -> None:
     # contract: J8, S7
-    # case: C63
     own, remote = version(V1, unknown_ms=0), version(V2, name="media.render", unknown_ms=0)
     declared = own.jobs.declare("media.render", signature=remote.job.handler, max_attempts=3, timeout=5)
     assert declared._parameters.fingerprint == remote.job._parameters.fingerprint

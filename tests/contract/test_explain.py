@@ -105,7 +105,6 @@ def test_explain_reports_no_recent_worker_heartbeat(table: JobTable) -> None:  #
 
 
 def test_explain_reports_an_unknown_job(table: JobTable) -> None:  # contract: H4, S7
-    # case: C58
     [id_] = table.add(job="old.name")
     found = why(table, id_)
     assert (found.reason, found.facts["known_here"], found.facts["announced_at"]) == (Reason.NO_PROGRAM, False, None)

@@ -94,7 +94,7 @@ def pay(error: BaseException) -> None:
 async def test_only_error_location_and_safe_messages_are_stored(
     app_factory: Callable[..., App], database: Database
 ) -> None:
-    # contract: S6, S8; case: U9
+    # contract: S6, S8
     live = Live(app_factory, database)
 
     @live.jobs.job(max_attempts=2, timeout=30, name="charge")
@@ -127,7 +127,7 @@ async def test_only_error_location_and_safe_messages_are_stored(
 async def test_an_exception_group_has_the_location_of_its_first_error(
     app_factory: Callable[..., App], database: Database
 ) -> None:
-    # contract: S6; case: U9
+    # contract: S6
     live = Live(app_factory, database)
 
     async def transfer() -> None:
@@ -148,7 +148,7 @@ async def test_an_exception_group_has_the_location_of_its_first_error(
 async def test_errors_full_keeps_text_and_traceback_clean_and_within_8_kb(
     app_factory: Callable[..., App], database: Database
 ) -> None:
-    # contract: S6; case: U9
+    # contract: S6
     live = Live(app_factory, database, errors="full")
 
     @live.jobs.job(max_attempts=1, timeout=30, name="charge")

@@ -77,7 +77,7 @@ async def test_health_lists_each_loop_with_heartbeat_and_error(make: Callable[..
 async def test_no_database_failure_ends_a_loop(
     make: Callable[..., Live], error: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: H1, K2; case: C22
+    # contract: H1, K2
     """Every background action fails five times, while fifty records are worked on."""
     live = make(lease_ms=600, unknown_ms=300, workers=5)
 
@@ -113,7 +113,7 @@ async def test_no_database_failure_ends_a_loop(
 async def test_crashed_loops_restart_and_lose_nothing(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: H1; case: C22
+    # contract: H1
     live = make(lease_ms=600, unknown_ms=300, workers=5)
 
     @live.jobs.job(max_attempts=1, timeout=20, name="job")
@@ -270,7 +270,7 @@ async def test_a_loop_stuck_in_an_await_is_unhealthy(
 def test_a_handler_that_blocks_the_loop_is_in_the_report(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: H1; case: C09
+    # contract: H1
     """`app.health()` answers on another thread, while the worker's loop stands still; its lease is renewed."""
     live, go = make(lease_ms=900, workers=2), threading.Event()
 

@@ -51,7 +51,7 @@ async def enqueue_and_run(app: App, ping: Any) -> None:
 def test_dns_lookups_avoid_the_default_executor(
     app_factory: Callable[..., App], jobs: JobGroup, ping: Any, named_url: str
 ) -> None:
-    # contract: L4; case: U33
+    # contract: L4
     app_factory(jobs)
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         runner.run(enqueue_and_run(app_factory(jobs, url=named_url, migrate=False), ping))
@@ -61,7 +61,7 @@ def test_dns_lookups_avoid_the_default_executor(
 def test_dns_lookups_of_a_given_engine_avoid_the_default_executor(
     app_factory: Callable[..., App], jobs: JobGroup, ping: Any, named_url: str
 ) -> None:
-    # contract: L4, C8; case: U33
+    # contract: L4, C8
     app_factory(jobs)
     engine = create_async_engine(make_url(named_url).set(drivername="postgresql+psycopg"))
     with asyncio.Runner(loop_factory=new_event_loop) as runner:

@@ -111,7 +111,7 @@ def test_the_clock_moves_only_when_advanced(news: News, opened: Opened) -> None:
 
 
 def test_statements_use_only_the_test_clock(news: News, opened: Opened) -> None:
-    # contract: X1, L2; case C88
+    # contract: X1, L2
     publish = declared(news)
     with opened(now=datetime(1999, 12, 31, 23, tzinfo=UTC)) as t:
         publish.using(run_at=datetime(2000, 1, 1, tzinfo=UTC)).enqueue(Article(1))
@@ -121,7 +121,7 @@ def test_statements_use_only_the_test_clock(news: News, opened: Opened) -> None:
 
 
 def test_a_lease_expires_by_the_test_clock(news: News, opened: Opened) -> None:
-    # contract: X1, L7; case C88
+    # contract: X1, L7
     publish = declared(news)
     with opened(leases="declared") as t:
         publish.enqueue(Article(1))
@@ -549,7 +549,7 @@ def test_each_application_database_gets_a_test_database(engine: sa.Engine) -> No
 
 
 def test_what_a_handler_enqueues_runs_in_the_same_drain(news: News, opened: Opened) -> None:
-    # contract: X2; case C86
+    # contract: X2
     @news.jobs.job(max_attempts=3, timeout=30, name="first")
     async def first(input: Article) -> None:
         news.ran.append("first")
@@ -632,7 +632,7 @@ def test_two_test_apps_never_see_each_other(news: News, opened: Opened) -> None:
 
 
 def test_the_kit_keeps_guarantees_that_a_mock_would_break(news: News, opened: Opened) -> None:
-    # contract: X1; case C87
+    # contract: X1
     @news.jobs.job(max_attempts=1, timeout=30, name="note")
     def note(input: Note) -> None:
         news.ran.append(input.words)

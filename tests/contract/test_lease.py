@@ -224,7 +224,7 @@ def test_a_repeated_batch_settles_what_the_first_try_did_not(jobs: JobTable) -> 
     assert [row.state for row in jobs.rows()] == ["succeeded", "succeeded", "running"]
 
 
-# --- C03 of the field: the late holder --------------------------------------------------------------------------------
+# --- the late holder --------------------------------------------------------------------------------------------------
 
 
 def test_a_stale_holder_cannot_affect_the_next_holder(jobs: JobTable) -> None:

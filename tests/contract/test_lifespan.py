@@ -52,7 +52,7 @@ def shared() -> Shared:
 async def test_the_lifespan_opens_first_and_closes_after_the_last_attempt(
     app_factory: Callable[..., App], shared: Shared
 ) -> None:
-    # contract: K6; case: U22
+    # contract: K6
     app = app_factory(shared.jobs, lifespan=shared.open)
     shared.thread.enqueue()
     shared.task.enqueue()

@@ -94,7 +94,7 @@ async def test_records_with_one_lock_run_one_at_a_time(app_factory: Callable[...
 
 
 def test_jobs_with_one_lock_run_in_claim_order(table: JobTable) -> None:
-    # contract: F1, C2; case: C76
+    # contract: F1, C2
     [first] = with_locks(table, "a")
     assert take(table, 5) == [first]
     low, high, middle = (with_locks(table, "a", priority=priority)[0] for priority in (200, 1, 100))
@@ -185,7 +185,7 @@ def test_a_record_that_waits_for_its_retry_has_no_lock(case: TestApp, jobs: JobG
 
 
 def test_parked_jobs_can_be_cancelled_replayed_and_purged(case: TestApp, jobs: JobGroup, table: JobTable) -> None:
-    # contract: F1, O2, O4; case: C83
+    # contract: F1, O2, O4
     ran: list[int] = []
 
     @jobs.job(**POLICY, lock="one")
@@ -431,7 +431,7 @@ def test_test_apps_in_a_transaction_dont_wait_for_each_other(
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="F1: on SQLite, nobody else can write meanwhile")
 def test_a_locked_row_blocks_no_other_job(table: JobTable, engine: sa.Engine) -> None:
-    # contract: F1, F2, C2; case: C13
+    # contract: F1, F2, C2
     first, second, other = with_locks(table, "a", "a", "b")
     with engine.begin() as connection:
         connection.execute(sa.select(schema.job.c.id).where(schema.job.c.id == first).with_for_update())

@@ -21,7 +21,7 @@ from support.pooler import SESSIONS, found, pooled
 from support.urls import async_url, sync_url
 from support.waiting import wait_until, wait_until_async
 
-POSTGRESQL = pytest.mark.databases("postgresql", reason="C25: transaction poolers are PostgreSQL's")
+POSTGRESQL = pytest.mark.databases("postgresql", reason="transaction poolers are PostgreSQL's")
 EACH = pytest.mark.parametrize("pooled_app", ["declared", "found"], indirect=True)
 """With `"pooler": "transaction"` in the settings, and without it."""
 
@@ -36,7 +36,7 @@ def url(database: Database) -> Iterator[str]:
     """The test's database, through PgBouncer in transaction mode."""
     if found() is None:
         (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(
-            "C25 NOT TESTED: no pgbouncer on the PATH; apt-get install pgbouncer"
+            "NOT TESTED: no pgbouncer on the PATH; apt-get install pgbouncer"
         )
     with pooled(database) as through:
         yield through
@@ -79,7 +79,6 @@ async def all_ended(engine: sa.Engine) -> dict[str, int]:
 @EACH
 async def test_jobs_run_through_a_transaction_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: C1, L4, R1, L8
-    # case: C25, U32
     jobs, ran = JobGroup(), list[int]()
 
     @jobs.job(max_attempts=2, timeout=30, name="async")
@@ -126,7 +125,6 @@ async def test_jobs_run_through_a_transaction_pooler(pooled_app: Callable[..., A
 @POSTGRESQL
 async def test_leases_are_kept_through_a_transaction_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: L4
-    # case: C25
     jobs = JobGroup()
 
     enough = asyncio.Event()
@@ -162,7 +160,6 @@ async def test_nothing_of_rowlock_stays_in_the_sessions_of_a_pooler(
     pooled_app: Callable[..., App], url: str, engine: sa.Engine
 ) -> None:
     # contract: C7
-    # case: C25, U31
     jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30)
@@ -200,7 +197,6 @@ async def test_nothing_of_rowlock_stays_in_the_sessions_of_a_pooler(
 @POSTGRESQL
 async def test_the_wait_for_a_contended_key_is_bounded(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: E4
-    # case: C25
     jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30)
@@ -223,7 +219,6 @@ async def test_the_wait_for_a_contended_key_is_bounded(pooled_app: Callable[...,
 @pytest.mark.parametrize("arguments", [{}, {"statement_cache_size": 0}], ids=["default", "no cache"])
 async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine: sa.Engine, arguments: Any) -> None:
     # contract: C8
-    # case: U32
     asyncpg = create_async_engine(async_url(url), poolclass=sa.NullPool, connect_args=arguments)
     app = App(asyncpg)
 
@@ -242,7 +237,6 @@ async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine
 @EACH
 async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: K4
-    # case: C25
     jobs = JobGroup()
 
     @jobs.job(max_attempts=1, timeout=30)
@@ -262,7 +256,6 @@ async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], e
 @pytest.mark.databases("sqlite", "mariadb", "mysql", reason="J1: what PostgreSQL takes is refused elsewhere")
 def test_the_pooler_setting_is_refused_where_unsupported(database_url: str) -> None:
     # contract: J1, M1
-    # case: C25
     app = App(settings={"database": {"default": {"url": database_url, "pooler": "transaction"}}})
     with pytest.raises(SettingsError, match=r"database\.default\.pooler .* leave the setting out"):
         app.migrate()
@@ -274,7 +267,6 @@ async def test_row_locks_and_leases_hold_rows_through_a_pooler(
     pooled_app: Callable[..., App], engine: sa.Engine, transactional: bool
 ) -> None:
     # contract: C1, C6, L3
-    # case: C25
     jobs, metadata, seen = JobGroup(), sa.MetaData(), list[tuple[str, int]]()
     looked = asyncio.Event()
 

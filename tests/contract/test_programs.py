@@ -113,7 +113,6 @@ def test_a_zero_window_blocks_unknown_jobs_immediately(
 def test_a_name_that_nobody_knows_is_warned_of_once(
     app_factory: Callable[..., App], database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: S7
-    # case: C58
     app = app_factory(post(), settings=settings(database_url, unknown_ms=90))
     other_jobs = post(name="old.name")
     app_factory(other_jobs, settings=settings(database_url))

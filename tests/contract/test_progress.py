@@ -59,7 +59,7 @@ def test_only_the_last_attempt_counts(table: JobTable) -> None:
 async def test_progress_is_written_within_two_seconds_and_throttled(
     app_factory: Callable[..., App], database: Database
 ) -> None:
-    # contract: P2; case: U20
+    # contract: P2
     live = Live(app_factory, database, workers=2)
     seen: list[tuple[float, Progress]] = []
 

@@ -86,7 +86,7 @@ def test_a_claim_locks_only_the_rows_that_it_returns(
 
 
 def test_a_late_holder_changes_nothing(live: Live, form: str, database: Database) -> None:
-    # contract: C, L1, L3, L7, Q6
+    # contract: L1, L3, L7, Q6
     mail = Queue(live, form, "attempt", "run_at", seconds=0.1 if form == "lease" else None)
     letters = mail.letters()
     mail.add("a", "b", "c")

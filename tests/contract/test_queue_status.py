@@ -39,7 +39,7 @@ def live(app_factory: Callable[..., App], database: Database) -> Live:
 
 @pytest.mark.core
 async def test_the_status_column_records_the_outcome(live: Live, form: str, caplog: pytest.LogCaptureFixture) -> None:
-    # contract: Q12, Q5, Q6; case: U26
+    # contract: Q12, Q5, Q6
     mail = Queue(live, form, "attempt", "status", words=WORDS)
     seen: list[tuple[str, str]] = []
 
@@ -93,7 +93,7 @@ class Mail:
 async def test_insert_writes_a_row_as_the_handler_reads_it(
     live: Live, engine: sa.Engine, async_engine: Any, dialect: str
 ) -> None:
-    # contract: Q12; case: U26
+    # contract: Q12
     seen: list[Any] = []
     mail = Queue(
         live, "lease", "group", "status", "attempt", "run_at", types={"payload": sa.JSON()},
@@ -133,7 +133,7 @@ async def test_insert_writes_a_row_as_the_handler_reads_it(
 @pytest.mark.databases("sqlite", reason="Q12: the others have a type for instants")
 @pytest.mark.parametrize("index", [True, False])
 def test_timestamps_are_read_in_any_format(live: Live, index: bool) -> None:
-    # contract: Q12; case: U2
+    # contract: Q12
     mail = Queue(live, "lease", "run_at", "attempt")
     if index:
         mail.execute("CREATE INDEX mail_due ON mail (run_at, id)")
@@ -167,7 +167,7 @@ def test_timestamps_are_read_in_any_format(live: Live, index: bool) -> None:
 async def test_a_row_with_an_unreadable_time_is_reported(
     live: Live, index: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: Q12; case: U2
+    # contract: Q12
     mail = Queue(live, "lease", "run_at", "attempt")
     if index:
         mail.execute("CREATE INDEX mail_due ON mail (run_at, id)")
@@ -188,7 +188,7 @@ async def test_a_row_with_an_unreadable_time_is_reported(
 
 @pytest.mark.parametrize("role", ["processed_at", "status"])
 def test_only_rows_that_are_done_are_swept(app_factory: Callable[..., App], engine: sa.Engine, role: str) -> None:
-    # contract: N11; case: U1
+    # contract: N11
     table = sa.Table(
         "mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("created_at", Instant),
         sa.Column("run_at", Instant), sa.Column("until", Instant), sa.Column("processed_at", Instant),
@@ -220,7 +220,7 @@ def test_only_rows_that_are_done_are_swept(app_factory: Callable[..., App], engi
 
 
 def test_a_lease_is_as_long_as_the_settings_say(live: Live) -> None:
-    # contract: Q5; case: U26
+    # contract: Q5
     live.app.subscribe(Queue(live, "lease").described, timeout=5)(nothing)
     [subscription] = live.app.subscriptions
     registry = RowRegistry(live.store, subscription, live.app.settings.job, largest_lease=False)

@@ -1,4 +1,4 @@
-"""A refused login is distinguished from an outage (C24)."""
+"""A refused login is distinguished from an outage."""
 
 from __future__ import annotations
 
@@ -21,14 +21,11 @@ def refusing(database: Database, change: dict[str, Any]) -> str:
     return plain(database.parsed.set(**change))
 
 
-@pytest.mark.databases(
-    "postgresql", "mariadb", "mysql", reason="C24: SQLite has no login; a file's rights do not stop root"
-)
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no login; a file's rights do not stop root")
 @pytest.mark.parametrize("change", CHANGES, ids=["user", "database"])
 async def test_each_driver_distinguishes_a_refused_login_from_an_outage(
     app_factory: Callable[..., App], database: Database, change: dict[str, Any]
 ) -> None:
-    # field report C24
     app = app_factory(migrate=False, url=refusing(database, change))
     with pytest.raises(LoginRefused) as sync:
         app.migrate()
@@ -44,9 +41,8 @@ async def test_each_driver_distinguishes_a_refused_login_from_an_outage(
         assert "S3CR3T" not in str(refused.value)
 
 
-@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C24: SQLite has no server")
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no server")
 def test_a_server_that_is_not_there_is_an_outage(app_factory: Callable[..., App], database: Database) -> None:
-    # field report C24
     url: URL = database.parsed.set(host="127.0.0.1", port=1, query={})
     app = app_factory(migrate=False, url=plain(url))
     with pytest.raises(DatabaseUnavailable):

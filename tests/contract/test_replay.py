@@ -48,7 +48,6 @@ CHANGED = {"state", "run_at", "attempt", "handed_back", "finished_at", "lease_ex
 @pytest.mark.parametrize("state", ["dead", "blocked"])
 def test_replay_resets_the_job_and_keeps_its_data(app: App, table: JobTable, state: str) -> None:
     # contract: O2, S2
-    # case: C81, C83
     [id_] = dead(table, state=state, key="k", queue="billing", priority=7, headers='{"trace":"1"}', timeout_ms=1_234)
     before = table.row(id_)._mapping
     assert app.jobs.replay(id_, dry_run=True) == BulkResult(1, 0)
@@ -65,7 +64,6 @@ def test_replay_resets_the_job_and_keeps_its_data(app: App, table: JobTable, sta
 
 
 def test_a_replayed_job_gets_all_attempts_again(app: App) -> None:  # contract: O2, R1
-    # case: C81
     with TestApp(app, allow_failures=True) as case:
         done = post.enqueue(Letter("a"))
 
@@ -101,7 +99,6 @@ def test_a_replayed_job_that_is_not_due_shows_its_last_error(app: App, table: Jo
 
 
 def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> None:  # contract: O2
-    # case: C07
     [running] = [hold.id for hold in table.running()]
     ended = {state: dead(table, state=state)[0] for state in ("succeeded", "cancelled")}
     [pending] = table.add()
@@ -123,7 +120,6 @@ def test_only_dead_and_blocked_jobs_are_affected(app: App, table: JobTable) -> N
 
 @pytest.mark.parametrize("what", ["replay", "purge"])
 def test_jobs_are_selected_by_filter(app: App, table: JobTable, what: str) -> None:  # contract: O2, O1
-    # case: C85
     change: Callable[..., BulkResult] = getattr(app.jobs, what)
     new = timedelta(hours=1)
     ids = {
@@ -157,7 +153,6 @@ def test_jobs_are_selected_by_filter(app: App, table: JobTable, what: str) -> No
 
 @pytest.mark.parametrize("what", ["replay", "purge"])
 def test_the_oldest_first_up_to_the_limit(app: App, table: JobTable, what: str) -> None:  # contract: O2
-    # case: C83
     ids = [dead(table)[0] if n % 2 else blocked(table)[0] for n in range(25)]
     assert getattr(app.jobs, what)(queue="default", limit=10, dry_run=True) == BulkResult(10, 0)
     assert getattr(app.jobs, what)(queue="default", limit=10) == BulkResult(10, 0)
@@ -166,7 +161,6 @@ def test_the_oldest_first_up_to_the_limit(app: App, table: JobTable, what: str) 
 
 
 def test_many_and_none_at_once(app: App, table: JobTable) -> None:  # contract: O2
-    # case: C85
     ids = dead(table, 450)
     assert app.jobs.replay(state="dead", job="post") == BulkResult(450, 0)
     assert {row.state for row in table.rows(ids)} == {"pending"}
@@ -197,7 +191,6 @@ def test_an_invalid_selection_is_refused(app: App, table: JobTable, wanted: dict
 
 @pytest.mark.parametrize("name", ["post", "mail"])
 def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: str) -> None:  # contract: O2, E4
-    # case: C82
     [first] = dead(table, key="k", job=name)
     holder = post.using(key="k").enqueue(Letter("b"))
     for dry_run in (True, False):
@@ -209,7 +202,6 @@ def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: st
 
 
 def test_conflicts_stop_no_bulk_replay(app: App, table: JobTable) -> None:  # contract: O2, E4
-    # case: C82
     ids = [dead(table, key=f"k{n}")[0] for n in range(100)]
     taken = {n: post.using(key=f"k{n}").enqueue(Letter("b")).id for n in range(0, 100, 20)}
     assert app.jobs.replay(state="dead", dry_run=True) == BulkResult(95, 5)
@@ -236,7 +228,6 @@ def test_the_oldest_job_of_a_key_is_replayed(app: App, table: JobTable) -> None:
 
 def test_a_job_that_this_program_does_not_know_has_keys_of_its_own(app: App, table: JobTable) -> None:
     # contract: O2, S7
-    # case: C58
     [first, second] = dead(table, 2, job="telegram", key="k")
     post.using(key="k").enqueue(Letter("b"))
     assert app.jobs.replay(second) == BulkResult(1, 0, unknown=1)
@@ -245,7 +236,6 @@ def test_a_job_that_this_program_does_not_know_has_keys_of_its_own(app: App, tab
 
 
 def test_a_renamed_job_is_replayed_to_its_new_name(app: App, table: JobTable) -> None:  # contract: O2, J4
-    # case: C58
     [id_] = dead(table, job="mail")
     app.jobs.replay(id_)
     globals()["fails"] = False
@@ -258,7 +248,6 @@ def test_a_renamed_job_is_replayed_to_its_new_name(app: App, table: JobTable) ->
 
 def test_a_blocked_one_that_still_cannot_run_is_blocked_again(app: App, table: JobTable) -> None:
     # contract: O2, S4, W5
-    # case: C57
     [id_] = blocked(table, error_category="corrupt_payload", payload='{"to":\x01}')
     assert app.jobs.explain(id_).facts["remedies"] == ["replay", "purge"]
     app.jobs.replay(id_)
@@ -270,7 +259,6 @@ def test_a_blocked_one_that_still_cannot_run_is_blocked_again(app: App, table: J
 
 
 def test_a_key_filter_with_a_nul_or_surrogate_is_refused(app: App, table: JobTable) -> None:  # contract: O1, O2
-    # case: C57
     dead(table)
     for text in ("a\0b", "\udc80"):
         for name in ("key", "queue", "job", "category"):
@@ -282,7 +270,6 @@ def test_a_key_filter_with_a_nul_or_surrogate_is_refused(app: App, table: JobTab
 def test_the_new_timestamp_has_the_canonical_format(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O2, S5
-    # case: C75
     for id_ in dead(table, 2):
         app.jobs.replay(id_)
     with engine.connect() as conn:
@@ -327,7 +314,6 @@ def test_replay_meets_a_concurrent_enqueue_of_its_key(
 def test_replay_works_in_the_callers_transaction(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:  # contract: O2, E2
-    # case: C83
     first, second, third = dead(table, 3)
     with Session(engine) as session:
         assert app.jobs.replay(first, connection=session) == BulkResult(1, 0)

@@ -68,7 +68,7 @@ def results(db: Any) -> dict[int, str]:
 
 
 def test_the_result_has_its_type_until_it_expires(case: TestApp, jobs: JobGroup) -> None:
-    # contract: P1; case: U20
+    # contract: P1
     @jobs.job(**POLICY)
     def render(pages: int) -> Report | Retry | None:
         return Report(pages, "März") if pages else None

@@ -48,7 +48,6 @@ def left(case: TestApp) -> set[int]:
 
 def test_every_state_and_own_table_has_a_retention_policy() -> None:
     # contract: N2, S3
-    # case: C78
     never = {State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED}
     assert set(SWEPT_STATES) | never == set(State)
     assert not set(SWEPT_STATES) & never
@@ -58,7 +57,6 @@ def test_every_state_and_own_table_has_a_retention_policy() -> None:
 @pytest.mark.parametrize("state", list(State))
 def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp, state: State) -> None:
     # contract: N2
-    # case: C78, C79
     ended = None if state in (State.PENDING, State.RUNNING) else 3_650 * DAY
     id_ = add(case, state, age=3_651 * DAY, ended=ended)
     report = case.sweep()
@@ -70,7 +68,6 @@ def test_only_succeeded_and_cancelled_jobs_are_ever_swept(case: TestApp, state: 
 @pytest.mark.parametrize("state", SWEPT_STATES)
 def test_a_job_is_swept_seven_days_after_creation_and_an_hour_after_finishing(case: TestApp, state: State) -> None:
     # contract: N2
-    # case: C78
     week = 7 * DAY
     gone = {
         add(case, state, age=week, ended=HOUR), add(case, state, age=week + MS, ended=week),
@@ -138,7 +135,6 @@ def test_a_record_scheduled_far_ahead_is_not_swept_before_it_ran(case: TestApp, 
 
 def test_sweeping_never_changes_a_successful_outcome(case: TestApp, jobs: JobGroup) -> None:
     # contract: N2, L1
-    # case: C07
     failed: list[Any] = []
     case.app.on_failure(lambda error, ctx: failed.append(error))
     done = [jobs_ping.id for jobs_ping in case.app.declared_jobs["ping"].enqueue_many([None] * 50)]

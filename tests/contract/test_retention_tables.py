@@ -125,7 +125,7 @@ def test_an_infinite_time_fails_nothing(case: TestApp, engine: sa.Engine) -> Non
 
 @pytest.mark.databases("sqlite", reason="N3: elsewhere a column has what its type says")
 def test_an_invalid_timestamp_keeps_only_its_own_row(case: TestApp, engine: sa.Engine) -> None:
-    # contract: N3; case: U1
+    # contract: N3
     made = plain()
     made.create(engine)
     rows_of_ages(engine, made, 8 * DAY, DAY)
@@ -390,7 +390,6 @@ def test_foreign_keys_are_enforced_on_every_database(case: TestApp, engine: sa.E
 
 def test_a_table_that_fails_does_not_stop_the_others(case: TestApp, engine: sa.Engine) -> None:
     # contract: N8
-    # case: C22
     gone, odd, fine = plain("a_gone"), plain("b_odd", sa.Column("missing", sa.Integer)), plain("c_fine")
     fine.create(engine)
     plain("b_odd").create(engine)

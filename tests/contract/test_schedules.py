@@ -118,7 +118,7 @@ def test_a_new_schedule_does_not_backfill(office: Office) -> None:
 
 
 def test_a_record_is_due_at_its_minute_and_has_the_jobs_policy(office: Office) -> None:
-    # contract: T5, S2, R7; case: C75 (the width of a stored minute)
+    # contract: T5, S2, R7 (the width of a stored minute)
     tick = office.schedule("30 12 * * *", queue="cron", priority=7, max_attempts=9, timeout=2.5)
     office.case.drain()
     office.case.advance(hours=1)
@@ -201,7 +201,7 @@ def test_minutes_in_which_nothing_matches_cost_no_write_and_no_pass(office: Offi
 
 
 def test_each_run_is_enqueued_once_whatever_becomes_of_its_record(office: Office) -> None:
-    # contract: T5; case: C42
+    # contract: T5
     tick = office.schedule("* * * * *")
     office.case.drain()
     office.case.advance(minutes=5)
@@ -216,7 +216,7 @@ def test_each_run_is_enqueued_once_whatever_becomes_of_its_record(office: Office
 
 
 def test_schedules_due_together_get_separate_jobs(office: Office) -> None:
-    # contract: T5; case: C44. Nor does a caller's key meet one.
+    # contract: T5. Nor does a caller's key meet one.
     tick = office.schedule("* * * * *", "a")
     office.schedule("* * * * *", "b")
     told: list[Any] = []
@@ -250,7 +250,7 @@ def test_a_schedule_fails_and_is_retried_like_any_record(office: Office) -> None
 
 
 def test_a_run_missed_during_a_deploy_is_caught_up(office: Office) -> None:
-    # contract: T6; case: C39
+    # contract: T6
     office.schedule("0 3 * * *")
     office.case.drain()
     office.case.advance(at("02 02:59") - office.case.now)
@@ -263,7 +263,7 @@ def test_a_run_missed_during_a_deploy_is_caught_up(office: Office) -> None:
 
 
 def test_a_late_run_does_not_count_as_missed(office: Office) -> None:
-    # contract: T6; case: C50
+    # contract: T6
     office.schedule("0 * * * *")
     office.case.drain()
     for late in (1.0, 59.0, 60.001, 3_599.0):
@@ -288,7 +288,7 @@ def test_a_late_run_does_not_count_as_missed(office: Office) -> None:
 def test_catch_up_policies_after_downtime(
     office: Office, options: dict[str, Any], made: int, left_out: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: T6; case: C40 (the contract's default is to look back 7 days, not the newest alone)
+    # contract: T6 (the contract's default is to look back 7 days, not the newest alone)
     office.schedule("0 */6 * * *", **options)
     office.case.drain()
     office.case.advance(timedelta(days=9, minutes=30))
@@ -444,7 +444,7 @@ def test_an_occurrence_that_waits_for_its_retry_counts_as_active(office: Office)
 
 
 def test_a_renamed_jobs_cursor_follows(office: Office) -> None:
-    # contract: J4, T3; case: C58
+    # contract: J4, T3
     office.schedule("0 * * * *", "old")
     office.case.drain()
     office.case.advance(hours=2)
@@ -489,7 +489,7 @@ def test_skip_sees_the_occurrence_that_was_made_under_the_earlier_name(office: O
 
 
 def test_a_changed_schedule_fails_the_start_until_it_is_accepted(office: Office) -> None:
-    # contract: T7, M5; case: C45
+    # contract: T7, M5
     office.schedule("0 * * * *")
     office.case.drain()
     changed = another(office, ("*/30 * * * *", "tick", {}), ("5 0 29 2 *", "unchanged", {}))
@@ -643,7 +643,7 @@ async def test_the_operations_have_async_methods(office: Office) -> None:
 def test_a_night_job_runs_once_each_night_also_after_a_downtime(
     engine: sa.Engine, asleep: str, runs: list[str]
 ) -> None:
-    # contract: T1 T5 T6; case: U19 (02:30 in Berlin, over both changes of the clock)
+    # contract: T1 T5 T6 (02:30 in Berlin, over both changes of the clock)
     office = Office(engine, now=datetime.fromisoformat(asleep).replace(tzinfo=UTC))
     office.schedule(Cron("30 2 * * *", timezone="Europe/Berlin"))
     with office.case:
@@ -735,7 +735,7 @@ async def test_a_pause_outlives_a_rename(office: Office) -> None:
 
 
 def test_the_list_shows_last_next_and_lag(office: Office) -> None:
-    # contract: T8; case: C50 (delay is a number)
+    # contract: T8 (delay is a number)
     office.schedule("0 * * * *")
     [new] = office.case.schedules.list()
     assert (new.state, new.last, new.next, new.lag) == ("new", None, at("01 13:00"), timedelta(0))
@@ -778,7 +778,7 @@ def test_a_failure_between_insert_and_cursor_undoes_both(office: Office) -> None
 async def test_a_live_scheduler_continues_after_a_fault(
     app_factory: Callable[..., App], engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: C3, H1, K2; case: C22, C32
+    # contract: C3, H1, K2
     jobs = JobGroup()
 
     @jobs.job(**POLICY, name="tick", schedule="* * * * *")
@@ -799,7 +799,7 @@ async def test_a_live_scheduler_continues_after_a_fault(
 
 
 async def test_busy_slots_do_not_delay_the_scheduler(app_factory: Callable[..., App], engine: sa.Engine) -> None:
-    # contract: T5, K1; case: C43
+    # contract: T5, K1
     jobs = JobGroup()
     release, started = asyncio.Event(), asyncio.Event()
 
@@ -872,7 +872,7 @@ def test_a_handler_that_moves_the_clock_makes_further_minutes_due(office: Office
 def test_the_process_time_zone_does_not_affect_schedules(
     office: Office, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # contract: T1, L2; case: C49: the night in which clocks go forward there, and the one in which they go back
+    # contract: T1, L2: the night in which clocks go forward there, and the one in which they go back
     def back() -> None:
         os.environ.pop("TZ", None)
         time.tzset()
@@ -917,7 +917,7 @@ def test_a_thousand_schedules_cost_one_statement_an_idle_pass(office: Office) ->
 def test_a_cursor_held_by_another_scheduler_is_skipped_silently(
     office: Office, database: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: T5; case: C41
+    # contract: T5
     tick = office.schedule("* * * * *")
     office.case.drain()
     office.case.advance(60)

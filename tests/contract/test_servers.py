@@ -22,11 +22,11 @@ from support.urls import plain, sync_url
 from support.waiting import wait_until_async
 
 GALERA = Path("/usr/lib/galera/libgalera_smm.so")
-SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V2: SQLite has no server")
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no server")
 
 
-# contract: E4; case: U5
-@pytest.mark.databases("mariadb", reason="U5: MySQL's URLs are what most users of MariaDB write")
+# contract: E4
+@pytest.mark.databases("mariadb", reason="MySQL's URLs are what most users of MariaDB write")
 async def test_a_mysql_url_may_lead_to_mariadb(
     app_factory: Callable[..., App], database: Database, engine: sa.Engine, async_engine: Any
 ) -> None:
@@ -44,7 +44,7 @@ async def test_a_mysql_url_may_lead_to_mariadb(
     await app.aclose()
 
 
-# contract: V1; case: U34
+# contract: V1
 @pytest.mark.parametrize(
     ("dialect", "name", "reason"),
     [("mariadb", "TiDB", "locks nothing"), ("postgresql", "CockroachDB", "advisory locks always succeed")],
@@ -114,7 +114,7 @@ async def test_locks_are_refused_where_several_servers_accept_writes(dialect: st
         node.remove()
 
 
-# contract: L8; case: U35
+# contract: L8
 @SERVERS
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("notices", [False, True], ids=["at the end", "in the handler"])
@@ -162,8 +162,8 @@ async def test_a_server_that_dies_in_a_transactional_job_costs_no_attempt(
     assert f"attempt 1 was undone, and isn't counted: database 'default' ({database.dialect}://127.0.0.1" in caplog.text
 
 
-# contract: K2; case: U36
-@pytest.mark.databases("mariadb", reason="U36: Galera is MariaDB's")
+# contract: K2
+@pytest.mark.databases("mariadb", reason="Galera is MariaDB's")
 def test_a_galera_node_without_quorum_is_an_outage(app: App) -> None:
     db = app.databases["default"]
 
@@ -177,8 +177,8 @@ def test_a_galera_node_without_quorum_is_an_outage(app: App) -> None:
         db.run(answer)
 
 
-# contract: K2; case: U37
-@pytest.mark.databases("postgresql", reason="U37: several hosts in a URL are PostgreSQL's")
+# contract: K2
+@pytest.mark.databases("postgresql", reason="several hosts in a URL are PostgreSQL's")
 def test_messages_name_all_hosts_and_the_error(database: Database) -> None:
     app = App("postgresql://postgres@/shop?host=127.0.0.1:1&host=127.0.0.2:1&connect_timeout=2")
     with pytest.raises(DatabaseUnavailable, match=r"postgresql://127\.0\.0\.1:1,127\.0\.0\.2:1/shop"):

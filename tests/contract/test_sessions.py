@@ -91,7 +91,7 @@ ENDS: dict[str, Callable[[Context], Any]] = {
 
 @KINDS
 async def test_nothing_is_held_when_the_work_is_over(live: Live, form: str, database: Database, kind: str) -> None:
-    # contract: C6, C8; case: C26
+    # contract: C6, C8
     work = Work(live, form)
     acts = dict(enumerate(ENDS.values(), 1))
 
@@ -120,7 +120,7 @@ async def test_nothing_is_held_when_the_work_is_over(live: Live, form: str, data
 async def test_a_lost_session_stops_the_handler_and_drops_its_result(
     live: Live, form: str, database: Database, kind: str, caplog: Any
 ) -> None:
-    # contract: L3, C6, K2; case: C26, C38
+    # contract: L3, C6, K2
     work = Work(live, form)
     signals, told = Signals(), []
 
@@ -159,7 +159,7 @@ async def test_a_lost_session_stops_the_handler_and_drops_its_result(
 async def test_a_deadlock_at_each_statement_costs_no_record_and_no_second_run(
     live: Live, form: str, what: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: K2, C4, L6; case: C33
+    # contract: K2, C4, L6
     work = Work(live, form)
     runs, seen, ids, mine = Counter[int](), set[str](), list[int](), set[int]()
 
@@ -192,7 +192,7 @@ async def test_a_deadlock_at_each_statement_costs_no_record_and_no_second_run(
 
 
 async def test_rows_that_wait_for_a_key_come_by_priority(live: Live) -> None:
-    # contract: C2, C6; case: C76
+    # contract: C2, C6
     work = Work(live, "advisory", key="one")
     order, go = list[int](), asyncio.Event()
 
@@ -214,7 +214,7 @@ async def test_rows_that_wait_for_a_key_come_by_priority(live: Live) -> None:
 async def test_an_embedded_worker_stops_while_holding_rows(
     app_factory: Callable[..., App], database: Database, form: str
 ) -> None:
-    # contract: M6, C8; case: C14
+    # contract: M6, C8
     live = Live(app_factory, database, workers=2, runtime={"shutdown_ms": 100})
     work, signals = Work(live, form), Signals()
 

@@ -14,7 +14,7 @@ from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabas
 from rowlock.store import migrations
 from rowlock.store.database import Database as Store
 
-SQLITE = pytest.mark.databases("sqlite", reason="C96: a file and its modes are SQLite's")
+SQLITE = pytest.mark.databases("sqlite", reason="a file and its modes are SQLite's")
 
 
 def doors(url: str) -> list[Callable[[], object]]:
@@ -39,7 +39,7 @@ def doors(url: str) -> list[Callable[[], object]]:
 @SQLITE
 def test_a_file_system_without_shared_memory_can_have_no_write_ahead_log(dialect: str, tmp_path: Path) -> None:
     # contract: E8, Z1
-    # case: C96 (refused: in DELETE mode a handler's writes would stop every reader)
+    # In DELETE mode a handler's writes would block every reader.
     file = tmp_path / "jobs.db"
     for door in doors(f"sqlite:///file:{file}?vfs=unix-dotfile&uri=true"):  # locks by files, as network mounts do
         with pytest.raises(UnsupportedDatabase, match=rf"'{file}' can't use write-ahead logging .*'delete'"):
@@ -54,7 +54,6 @@ def test_a_file_system_without_shared_memory_can_have_no_write_ahead_log(dialect
 )  # fmt: skip
 def test_a_database_in_memory_is_refused(dialect: str, url: str) -> None:
     # contract: E8, Z1
-    # case: C96
     for door in doors(url):
         with pytest.raises(UnsupportedDatabase, match="Rowlock needs a file"):
             door()
@@ -63,7 +62,6 @@ def test_a_database_in_memory_is_refused(dialect: str, url: str) -> None:
 @SQLITE
 def test_a_read_only_file_is_refused(dialect: str, tmp_path: Path) -> None:
     # contract: E8, Z1
-    # case: C96
     file = tmp_path / "jobs.db"
     made = App(f"sqlite:///{file}")
     made.migrate()
@@ -76,7 +74,6 @@ def test_a_read_only_file_is_refused(dialect: str, tmp_path: Path) -> None:
 @SQLITE
 def test_a_file_that_is_no_database_is_refused(dialect: str, tmp_path: Path) -> None:
     # contract: E8, Z1
-    # case: C96
     file = tmp_path / "jobs.db"
     file.write_text("a text that is no database" * 100)
     for door in doors(f"sqlite:///{file}"):
@@ -88,7 +85,6 @@ def test_a_file_that_is_no_database_is_refused(dialect: str, tmp_path: Path) -> 
 @SQLITE
 def test_a_missing_path_is_named_in_the_error(dialect: str, tmp_path: Path) -> None:
     # contract: K2, Z1
-    # case: C96
     folder = tmp_path / "not" / "mounted"
     for url, says in [
         (f"sqlite:///{folder}/jobs.db", f"its directory doesn't exist: create or mount {folder}"),

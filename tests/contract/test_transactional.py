@@ -462,7 +462,7 @@ async def test_an_enqueue_on_the_handlers_connection_joins_its_transaction(
 async def test_an_enqueue_joins_the_handlers_transaction_unless_detached(
     live: Live, receipts: Callable[[], list[str]], dialect: str, is_async: bool
 ) -> None:
-    # contract: E7, E2; case: U7
+    # contract: E7, E2
     refused: list[EnqueueValueError] = []
 
     @live.jobs.job(max_attempts=1, timeout=5, name="mail")
@@ -693,7 +693,7 @@ async def test_a_lost_response_does_not_leak_the_slot(
 async def test_a_commit_whose_response_is_lost(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, arrived: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # contract: L8, L1: what the database says counts. case: C20
+    # contract: L8, L1: what the database says counts
     commit, failed = HandlerTransaction.commit, Counter[str]()
 
     def cut(self: HandlerTransaction) -> None:
@@ -843,7 +843,7 @@ def test_a_directly_called_handler_uses_the_tests_connection(engine: sa.Engine) 
 async def test_a_cancelled_handler_commits_its_work_or_is_cancelled(
     live: Live, receipts: Callable[[], list[str]], is_async: bool, ends: str
 ) -> None:
-    # contract: O4, L8; case: C71
+    # contract: O4, L8
     runs: list[int] = []
 
     async def task(ctx: Context) -> None:

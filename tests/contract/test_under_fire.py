@@ -46,7 +46,7 @@ class Login:
 
 
 async def test_a_worker_does_not_restart_a_job_that_it_still_runs(make: Callable[..., Live]) -> None:
-    # contract: L3; case: C10
+    # contract: L3
     """Its hold was lost, its sync handler goes on: this process leaves the record to others until that has ended."""
     live, go, starts = make(workers=3), threading.Event(), list[int]()
 
@@ -75,7 +75,7 @@ async def test_a_worker_does_not_restart_a_job_that_it_still_runs(make: Callable
 async def test_a_deadlock_at_each_statement_under_load_costs_no_record_and_no_loop(
     make: Callable[..., Live], what: str, dialect: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: K2, C4, L1; case: C33
+    # contract: K2, C4, L1
     """Two workers, two callers that enqueue with keys in opposite orders, and each statement fails once."""
     first, second = make(workers=8, lease_ms=3_000), make(workers=8, lease_ms=1_500)
     runs, lock = Counter[int](), threading.Lock()
@@ -120,7 +120,7 @@ async def test_a_deadlock_at_each_statement_under_load_costs_no_record_and_no_lo
 
 
 async def test_a_secret_argument_never_leaks(make: Callable[..., Live], caplog: pytest.LogCaptureFixture) -> None:
-    # contract: S6; case: C64
+    # contract: S6
     """What is stored, logged at any level, told in events, and answered to operators: cancelled, released, rescued."""
     live, started = make(workers=8, runtime={"shutdown_ms": 100}), Counter[str]()
     caplog.set_level(logging.DEBUG)

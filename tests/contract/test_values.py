@@ -172,12 +172,11 @@ def exactly(value: Any) -> Any:
     return type(value), value.astimezone(UTC) if isinstance(value, datetime) else repr(value)
 
 
-# --- C60, C62: what travels -------------------------------------------------------------------------------------------
+# --- what travels -----------------------------------------------------------------------------------------------------
 
 
 async def test_every_value_comes_back_equal_and_of_its_type(bench: Callable[..., Bench]) -> None:
     # contract: W1, W3
-    # case: C60, C62
     made = bench(Everything)
     ids = await made.by_every_path(EVERYTHING)
     assert await made.case.adrain() == len(ids) == 9
@@ -200,7 +199,6 @@ class Point(NamedTuple):
 @pytest.mark.parametrize("kind", [Article, Callable[[], None], Point], ids=str)
 def test_unserializable_types_are_refused_at_declaration(kind: Any) -> None:
     # contract: W2, J5
-    # case: C60
     holder = dataclass(type("Holder", (), {"__annotations__": {"x": list[kind]}}))
     with pytest.raises(DeclarationError, match=r"\.x"):
         JobGroup().declare("j", input=holder, max_attempts=1, timeout=1)
@@ -226,7 +224,6 @@ BAD = {
 @pytest.mark.parametrize("which", BAD)
 async def test_unserializable_values_are_refused_by_every_path(bench: Callable[..., Bench], which: str) -> None:
     # contract: W2, E1, E2
-    # case: C57, C60, C62
     kind, value = BAD[which]
     holder = dataclass(type("Holder", (), {"__annotations__": {"x": kind}}))
     made = bench(holder)
@@ -236,7 +233,7 @@ async def test_unserializable_values_are_refused_by_every_path(bench: Callable[.
     assert made.case.jobs.list().items == []
 
 
-# --- C57: NUL and lone surrogates, wherever a text can stand ----------------------------------------------------------
+# --- NUL and lone surrogates, wherever a text can stand ---------------------------------------------------------------
 
 
 @dataclass(frozen=True)
@@ -247,7 +244,7 @@ class Texts:
 
 async def test_a_nul_in_a_payload_is_kept_by_every_path(bench: Callable[..., Bench]) -> None:
     # contract: W3
-    # case: C57 (encoded and restored: the column is text, and JSON's escape of it has no NUL)
+    # The column is text, and JSON escapes the NUL.
     made = bench(Texts)
     input = Texts("a\u0000b", [{"\u0000key\u0000": ["\u0000", "x\u0000"]}])
     await made.by_every_path(input)
@@ -261,7 +258,6 @@ async def test_invalid_strings_outside_the_payload_are_refused_by_every_path(
     bench: Callable[..., Bench], option: str, text: str
 ) -> None:
     # contract: E4, J1, S2
-    # case: C57
     made = bench(Texts)
     made.good = Texts("good")
     options: dict[str, Any] = {"header": {"headers": {"a": text}}, "header's name": {"headers": {text: "a"}}}
@@ -274,7 +270,6 @@ async def test_invalid_strings_outside_the_payload_are_refused_by_every_path(
 @pytest.mark.parametrize("text", ["a\u0000b", "a\ud800"], ids=ascii)
 def test_names_are_refused_where_they_are_declared(text: str) -> None:
     # contract: J4, J5
-    # case: C57
     for options in ({"name": text}, {"name": "j", "aliases": (text,)}, {"name": "j", "queue": text}):
         with pytest.raises(DeclarationError, match=r"NUL|surrogate"):
             JobGroup().declare(**options, max_attempts=1, timeout=1)
@@ -282,7 +277,7 @@ def test_names_are_refused_where_they_are_declared(text: str) -> None:
         App("sqlite://").queue(text)
 
 
-# --- C61: sizes -------------------------------------------------------------------------------------------------------
+# --- sizes ------------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("strict", [True, False], ids=["strict", "sql_mode=''"])
@@ -291,9 +286,8 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     bench: Callable[..., Bench], engine: sa.Engine, dialect: str, letter: str, strict: bool
 ) -> None:
     # contract: W3, S5
-    # case: C61
     if not strict and dialect not in {"mariadb", "mysql"}:
-        pytest.skip("only mariadb: C61: the others have no mode in which texts are cut off")
+        pytest.skip("only mariadb: the others have no mode in which texts are cut off")
     made = bench(Texts)
     frame = len(made.job.prepare(Texts()).request.payload.encode())
 
@@ -322,12 +316,11 @@ def test_payloads_of_every_size_up_to_the_bound_come_back_whole(
     assert made.got == [of(size) for size in sizes] * 3
 
 
-@pytest.mark.databases("mariadb", "mysql", reason="C61: only its servers bound the length of a statement")
+@pytest.mark.databases("mariadb", "mysql", reason="only its servers bound the length of a statement")
 def test_a_server_that_takes_only_small_statements(
     own_server: OwnServer, own_database: Database, app_factory: AppFactory
 ) -> None:
     # contract: W3, Z1
-    # case: C61
     jobs = JobGroup()
 
     @jobs.job(name="take", max_attempts=1, timeout=5)
@@ -361,13 +354,13 @@ def test_a_server_that_takes_only_small_statements(
     assert sum(count.count for count in app.jobs.counts()) == 11
 
 
-# --- C62: errors whose text is no text --------------------------------------------------------------------------------
+# --- errors whose text is no text -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("ending", ["raised", "safe", "dead"])
 def test_an_error_with_an_unencodable_name_is_settled(engine: sa.Engine, ending: str) -> None:
     # contract: S6, R1, R6
-    # case: C62 (of an error's own text nothing is stored; what a handler vouched for is, with escapes)
+    # Only the message of a safe error is stored, with escapes.
     name = os.fsdecode(b"caf\xff.txt") + "\0"
     jobs = JobGroup()
 

@@ -167,7 +167,6 @@ async def test_a_worker_listens_and_polls_again_after_a_lost_connection(
     program: Callable[..., Program], engine: sa.Engine
 ) -> None:
     # contract: K4
-    # case: C29
     silent, there = program(notify=False), program()
     async with there.resting_worker():
         [session] = listening(engine)
@@ -185,7 +184,6 @@ async def test_a_worker_listens_again_after_others_have_fallen_silent(
     program: Callable[..., Program], engine: sa.Engine
 ) -> None:
     # contract: K4
-    # case: C29
     here, there = program(), program()
     async with there.resting_worker():
         before = listening(engine)
@@ -242,7 +240,6 @@ def test_a_notification_names_each_queue_once_and_nothing_else(
     program: Callable[..., Program], database: Database
 ) -> None:
     # contract: K4
-    # case: C27, C28
     here, longest = program(), "\N{HORSE}" * 32
     with psycopg.connect(plain(sa.make_url(database.url)), autocommit=True) as conn:
         conn.execute("LISTEN rowlock")
@@ -332,7 +329,6 @@ def test_notifications_are_throttled_for_each_queue(
     app: App, ping: Any, engine: sa.Engine, heard: Callable[[], list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: K4
-    # case: C28
     def notifies(ms: int, **options: Any) -> bool:
         monkeypatch.setattr(notify_throttle, "monotonic", lambda: ms / 1000)
         ping.using(**options).enqueue()

@@ -177,7 +177,7 @@ async def test_two_workers_share_a_queue_without_running_anything_twice(
 async def test_failing_statements_are_tried_again_and_an_outage_is_reported_once(
     make: Callable[..., Live], what: str, dialect: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: K2; case: C33
+    # contract: K2
     live, runs = make(workers=5, lease_ms=4_000), Counter[int]()
     failed: dict[str, list[str]] = {}
 
@@ -358,7 +358,7 @@ async def test_a_pool_that_is_too_small_refuses_to_start_with_the_calculation(
 
 
 async def test_the_smallest_pool_is_enough(app_factory: Callable[..., App], database: Database) -> None:
-    # contract: C8; case: C11
+    # contract: C8
     """Claims, settlements, rescues and renewals of twenty slots, on two connections each of worker and renewer."""
     live, go = Live(app_factory, database), asyncio.Event()
     settings = {
@@ -391,7 +391,7 @@ async def test_the_smallest_pool_is_enough(app_factory: Callable[..., App], data
 async def test_the_applications_traffic_cannot_starve_the_worker(
     app_factory: Callable[..., App], database: Database, kind: str
 ) -> None:
-    # contract: C8; case: C11
+    # contract: C8
     jobs, done = JobGroup(), list[int]()
 
     @jobs.job(max_attempts=1, timeout=5, name="job")
@@ -467,7 +467,7 @@ async def test_a_handler_that_lost_its_hold_is_stopped_and_changes_nothing(
 async def test_leases_are_renewed_for_as_long_as_handlers_run(
     make: Callable[..., Live], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: L4, L5; case: U25
+    # contract: L4, L5
     live, signals = make(workers=3), Signals()
 
     @live.jobs.job(max_attempts=1, timeout=60, name="long", lease=2)
@@ -685,7 +685,7 @@ def secrets_in(records: list[logging.LogRecord], secret: str) -> list[str]:
 async def test_no_secret_is_stored_and_only_tracebacks_of_handlers_have_them(
     make: Callable[..., Live], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: S6; case: C64
+    # contract: S6
     live, live_errors = make(workers=4), list[BaseException]()
     caplog.set_level(logging.DEBUG)  # the root: of every library too
     caplog.set_level(logging.DEBUG, "sqlalchemy.engine")  # which the library keeps quiet unless it is asked
@@ -744,7 +744,7 @@ async def test_no_secret_is_stored_and_only_tracebacks_of_handlers_have_them(
 
 
 def test_an_enqueue_that_fails_shows_no_payload(make: Callable[..., Live], caplog: pytest.LogCaptureFixture) -> None:
-    # contract: S6; case: C64
+    # contract: S6
     live = make()
     caplog.set_level(logging.DEBUG)
     caplog.set_level(logging.DEBUG, "sqlalchemy.engine")

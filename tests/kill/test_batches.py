@@ -86,7 +86,7 @@ def batch_of(row: Any) -> int:
     return int(json.loads(row.headers)["rowlock-batch"])
 
 
-# contract: P3, L1; case: U20
+# contract: P3, L1
 @mostly_slow("postgresql")
 def test_every_callback_runs_once_with_the_right_counts(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(SOURCE, job={"lease_ms": 1_000, "poll_ms": 20, "workers": 6})

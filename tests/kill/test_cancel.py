@@ -11,7 +11,6 @@ FAST = {"workers": 6, "poll_ms": 50}
 
 
 # contract: O4, R7
-# case: C71
 @mostly_slow("postgresql")
 def test_a_cancel_from_another_process_reaches_every_kind_of_handler(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
@@ -111,7 +110,6 @@ def test_a_worker_that_dies_with_cancels_unseen_leaves_them_cancelled(
 
 
 # contract: O4, L1, L3
-# case: C03
 @mostly_slow("postgresql")
 def test_a_worker_that_froze_meanwhile_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)

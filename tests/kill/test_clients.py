@@ -42,7 +42,6 @@ with engine.connect() as conn:
 
 
 # contract: E2, E4, E8
-# case: C17
 @pytest.mark.parametrize(
     ("point", "rows"), [("between", (0, 0)), ("before the commit", (0, 0)), ("after the commit", (1, 3))]
 )

@@ -13,7 +13,7 @@ from support.waiting import wait_until
 FAST = {"workers": 8, "poll_ms": 50}
 
 
-# contract: C4, L1, L7, R2, K2; case: C01
+# contract: C4, L1, L7, R2, K2
 def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
         f"""
@@ -60,7 +60,7 @@ def test_a_record_of_a_killed_worker_comes_back_after_its_lease(kill_kit, engine
     assert len(kit.effects("end")) == 1
 
 
-# contract: C4, C5, E8, L1, L7; case: C05, C07, C08
+# contract: C4, C5, E8, L1, L7
 @mostly_slow("postgresql")
 def test_whatever_kills_a_worker_every_record_ends(kill_kit, engine: sa.Engine, dialect: str) -> None:
     """A poison pill that kills every process that takes it, kills at named points, and kills at random moments."""

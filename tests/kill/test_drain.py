@@ -12,7 +12,7 @@ from support.story import Table, complaints, lease_of, limits, logged, mostly_sl
 from support.waiting import wait_until
 
 
-# contract: M6, L4, C3; case: C12
+# contract: M6, L4, C3
 @mostly_slow("mariadb")
 def test_a_signal_lets_running_attempts_finish_and_starts_nothing_more(
     kill_kit, engine: sa.Engine, dialect: str
@@ -47,7 +47,7 @@ def test_a_signal_lets_running_attempts_finish_and_starts_nothing_more(
     assert not complaints(kit.workers)
 
 
-# contract: M6, C3; case: C16
+# contract: M6, C3
 @mostly_slow("postgresql")
 @pytest.mark.parametrize("point", ["claimed", "ended", "settling"])
 def test_a_signal_between_claim_and_settlement(kill_kit, engine: sa.Engine, point: str, dialect: str) -> None:
@@ -93,7 +93,7 @@ def test_a_signal_between_claim_and_settlement(kill_kit, engine: sa.Engine, poin
     assert not complaints(kit.workers)
 
 
-# contract: M6, R4, R7; case: C13, C15
+# contract: M6, R4, R7
 @mostly_slow("postgresql")
 def test_unfinished_jobs_are_requeued_with_their_attempt_refunded(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
@@ -201,7 +201,7 @@ def test_an_unstoppable_handler_keeps_its_lease_and_the_process_exits(
     assert not complaints(kit.workers)
 
 
-# contract: M6; case: C14
+# contract: M6
 @mostly_slow("mariadb")
 def test_a_second_signal_ends_the_process_at_once(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
@@ -238,7 +238,7 @@ def test_a_second_signal_ends_the_process_at_once(kill_kit, engine: sa.Engine, d
     assert len(kit.effects("start")) == 4
 
 
-# contract: M6, K3; case: C14
+# contract: M6, K3
 @mostly_slow("sqlite")
 def test_signals_while_idle_and_before_the_first_claim(
     kill_kit, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, dialect: str

@@ -16,7 +16,7 @@ from support.waiting import wait_until
 pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C1, C6: no session of SQLite's holds jobs")
 
 
-# contract: C, C4, C6; case: C01
+# contract: C4, C6
 def test_a_killed_workers_rows_return_immediately_or_after_the_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
         TABLES
@@ -72,7 +72,7 @@ def overlaps(kit: Any, lane: dict[int, str]) -> list[tuple[Any, Any]]:
     return found
 
 
-# contract: C6, K1; case: C76
+# contract: C6, K1
 def test_rows_that_share_a_key_never_run_at_once(kill_kit, engine: sa.Engine, dialect: str) -> None:
     """Over two processes and a crash. Keys that differ by case, length and spaces at their ends are different ones."""
     kit = kill_kit(
@@ -157,7 +157,7 @@ jobs.subscribe(tasks, fifo=True, max_attempts=3, dead_letter=metadata.tables["de
     assert not complaints(kit.workers)
 
 
-# contract: C2, C4, K2, Q5; case: C33, C34
+# contract: C2, C4, K2, Q5
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["RowLock()", "Lease(30)", 'AdvisoryLock("one-{id}")'])
 def test_many_rows_under_two_workers_run_once(kill_kit, engine: sa.Engine, form: str) -> None:

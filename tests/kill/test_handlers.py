@@ -87,7 +87,7 @@ def good(ctx: Context) -> None:
 """
 
 
-# contract: R2, R3, R4, R6; case: C68, C70, C72
+# contract: R2, R3, R4, R6
 @mostly_slow("postgresql")
 @pytest.mark.parametrize("loop", ["--uvloop", "--no-uvloop"])
 def test_the_worker_survives_any_handler(kill_kit, engine: sa.Engine, loop: str, dialect: str) -> None:
@@ -98,7 +98,7 @@ def test_the_worker_survives_any_handler(kill_kit, engine: sa.Engine, loop: str,
     kit.wait_for("goes on")
     table.wait(lambda rows: all(row.state in ("succeeded", "dead") for row in rows), story=kit.story)
     ends = table.ends()
-    # C72: one attempt is one start, also when it times out. R3: the next one may overlap once the overrun is over.
+    # One attempt is one start, also when it times out. R3: the next one may overlap once the overrun is over.
     assert ends.pop("slow") == ("dead", 1, "timed_out")
     assert ends.pop("deaf") == ("dead", 1, "timed_out")
     assert ends.pop("swallows") == ("succeeded", 2, None)
@@ -122,10 +122,10 @@ def test_the_worker_survives_any_handler(kill_kit, engine: sa.Engine, loop: str,
     assert "never retrieved" not in worker.stderr
 
 
-# contract: R3, H1, M6; case: C69
+# contract: R3, H1, M6
 @mostly_slow("sqlite")
 def test_threads_that_hang_are_counted_and_do_not_keep_the_process(kill_kit, engine: sa.Engine, dialect: str) -> None:
-    """C69: the slots stay taken, nothing else is started; with every slot gone the process ends, with 1."""
+    """The slots stay taken, nothing else is started; with every slot gone the process ends, with 1."""
     kit = kill_kit(
         """
     @jobs.job(name="hangs", max_attempts=1, timeout=0.3, overrun=0.5)

@@ -30,7 +30,7 @@ def filled(kit: Any, engine: sa.Engine, count: int) -> Rows:
     return rows
 
 
-# contract: M6, C3; case: C12, C13, C15
+# contract: M6, C3
 def test_held_rows_finish_or_are_requeued_at_shutdown(kill_kit, engine: sa.Engine, database: Database) -> None:
     kit = kill_kit(
         f"""{TABLES}
@@ -68,7 +68,7 @@ async def work(ctx: Context) -> None:
     assert not complaints(kit.workers)
 
 
-# contract: K2, L3, C5; case: C21, C26
+# contract: K2, L3, C5
 def test_a_restart_of_the_server_loses_nothing_that_was_held(kill_kit, own_server, own_database: Database) -> None:
     """What row locks held may be tried once: that its session ended with the server was no crash of its own."""
     kit = kill_kit(
@@ -106,7 +106,7 @@ async def work(ctx: Context) -> None:
     engine.dispose()
 
 
-# contract: K2, L3, C8; case: C21
+# contract: K2, L3, C8
 @pytest.mark.slow
 def test_a_network_blackhole_frees_held_rows(kill_kit, engine: sa.Engine, database: Database) -> None:
     """No error, no answer, and to the server the sessions stand; another worker gets on when they do not any more."""

@@ -12,7 +12,7 @@ SERVERS = pytest.mark.databases(
 )
 
 
-# contract: L4, L7, K3; case: C02, C09
+# contract: L4, L7, K3
 @mostly_slow("postgresql", ("postgresql", "mariadb", "mysql"))  # L5: on SQLite the lease covers the timeout instead
 def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(
@@ -65,7 +65,7 @@ def test_long_blocking_and_cpu_bound_handlers_keep_their_leases(kill_kit, engine
     assert not complaints(kit.workers)
 
 
-# contract: L5, L1; case: C02
+# contract: L5, L1
 @pytest.mark.databases("sqlite", reason="L5: only there does a handler's write transaction block renewal")
 def test_a_handler_may_hold_sqlites_write_lock_for_nine_tenths_of_its_lease(kill_kit, engine: sa.Engine) -> None:
     kit = kill_kit(
@@ -127,7 +127,7 @@ def test_holding_the_gil_past_the_lease_settles_nothing_twice(kill_kit, engine: 
     assert len(kit.effects("start")) == 2
 
 
-# contract: L4, L7; case: C02
+# contract: L4, L7
 @SERVERS
 @pytest.mark.slow
 def test_twenty_jobs_each_outlast_ten_lease_periods(kill_kit, engine: sa.Engine) -> None:

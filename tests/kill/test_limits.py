@@ -42,7 +42,7 @@ def spans_of(effects: list[Effect], killed: dict[int, float]) -> dict[int | None
     return spans
 
 
-# contract: F1, F2, F3, F4, L7, O2, O5; case: C13
+# contract: F1, F2, F3, F4, L7, O2, O5
 @pytest.mark.parametrize("records", [60, pytest.param(600, marks=pytest.mark.slow)])
 def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine, dialect: str, records: int) -> None:
     kit = kill_kit(
@@ -122,7 +122,7 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
         assert beyond - first >= EVERY_S - LATE_S
 
 
-# contract: F2, F4, M6; case: C13
+# contract: F2, F4, M6
 @mostly_slow("postgresql")
 def test_a_shutdown_that_ends_attempts_frees_their_limit(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(

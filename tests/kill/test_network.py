@@ -130,7 +130,7 @@ def test_a_partitioned_worker_loses_its_hold_and_another_takes_over(
     assert not complaints(kit.workers)
 
 
-# contract: K2; case: C21
+# contract: K2
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_worker_recovers_from_silent_refused_and_slow_networks(

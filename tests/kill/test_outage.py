@@ -47,7 +47,7 @@ def own_table(own_database: Database):
     engine.dispose()
 
 
-# contract: K2, L3, L1; case: C21
+# contract: K2, L3, L1
 @SERVERS
 def test_a_server_that_stops_or_dies_and_comes_back(
     kill_kit, own_server: OwnServer, own_database: Database, own_table: Table
@@ -87,7 +87,7 @@ def test_a_server_that_stops_or_dies_and_comes_back(
     assert worker.wait() == 0
 
 
-# contract: K2; case: C21
+# contract: K2
 @SERVERS
 @pytest.mark.slow
 def test_a_worker_survives_an_unresponsive_server(
@@ -126,7 +126,7 @@ def _cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / 100
 
 
-# contract: K2, C8; case: C23
+# contract: K2, C8
 @SERVERS
 @pytest.mark.parametrize("idle_s", [0, pytest.param(6, marks=pytest.mark.slow)])
 def test_all_connections_are_ended_by_the_server(
@@ -166,7 +166,7 @@ def _end_sessions(database: Database, dialect: str) -> None:
             continue
 
 
-# contract: M5, K2, Z1; case: C24
+# contract: M5, K2, Z1
 @SERVERS
 def test_a_database_that_is_not_there_at_the_start(kill_kit, database: Database) -> None:
     kit = kill_kit(JOBS, job={"poll_ms": 50})
@@ -219,12 +219,12 @@ def _refused(worker: Worker) -> None:
     assert len(worker.stderr.strip().splitlines()) == 1  # a sentence, no traceback
 
 
-# contract: M5, Z1; case: C24
+# contract: M5, Z1
 @SERVERS
 def test_a_refused_login_is_reported_at_once_and_not_waited_for(
     kill_kit, own_server: OwnServer, own_database: Database, dialect: str
 ) -> None:
-    """C24: nobody's waiting makes a wrong password right."""
+    """Nobody's waiting makes a wrong password right."""
     kit = kill_kit(JOBS, own_database, job={"poll_ms": 50})
     wrong = make_url(own_database.url).set(
         username="root" if dialect in {"mariadb", "mysql"} else "nobody", password="hunter2"
@@ -234,7 +234,7 @@ def test_a_refused_login_is_reported_at_once_and_not_waited_for(
     assert "password" in worker.stderr
 
 
-# contract: K2; case: C21
+# contract: K2
 @SERVERS
 def test_a_database_that_is_read_only_for_a_while(
     kill_kit, own_server: OwnServer, own_database: Database, own_table: Table, dialect: str

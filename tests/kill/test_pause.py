@@ -56,7 +56,7 @@ for name in ("sync", "goes on", "asks"):
 """
 
 
-# contract: L1, L3, R4; case: C03, U4, U10
+# contract: L1, L3, R4
 @mostly_slow("mariadb")
 def test_a_worker_that_froze_past_its_leases_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(SOURCE.format(limits=limits(dialect, lease=LEASE)), job={"workers": 7, "poll_ms": 50})

@@ -25,7 +25,6 @@ app = App(os.environ["NEWS_URL"])
 @mostly_slow("postgresql")
 def test_a_killed_bulk_replay_is_completed_by_the_next(tmp_path: Path, database: Database) -> None:
     # contract: O2, O6
-    # case: C85
     (tmp_path / "news.py").write_text(PROGRAM)
     with JobTable(database, real_time=True) as table:
         now = table.now()

@@ -26,7 +26,7 @@ attempt.Attempt.close = close
 """
 
 
-# contract: P1, L1; case: U20
+# contract: P1, L1
 def test_a_worker_that_dies_before_the_settlement_leaves_no_result(kill_kit: Any, database: Database) -> None:
     kit = kill_kit(SOURCE, job={"lease_ms": 1_000, "poll_ms": 20})
     record = kit.module.count.enqueue().id

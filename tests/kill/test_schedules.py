@@ -79,7 +79,7 @@ class Crew:
 def test_each_run_is_enqueued_once_by_schedulers_that_are_killed(
     database: Database, engine: sa.Engine, tmp_path: Path, request: pytest.FixtureRequest, minutes: int, speed: float
 ) -> None:
-    # contract: T5, C3; case: C07, C22, C41, C42
+    # contract: T5, C3
     rng = random.Random(minutes)
     store = Store("default", database.url)
     store.run(migrate)

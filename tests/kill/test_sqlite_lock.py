@@ -40,7 +40,7 @@ def quick(ctx: Context) -> None:
 """
 
 
-# contract: K2, C7, L4; case: C21, C32
+# contract: K2, C7, L4
 def test_the_file_is_locked_at_the_start_at_a_claim_and_at_a_settlement(
     kill_kit, database: SQLite, engine: sa.Engine, dialect: str
 ) -> None:
@@ -68,12 +68,12 @@ def test_the_file_is_locked_at_the_start_at_a_claim_and_at_a_settlement(
     assert worker.wait() == 0
 
 
-# contract: K2, L5; case: C30
+# contract: K2, L5
 @pytest.mark.slow
 def test_renewals_that_meet_a_locked_file_are_tried_again(
     kill_kit, database: SQLite, engine: sa.Engine, dialect: str
 ) -> None:
-    """C30: a write transaction of a second, and one of three."""
+    """A write transaction of a second, and one of three."""
     kit = kill_kit(
         """
     @jobs.job(name="work", max_attempts=3, timeout=5.5, lease=6)
@@ -95,11 +95,11 @@ def test_renewals_that_meet_a_locked_file_are_tried_again(
     assert not complaints([worker, idle])
 
 
-# contract: C7; case: C31
+# contract: C7
 def test_an_application_keeps_writing_beside_its_workers(
     kill_kit, database: SQLite, engine: sa.Engine, dialect: str
 ) -> None:
-    """C31: a small write every 20 ms; idle workers do not take the lock, busy ones only for moments."""
+    """A small write every 20 ms; idle workers do not take the lock, busy ones only for moments."""
     kit = kill_kit("@jobs.job(name='none', max_attempts=3, timeout=9)\ndef none() -> None: ...", job={"poll_ms": 50})
     _ = kit.module
     table = Table(engine)

@@ -89,7 +89,7 @@ def test_a_second_signal_ends_all_processes_immediately(kill_kit, engine: sa.Eng
     assert all(is_gone(each.pid) for each in begun)
 
 
-# contract: K1; case: C93
+# contract: K1
 @all_on_sqlite("bound", ["--max-jobs=5", "--max-memory=1"])
 def test_a_process_is_recycled_between_two_jobs(kill_kit, engine: sa.Engine, bound: str, dialect: str) -> None:
     kit = kill_kit(

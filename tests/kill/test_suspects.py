@@ -34,7 +34,7 @@ jobs.subscribe(tasks, max_attempts=3, dead_letter=metadata.tables["dead_tasks"],
 FORMS = {"lease": "Lease(1.2)", "row lock": "RowLock()", "advisory lock": 'AdvisoryLock("one-{id}")'}
 
 
-# contract: C5; case: C05
+# contract: C5
 @pytest.mark.parametrize("held", ["jobs", *FORMS])
 def test_a_job_that_kills_its_process_takes_no_other_job_with_it(
     kill_kit, engine: sa.Engine, dialect: str, held: str

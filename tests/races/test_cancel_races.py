@@ -109,7 +109,7 @@ def test_maintenance_applies_a_cancel_if_no_claim_does(jobs: JobTable, database:
 def test_a_cancel_does_not_wait_for_a_row_that_is_held_past_its_lease(
     jobs: JobTable, database: Database, how: str
 ) -> None:
-    # contract: O4, L1, L2; case: C03
+    # contract: O4, L1, L2
     [hold] = jobs.running(lease=SHORT)
     with Blocker(database) as blocker:
         blocker.lock_row("rowlock_job", id=hold.id)
@@ -150,7 +150,7 @@ def test_a_cancel_that_is_not_committed_hides_its_record_only(
 @SERVERS
 @pytest.mark.parametrize("claimed", [False, True])
 def test_a_retry_settles_while_the_cancel_is_not_committed(jobs: JobTable, engine: sa.Engine, claimed: bool) -> None:
-    # contract: O4; case: C71
+    # contract: O4
     [hold] = jobs.running()
     with Session(engine) as session:
         assert joined(jobs, hold.id, session) is State.RUNNING
@@ -181,7 +181,7 @@ def test_a_retry_settles_while_the_cancel_is_not_committed(jobs: JobTable, engin
 def test_the_record_ends_while_the_cancel_is_not_committed(
     jobs: JobTable, engine: sa.Engine, state: State, values: dict[str, Any], end: str
 ) -> None:
-    # contract: O4; case: C71
+    # contract: O4
     [hold] = jobs.running(key="k")
     with Session(engine) as session:
         assert joined(jobs, hold.id, session) is State.RUNNING

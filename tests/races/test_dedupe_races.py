@@ -195,7 +195,6 @@ def test_concurrent_enqueues_after_a_success_are_all_duplicates(app: App, charge
 
 def test_two_batches_with_the_same_keys_in_opposite_order(app: App, charge: Any, engine: sa.Engine) -> None:
     # contract: E5, E4
-    # case: C52
     for number in range(15):
         items: list[Any] = [charge.using(key=f"{number}.{n}").prepare() for n in range(20)]
         start = barrier(2)

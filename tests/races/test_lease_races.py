@@ -237,7 +237,7 @@ def drained_rest(jobs: JobTable, got: list[list[int]]) -> bool:
 
 
 def test_concurrent_rescuers_rescue_a_job_once(jobs: JobTable) -> None:
-    # contract: L7; case: C04
+    # contract: L7
     rescuers = [jobs.another() for _ in range(6)]
     for db in rescuers:
         db.run(rescue)  # connected

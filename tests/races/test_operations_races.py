@@ -93,7 +93,6 @@ def test_a_replay_and_an_enqueue_of_one_key_make_one_active_record(app: App, tab
 
 
 def test_two_replays_of_one_record(app: App, table: JobTable) -> None:  # contract: O2
-    # case: C81
     [id_] = table.dead()
     start = barrier(4)
 
@@ -133,7 +132,6 @@ def test_a_replay_that_loses_its_key_between_check_and_write(
 
 
 def test_a_late_settlement_changes_no_replayed_record(app: App, table: JobTable) -> None:  # contract: O2, L1
-    # case: C07
     [hold] = table.running()
     table.change(hold.id, state="dead", lease_expires_at=None, finished_at=table.now())
     app.jobs.replay(hold.id)

@@ -84,7 +84,7 @@ def minutes(table: JobTable) -> list[int]:
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: on SQLite the second waits, see below")
 def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None:
-    # contract: T5; case: C41
+    # contract: T5
     tick = job()
     begun(table, tick)
     first = Pass(table, tick)
@@ -100,7 +100,7 @@ def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None
 
 @pytest.mark.databases("sqlite", reason="T5: one writer; on the others the second passes over it, see above")
 def test_a_second_scheduler_waits_for_the_file_and_finds_nothing_left(table: JobTable, database: Database) -> None:
-    # contract: T5; case: C41
+    # contract: T5
     tick = job()
     begun(table, tick)
     first = Pass(table, tick)
@@ -115,7 +115,7 @@ def test_a_second_scheduler_waits_for_the_file_and_finds_nothing_left(table: Job
 
 
 def test_a_stale_read_enqueues_no_duplicate(table: JobTable) -> None:
-    # contract: T5; case: C42
+    # contract: T5
     tick = job()
     begun(table, tick)
     old = look(table.db)

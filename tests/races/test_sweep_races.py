@@ -90,7 +90,6 @@ def test_a_replay_that_holds_the_file_is_seen_by_the_deletion_that_waited_for_it
 
 def test_two_sweepers_at_once_delete_each_row_once(table: JobTable) -> None:
     # contract: N3
-    # case: C80, C33
     ids = ended(table, 600)
     other, taken = table.another(), turn_of(table)
     keys = [(id_,) for id_ in ids]

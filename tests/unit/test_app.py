@@ -85,7 +85,7 @@ def test_an_application_needs_no_database_to_declare() -> None:
     ("first", "second"), [(("a", ()), ("a", ())), (("a", ("b",)), ("b", ())), (("a", ("c",)), ("b", ("c",)))]
 )
 def test_a_taken_name_or_alias_is_refused(first: Any, second: Any) -> None:
-    # contract: J4 J5 (C58)
+    # contract: J4 J5
     app, one, other = App(), JobGroup(), JobGroup()
     one.declare(first[0], **POLICY, aliases=first[1])
     other.declare("untouched", **POLICY)
@@ -141,7 +141,7 @@ def test_modules_are_included_by_name(package: Callable[..., str]) -> None:
 
 @pytest.mark.parametrize("folder", ["job", "tasks"])
 def test_a_package_is_included_with_all_its_modules(package: Callable[..., str], folder: str) -> None:
-    # contract: J7 J11; case: U16
+    # contract: J7 J11
     name = package(
         {
             f"{folder}/__init__.py": "",
@@ -165,7 +165,7 @@ def test_a_package_is_included_with_all_its_modules(package: Callable[..., str],
 def test_a_module_beside_a_package_of_its_name_is_a_finding(
     package: Callable[..., str], tmp_path: Path, files: dict[str, str], ignored: str
 ) -> None:
-    # contract: J7; case: U16
+    # contract: J7
     name = package(files)
     app = App("sqlite:///a.db", include=[f"{name}.job"])
     path = tmp_path / name / ignored
@@ -452,7 +452,7 @@ def opened(news: News, kind: str) -> Any:
 @pytest.mark.parametrize("bound", [False, True], ids=["given", "bound"])
 @pytest.mark.parametrize("kind", ["Session", "scoped_session", "Connection"])
 def test_an_enqueue_joins_the_callers_transaction(news: News, kind: str, bound: bool) -> None:
-    # contract: E2 (C17)
+    # contract: E2
     caller = opened(news, kind)
 
     def enqueue(key: str) -> None:
@@ -477,7 +477,7 @@ def test_an_enqueue_joins_the_callers_transaction(news: News, kind: str, bound: 
 @pytest.mark.parametrize("bound", [False, True], ids=["given", "bound"])
 @pytest.mark.parametrize("kind", ["AsyncSession", "async_scoped_session", "AsyncConnection"])
 def test_an_async_enqueue_joins_the_callers_transaction(news: News, kind: str, bound: bool) -> None:
-    # contract: E2 (C17)
+    # contract: E2
     async def scenario() -> None:
         engine = create_async_engine(news.url.replace("sqlite:", "sqlite+aiosqlite:"))
         match kind:
@@ -511,7 +511,7 @@ def test_an_async_enqueue_joins_the_callers_transaction(news: News, kind: str, b
 
 
 def test_an_autocommit_connection_is_its_own_transaction(news: News) -> None:
-    # contract: E2 (C19)
+    # contract: E2
     with news.engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
         news.publish.using(connection, key="a").enqueue(Publish(1))
         assert news.keys() == ["a"]
@@ -552,7 +552,7 @@ def test_nothing_is_flushed_or_begun_for_the_caller_beyond_its_own_transaction(n
     ids=["Engine", "pool", "sessionmaker", "class", "object", "str", "0", "URL"],
 )
 def test_other_connections_are_refused_with_the_list_of_what_is_accepted(news: News, make: Any) -> None:
-    # contract: E2 Z1 (C19)
+    # contract: E2 Z1
     given = make(news)
     accepted = r"not accepted: .*Session, scoped_session or Connection by enqueue, .*AsyncSession.* by aenqueue"
     for refused in (
@@ -568,7 +568,7 @@ def test_other_connections_are_refused_with_the_list_of_what_is_accepted(news: N
 
 
 def test_a_drivers_own_connection_is_refused(news: News) -> None:
-    # contract: E2 (C19)
+    # contract: E2
     with news.engine.connect() as connection:
         for given in (connection.connection, connection.connection.dbapi_connection):
             with pytest.raises(ConnectionTypeError, match="not accepted"):
@@ -576,7 +576,7 @@ def test_a_drivers_own_connection_is_refused(news: News) -> None:
 
 
 def test_a_closed_connection_is_refused(news: News) -> None:
-    # contract: E2 (C19)
+    # contract: E2
     connection = news.engine.connect()
     connection.close()
     with pytest.raises(ConnectionTypeError, match="connection is closed"):
@@ -602,7 +602,7 @@ def test_a_session_without_an_engine_is_refused(news: News) -> None:
 
 
 def test_sync_and_async_do_not_mix(news: News) -> None:
-    # contract: E2 (C19)
+    # contract: E2
     async def scenario() -> None:
         async with AsyncSession() as async_session:
             with Session(news.engine) as session:

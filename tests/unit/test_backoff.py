@@ -29,7 +29,6 @@ def test_the_base_doubles_up_to_the_cap(attempt: int, seconds: int) -> None:
 @pytest.mark.parametrize("policy", [Backoff(1, 300), Backoff(MS, DAY), Backoff(DAY, DAY), Backoff(MS, MS)])
 def test_no_attempt_number_overflows(policy: Backoff) -> None:
     # contract: R1
-    # case: C65
     attempts = [-(10**6), -1, 0, 1, 2, 10, 30, 31, 62, 63, 64, 1023, 1024, 1025, 10**6, 10**30]
     delays = [policy.delay(attempt) for attempt in attempts]
     assert delays == sorted(delays)
@@ -41,7 +40,6 @@ def test_no_attempt_number_overflows(policy: Backoff) -> None:
 @pytest.mark.parametrize(("jitter", "seconds"), [(0.0, 8), (0.5, 7.6), (1.0, 7.2), (-3.0, 8), (7.0, 7.2)])
 def test_jitter_shortens_by_at_most_a_tenth(jitter: float, seconds: float) -> None:
     # contract: R1
-    # case: C66
     assert Backoff(1, 60).delay(4, jitter) == timedelta(seconds=seconds)
 
 

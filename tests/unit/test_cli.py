@@ -247,7 +247,7 @@ def test_check_prints_a_line_for_each_finding(cli: Cli, folder: Path) -> None:
 
 
 def test_check_reports_jobs_that_python_ignores(cli: Cli, folder: Path) -> None:
-    # contract: J7; case: U16
+    # contract: J7
     (folder / "job").mkdir()
     (folder / "job" / "__init__.py").touch()
     (folder / "job.py").write_text(
@@ -297,7 +297,7 @@ def test_check_reports_jobs_that_are_called_like_functions(cli: Cli, folder: Pat
 
 
 def test_what_the_docs_call_missing_is_refused(cli: Cli) -> None:
-    # contract: J1; case: U28
+    # contract: J1
     page = (Path(__file__).parents[2] / "docs" / "design.md").read_text()
     section = page.partition("## Not built yet")[2].partition("\n## ")[0]
     missing = "\n".join(re.findall(r"^\|([^|]+)\|", section, re.MULTILINE))
@@ -513,7 +513,7 @@ app.lifecycle(log, Lifecycle("audit", retention=Retention("90d")))
 
 
 def test_a_program_that_has_only_life_cycles_is_a_worker(cli: Cli, folder: Path) -> None:
-    # contract: J6, M3; case: U15
+    # contract: J6, M3
     (folder / "tidy.py").write_text(ONLY_SWEEPS)
     assert (cli("check", "tidy:app").code, cli("check", "tidy:app").out) == (0, "")
     from tidy import app  # type: ignore[import-not-found]
@@ -534,7 +534,7 @@ def test_a_program_that_has_only_life_cycles_is_a_worker(cli: Cli, folder: Path)
     ids=["http", "no application", "mode", "pool"],
 )
 def test_check_reports_what_run_refuses(cli: Cli, folder: Path, settings: dict[str, Any], code: str) -> None:
-    # contract: J5, J6; case: U15
+    # contract: J5, J6
     settings = {"database": {"default": {"url": "sqlite:///news.db"}}, **settings}
     (folder / "bad.py").write_text(APP.replace('"sqlite:///news.db"', f"settings={settings!r}"))
     done = cli("check", "bad:app")

@@ -40,7 +40,7 @@ def test_a_line_has_its_time_in_utc_and_the_handlers_record() -> None:
 
 
 def test_an_exception_has_its_text_and_its_traceback() -> None:
-    # contract: S6; case: U9
+    # contract: S6
     said = Lines().format(failed())
     assert "shop: it failed\nTraceback (most recent call last):\n" in said
     assert said.endswith("ValueError: 404")
@@ -73,7 +73,7 @@ def test_a_programs_own_configuration_stays(monkeypatch: pytest.MonkeyPatch, cap
 def test_above_fifty_attempts_a_second_logs_are_summarized(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    # contract: H5; case: U11
+    # contract: H5
     now = 100.0
     monkeypatch.setattr(attempt_log, "monotonic", lambda: now)
     caplog.set_level(logging.INFO, "rowlock")

@@ -145,7 +145,6 @@ def test_the_transaction_is_refused_by_name(name: str) -> None:
 
 def test_repr_never_shows_headers_or_key() -> None:
     # contract: S6
-    # case: C64
     ctx = context(key="S3CR3T", headers={"authorization": "S3CR3T"})
     assert ctx.headers
     assert repr(ctx) == str(ctx) == "<Context id=7 job='news.publish' attempt=2/5>"

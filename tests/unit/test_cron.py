@@ -76,11 +76,11 @@ REFUSED = [
     ("* * 32 * *", "day of month is '32'.*1..31"),
     ("* * * 0 *", "month is '0'.*1..12"),
     ("* * * 13 *", "month is '13'.*1..12"),
-    ("* * * * 7", "day of week is '7'.*write 0"),  # case: C47 (the contract's value: 7 is refused)
+    ("* * * * 7", "day of week is '7'.*write 0"),
     ("* * * * 5-7", "write 5-6,0"),
     ("* * * * 6-7", "write 6,0"),
     ("* * * * 8", "day of week is '8'.*0..6"),
-    ("0 9 * * MON", "write 1 for MON"),  # case: C47 (names are refused)
+    ("0 9 * * MON", "write 1 for MON"),
     ("0 9 * * sat-sun", "write 6 for sat"),
     ("0 9 * * Sunday", "write 0 for Sunday"),
     ("0 9 * JAN *", "write 1 for JAN"),
@@ -135,7 +135,7 @@ def test_field_syntax(text: str, index: int, values: set[int]) -> None:
 
 @pytest.mark.parametrize(("text", "says"), REFUSED)
 def test_invalid_expressions_are_refused_with_a_fix(text: str, says: str) -> None:
-    # contract: T1; case: C47, U27
+    # contract: T1
     with pytest.raises(CronError) as raised:
         Cron(text)
     message = str(raised.value)
@@ -184,7 +184,7 @@ def days(text: str, first: str = "2026-01-01", count: int = 10) -> list[str]:
 
 
 def test_two_restricted_day_fields_are_an_or() -> None:
-    # contract: T2; case: C46
+    # contract: T2
     found = days("0 9 1 * 1", count=8)
     assert found == [
         "2026-01-01", "2026-01-05", "2026-01-12", "2026-01-19", "2026-01-26", "2026-02-01", "2026-02-02", "2026-02-09",
@@ -194,13 +194,13 @@ def test_two_restricted_day_fields_are_an_or() -> None:
 
 @pytest.mark.parametrize("any_day", ["*", "*/1", "1-31", "1-31/1", "1-15,16-31", "*,5"])
 def test_a_field_that_admits_every_day_of_the_month_is_unrestricted(any_day: str) -> None:
-    # contract: T2; case: C46
+    # contract: T2
     assert days(f"0 0 {any_day} * 1", count=3) == ["2026-01-05", "2026-01-12", "2026-01-19"]
 
 
 @pytest.mark.parametrize("any_day", ["*", "*/1", "0-6", "0,1,2,3,4,5,6", "0-3,4-6"])
 def test_a_field_that_admits_every_day_of_the_week_is_unrestricted(any_day: str) -> None:
-    # contract: T2; case: C46
+    # contract: T2
     assert days(f"0 0 1 * {any_day}", count=3) == ["2026-01-01", "2026-02-01", "2026-03-01"]
 
 
@@ -211,13 +211,13 @@ def test_a_stepped_star_that_leaves_days_out_is_restricted() -> None:
 
 
 def test_sunday_is_0() -> None:
-    # contract: T1; case: C47
+    # contract: T1
     assert date.fromisoformat(days("0 0 * * 0", count=1)[0]).isoweekday() == 7
     assert [date.fromisoformat(day).isoweekday() for day in days("0 0 * * 5-6,0", count=6)] == [5, 6, 7, 5, 6, 7]
 
 
 def test_leap_day() -> None:
-    # contract: T1; case: C48
+    # contract: T1
     leap = Cron("0 0 29 2 *")
     assert leap.next(at("2024-02-29"), 3) == [at("2028-02-29"), at("2032-02-29"), at("2036-02-29")]
     assert leap.next(at("2096-02-29")) == at("2104-02-29")  # 2100 is none
@@ -357,7 +357,7 @@ def test_several_occurrences_are_returned_as_a_list() -> None:
 
 
 def test_other_time_zones_are_brought_to_utc_and_naive_ones_refused() -> None:
-    # contract: T1; case: C49
+    # contract: T1
     daily = Cron("30 1 * * *")
     east = datetime(2026, 3, 29, 1, 45, tzinfo=timezone(timedelta(hours=2)))  # 23:45 of the day before in UTC
     assert daily.next(east) == at("2026-03-29 01:30")
@@ -371,7 +371,7 @@ def test_other_time_zones_are_brought_to_utc_and_naive_ones_refused() -> None:
 
 
 def test_the_calendar_ends() -> None:
-    # contract: T1; case: C65 (no overflow, whatever the instant)
+    # contract: T1 (no overflow, whatever the instant)
     every = Cron("* * * * *")
     last = datetime.max.replace(tzinfo=UTC)
     with pytest.raises(CronError, match="calendar ends"):
@@ -418,7 +418,7 @@ def local(cron: Cron, after: str, count: int) -> list[str]:
     ],
 )  # fmt: skip
 def test_both_daylight_saving_transitions(text: str, march: list[str], october: list[str]) -> None:
-    # contract: T1; case: U19
+    # contract: T1
     cron = Cron(text, timezone="Europe/Berlin")
     assert local(cron, "2027-03-26 23:00", len(march)) == march
     assert local(cron, "2027-10-29 22:00", len(october)) == october
@@ -498,7 +498,7 @@ def test_an_unknown_zone_is_refused(zone: Any, says: str) -> None:
 
 
 def test_the_calendar_ends_in_zones_too() -> None:
-    # contract: T1; case: C65
+    # contract: T1
     for zone in ("Asia/Tokyo", "America/New_York"):
         every = Cron("* * * * *", timezone=zone)
         with pytest.raises(CronError, match="calendar ends"):
@@ -550,7 +550,7 @@ def test_the_fingerprint_never_changes() -> None:
     ],
 )
 def test_the_description_in_english(text: str, words: str) -> None:
-    # contract: T8; case: C46
+    # contract: T8
     assert Cron(text).describe() == words
 
 

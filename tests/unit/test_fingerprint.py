@@ -268,7 +268,7 @@ class Absent(TypedDict):
 
 @pytest.mark.parametrize("later", [Plain, Private, Aliased, Absent])
 def test_a_payload_may_lack_what_has_a_default_now(later: Any) -> None:
-    # contract: J10, W5; case: U13
+    # contract: J10, W5
     old, new = wire_type(To, where="job t"), wire_type(later, where="job t")
     assert fits(To, later)
     found = new.decode(old.encode(To(3)))

@@ -339,7 +339,7 @@ def test_a_handler_takes_nothing_an_input_a_context_or_both(kind: str, text: str
 
 
 def test_the_input_may_be_a_single_value(jobs: JobGroup, host: Host) -> None:
-    # contract: J3 W1 W4; case: U17
+    # contract: J3 W1 W4
     class Invoice:
         id: int
 
@@ -513,7 +513,7 @@ def test_a_job_is_not_a_function(publish: Job[Publish, Any]) -> None:
 
 @pytest.mark.parametrize("word", ["delay", "send", "apply_async", "defer", "defer_async"])
 def test_method_names_of_other_libraries_point_to_enqueue(publish: Any, host: Host, word: str) -> None:
-    # contract: J1; case: U23
+    # contract: J1
     with pytest.raises(DirectCall, match=r"job 'news.publish': .*\.delay\(…\).* write \.enqueue\(…\)"):
         getattr(publish, word)(Publish(1), countdown=5)
     assert host.calls == 0
@@ -521,7 +521,7 @@ def test_method_names_of_other_libraries_point_to_enqueue(publish: Any, host: Ho
 
 @pytest.mark.parametrize("owner", [JobGroup(), App("sqlite:///unused.db")])
 def test_other_ways_to_declare_a_job_lead_to_the_right_one(owner: Any) -> None:
-    # contract: J1; case: U23
+    # contract: J1
     def clean() -> None: ...
 
     rule = r"declare a job with @app\.job"
@@ -864,7 +864,7 @@ def test_enqueue_many_is_one_ordered_call(publish: Job[Publish, Any], host: Host
 def test_one_bad_item_refuses_the_whole_call_and_is_named(
     publish: Job[Publish, Any], host: Host, item: Any, error: type[RowlockError]
 ) -> None:
-    # contract: E1 (C52)
+    # contract: E1
     with pytest.raises(error, match=r"job 'news\.publish', item 2: "):
         publish.enqueue_many([Publish(1), Publish(2), item, Publish(3)])
     assert host.calls == 0

@@ -79,7 +79,6 @@ def pending(outcome: str, **more: object) -> Settlement:
 )
 def test_an_outcome_means_the_same_returned_or_raised(outcome: Outcome | None, settlement: Settlement) -> None:
     # contract: R6
-    # case: C66
     assert settle(Returned(outcome)) == settlement
     if outcome is not None:
         assert settle(Raised(outcome)) == settlement
@@ -248,7 +247,6 @@ def test_repr_is_small(outcome: Outcome, text: str) -> None:
 )
 def test_a_failure_waits_by_the_backoff(attempt: int, delay_ms: int) -> None:
     # contract: R1
-    # case: C65
     assert settle(Raised(KeyError("S3CR3T")), attempt, 100) == pending(
         "failed", delay_ms=delay_ms, category=ErrorCategory.FAILED, error_class="KeyError"
     )
@@ -291,7 +289,6 @@ def test_the_last_failure_is_the_records_category(attempt: int) -> None:
 )
 def test_whatever_is_raised_is_a_failure_of_its_class(error: BaseException, path: str) -> None:
     # contract: R4, S6
-    # case: C62, C64
     assert settle(Raised(error)) == pending("failed", delay_ms=1000, category=ErrorCategory.FAILED, error_class=path)
 
 
@@ -345,7 +342,6 @@ def test_state_and_category_values() -> None:
 )
 def test_a_summary_is_cut_and_cleaned(text: str, stored: str) -> None:
     # contract: S6
-    # case: C62
     assert clean_summary(text) == stored
     assert type(clean_summary(text)) is str
     assert Dead(text).reason == stored
@@ -398,7 +394,6 @@ class HostileArgs(SafeError):
 )
 def test_only_a_safe_errors_own_text_is_kept(error: BaseException, summary: str | None) -> None:
     # contract: S6
-    # case: C64
     settlement = settle(Raised(error))
     assert settlement.summary == summary
     assert settlement.category is ErrorCategory.FAILED

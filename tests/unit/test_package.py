@@ -21,7 +21,6 @@ def run(*command: str | Path, folder: Path) -> str:
 
 
 def test_a_wheel_works_in_a_new_environment(tmp_path: Path) -> None:
-    # case: U30
     run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--wheel-dir", tmp_path, ROOT, folder=tmp_path)
     [wheel] = tmp_path.glob("rowlock-*.whl")
     run(sys.executable, "-m", "venv", tmp_path / "new", folder=tmp_path)
@@ -31,7 +30,6 @@ def test_a_wheel_works_in_a_new_environment(tmp_path: Path) -> None:
 
 
 def test_the_documentation_is_a_site_without_warnings(tmp_path: Path) -> None:
-    # case: U29
     if shutil.which("make") is None or not VENV.exists():
         pytest.skip("`make docs` works in .venv, and there is none")
     run("make", "docs", folder=ROOT)  # fails at a warning

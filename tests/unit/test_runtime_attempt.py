@@ -240,7 +240,7 @@ async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
 async def test_the_first_check_after_a_freeze_reports_the_lost_hold(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """contract: L3; case: U4, U10"""
+    """contract: L3"""
     jobs, effects = JobGroup(), list[str]()
 
     @jobs.job(max_attempts=2, timeout=5)
@@ -324,7 +324,7 @@ async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
 
 
 async def test_the_log_has_the_traceback_and_the_record_only_what_is_safe(caplog: pytest.LogCaptureFixture) -> None:
-    """contract: S6; case: U9"""
+    """contract: S6"""
     jobs, live = JobGroup(), list[Any]()
 
     @jobs.job(max_attempts=1, timeout=5)

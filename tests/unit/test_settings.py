@@ -382,7 +382,6 @@ def test_a_reference_is_followed_when_it_is_used(tmp_path: Path, monkeypatch: py
 )
 def test_an_invalid_url_is_refused_without_showing_it(value: object) -> None:
     # contract: M1, S6
-    # case: C64
     said = refusal({"database": {"default": {"url": value}}})
     assert "database.default.url" in said
     assert "S3CR3T" not in said
@@ -421,7 +420,6 @@ def test_a_url_in_the_wrong_place_is_not_shown(source: object) -> None:
 )
 def test_a_url_is_shown_without_its_secrets(url: str, shown: str) -> None:
     # contract: M1, S6
-    # case: C64
     settings = Settings.load({"database": {"default": {"url": url}}})
     assert masked(url) == shown
     assert settings.as_effective()["database"]["default"]["url"] == shown

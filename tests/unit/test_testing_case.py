@@ -239,7 +239,7 @@ def failing(app: App) -> Any:
 
 
 def test_an_unchecked_failure_fails_the_test(app: App, failing: Any) -> None:
-    # contract: X1; case: U24
+    # contract: X1
     says = r"(?s)1 attempt failed.*fails #1, attempt 1: ValueError: no paper.*allow_failures=True"
     with pytest.raises(AssertionError, match=says) as failed, TestApp(app) as t:
         failing.enqueue()
@@ -279,7 +279,7 @@ def test_a_failing_test_shows_its_failed_handlers(app: App, failing: Any) -> Non
 
 @pytest.mark.parametrize("was_used", [False, True])
 def test_nothing_reaches_the_engine_that_the_application_was_given(tmp_path: Path, was_used: bool) -> None:
-    # contract: X1; case: U3
+    # contract: X1
     production = sa.create_engine(f"sqlite:///{tmp_path / 'production.db'}")
     if was_used:
         production.connect().close()
@@ -307,7 +307,7 @@ def test_nothing_reaches_the_engine_that_the_application_was_given(tmp_path: Pat
 
 
 async def test_nothing_reaches_an_async_engine_either(tmp_path: Path) -> None:
-    # contract: X1; case: U3
+    # contract: X1
     production = create_async_engine(f"sqlite+aiosqlite:///{tmp_path / 'production.db'}")
     async with production.connect(), TestApp(App(production)):
         with pytest.raises(KitError, match="database 'default'"):

@@ -85,7 +85,7 @@ def test_the_fixture_finds_the_application(project: Project) -> None:
 
 
 def test_a_failed_handler_fails_its_test(project: Project) -> None:
-    # contract: X1; case: U24
+    # contract: X1
     project.write("newsroom.py", NEWSROOM.replace(" ...", " raise ValueError('no paper')"))
     printed = project.pytest("""
         import pytest

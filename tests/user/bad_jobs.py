@@ -1,4 +1,4 @@
-"""What a type checker refuses: an error on each marked line, and on no other (C92, J2, J3). Not run, only read."""
+"""What a type checker refuses: an error on each marked line, and on no other (J2, J3). Not run, only read."""
 
 from __future__ import annotations
 

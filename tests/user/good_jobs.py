@@ -1,4 +1,4 @@
-"""What a user may write: pyright in strict mode has nothing to say (C92). Not run, only read."""
+"""What a user may write: pyright in strict mode has nothing to say. Not run, only read."""
 
 from __future__ import annotations
 

@@ -64,13 +64,13 @@ def reported(tmp_path_factory: pytest.TempPathFactory) -> Report:
 
 @pytest.mark.parametrize("path", GOOD, ids=lambda path: path.name)
 def test_correct_code_has_no_type_error(path: Path, reported: Report) -> None:
-    """contract: J2 J3 E1 (C92)"""
+    """contract: J2 J3 E1"""
     assert dict(reported.get(path.name, {})) == {}
 
 
 @pytest.mark.parametrize("path", BAD, ids=lambda path: path.name)
 def test_incorrect_code_has_an_error_on_each_marked_line(path: Path, reported: Report) -> None:
-    """contract: J2 J3 E1 E2 (C92)"""
+    """contract: J2 J3 E1 E2"""
     text = path.read_text(encoding="utf-8").splitlines()
     marked = {number for number, line in enumerate(text, 1) if line.endswith("# error")}
     found = reported.get(path.name, {})
@@ -90,7 +90,7 @@ def test_mypy_finds_the_same_wrong_calls(tmp_path: Path) -> None:
 
 
 def test_the_types_are_shipped() -> None:
-    """contract: E1 (C92)"""
+    """contract: E1"""
     assert (Path(rowlock.__file__).parent / "py.typed").is_file()
 
 
@@ -103,7 +103,7 @@ def section(name: str) -> list[str]:
 
 @pytest.mark.parametrize("line", [*section("calling")[:-1], *section("enqueueing")])
 def test_wrong_types_also_fail_at_runtime_before_any_write(line: str, tmp_path: Path) -> None:
-    """contract: J2 E1 Z1 (C92); a handler is the plain function, which Python does not check"""
+    """contract: J2 E1 Z1; a handler is the plain function, which Python does not check"""
 
     @dataclass(frozen=True)
     class Publish:
