@@ -124,10 +124,10 @@ def test_each_earlier_input_arrives_as_the_present_one(version: Callable[..., Ve
 
 def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[..., Version]) -> None:
     # contract: J10, S7
-    # "Nothing is migrated silently": V1 can be brought to V2 and V2 to V3, and nobody said that V1 is accepted.
-    first, second = version(V1), version(V2, accepts=((V1, to_2),))
+    # A Parcel can be converted to V2, and V2 to V3. But it fits neither, so the third version doesn't accept it.
+    first, second = version(Parcel), version(V2, accepts=((Parcel, lambda old: V2("a", old.weight)),))
     third = version(V3, accepts=((V2, to_3),))
-    old, newer = first.job.enqueue(V1("a")), second.job.enqueue(V2("b"))
+    old, newer = first.job.enqueue(Parcel(2)), second.job.enqueue(V2("b"))
     with third.app.worker_thread():
         third.ends(newer)
         assert third.state(old) == (State.PENDING, 0, None)
@@ -221,12 +221,12 @@ def test_a_field_with_a_default_came_and_what_waits_runs_with_the_default(versio
         new.ends(there)
         late = old.job.enqueue(Order1([], None))  # a process of the old version still enqueues
         new.ends(late)
-        theirs = new.job.using(delay=0.5).enqueue(Order2([], None))
         assert ("print", old.job._parameters.fingerprint) in announced(new.app)
     assert new.got == [
         (there.id, Order2([InsuredParcel(1)], InsuredParcel(2))),
         (late.id, Order2([], None)),
     ]
+    theirs = new.job.enqueue(Order2([], None))
     with old.app.worker_thread():  # after a rollback
         old.ends(old.job.enqueue(Order1([], None)))
         assert old.state(theirs) == (State.PENDING, 0, None)
