@@ -67,7 +67,7 @@ def configured(
         ),
     )
     if not (settings.database or lazy):
-        databases.all()  # they are all given in code, so an error in a URL shows where it was written
+        databases.all()  # validate the URLs now, so that the traceback points to where they were written
     return databases
 
 

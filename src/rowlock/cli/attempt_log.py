@@ -39,7 +39,7 @@ class AttemptLog:
 
     def __call__(self, event: Event) -> None:
         """Log the line, or count it."""
-        if event.outcome == "interrupted" and event.seconds is None:  # it never started
+        if event.outcome == "interrupted" and event.seconds is None:  # the handler never started
             return
         if (now := monotonic()) >= self._until:
             self.sum_up()

@@ -27,7 +27,7 @@ def _tree(help: str, **commands: Callable[..., Any]) -> typer.Typer:
     tree = typer.Typer(
         help=help,
         no_args_is_help=True,
-        pretty_exceptions_enable=False,  # they show local variables
+        pretty_exceptions_enable=False,  # Typer's tracebacks show local variables
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     for name, command in commands.items():

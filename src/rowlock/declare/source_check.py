@@ -18,7 +18,7 @@ CALLS_LATER = frozenset({
 })  # fmt: skip
 """Functions that call their argument. Passing a job to any other function may be correct."""
 OTHER_WORDS = frozenset({"apply_async", "defer", "defer_async", "delay", "send"})
-"""What other libraries call `enqueue`."""
+"""The names of the enqueue methods in other libraries."""
 
 
 def users_modules() -> list[ModuleType]:
@@ -46,7 +46,7 @@ def _of_module(module: ModuleType, jobs: set[int]) -> Iterator[tuple[str, int, s
         return
     try:
         tree = ast.parse(Path(file).read_bytes())
-    except (OSError, SyntaxError, ValueError):  # it has changed since it was imported
+    except (OSError, SyntaxError, ValueError):  # the file has changed since it was imported
         return
     for line, message in _calls(tree, names):
         yield file, line, message

@@ -33,7 +33,7 @@ class Play:
         self.workers: list[Worker] = []
 
     def run(self, read: list[Story]) -> bool:
-        """Run all of it. Return whether all final checks pass."""
+        """Run the demo with these stories. Return whether all final checks pass."""
         app.migrate()
         newsroom.Base.metadata.create_all(self.engine)
         try:

@@ -21,7 +21,7 @@ _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> list[inspect.Parameter]:
     """Return the parameters of a job's handler, with annotations resolved. Raises `DeclarationError`.
 
-    `job` is the message prefix, and `names` are those of `names_around`.
+    `job` prefixes error messages. `names` is the namespace for string annotations, from `names_around`.
     """
     function = require_function(handler, job=job)
     return [

@@ -62,7 +62,7 @@ class _DriverThread(threading.Thread):
             except BaseException as error:  # noqa: BLE001 - the caller gets it
                 call[1].set_exception(error)
             del call  # an error's traceback would keep the caller's objects alive
-        with suppress(Exception):  # it may be broken already
+        with suppress(Exception):  # the connection may be broken already
             run(self.disconnect)
 
     def connect(self) -> None:

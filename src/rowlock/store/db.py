@@ -114,7 +114,7 @@ class SqlContext:
         conn.exec_driver_sql("COMMIT")
 
     def take_limit_lock(self, conn: Connection) -> None:
-        """Take the lock of `limit_lock` in a caller's transaction, until the caller ends that."""
+        """Take the same lock as `limit_lock`, and hold it until the caller's transaction ends."""
         self.dialect.take_limit_lock(conn, self)
 
     def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:

@@ -158,6 +158,6 @@ def _deliver(future: asyncio.Future[Any], result: Any, error: BaseException | No
 
 
 def _discard(conn: Connection) -> None:
-    with suppress(Exception):  # it is thrown away in any case
+    with suppress(Exception):  # the connection is discarded anyway
         conn.invalidate()
         conn.close()

@@ -129,7 +129,7 @@ class Claimed(NamedTuple):
     suspect: bool | int = False
     """Whether its previous attempt never finished, so the job may have crashed its worker."""
     limited: bool = False
-    """It has a lock or a limit, so others may be able to start when it ends."""
+    """Whether the job has a lock or a limit. If so, its settlement can unblock other jobs."""
 
 
 class FencedUpdate(NamedTuple):

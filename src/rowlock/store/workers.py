@@ -35,7 +35,7 @@ class WorkerInfo:
     queues: Mapping[str, int]
     """How many attempts it runs at once, for each queue and subscription."""
     running: Mapping[str, int]
-    """The number of running jobs, by job name. Queue table rows aren't counted."""
+    """The number of running jobs, by job name. Only rows of `rowlock_job` count."""
     started_at: datetime
     seen_at: datetime
     """The time of its last heartbeat. It sends one every minute."""

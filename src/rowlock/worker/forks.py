@@ -84,7 +84,7 @@ def _reset_child() -> None:
         if signal.getsignal(number) is ours:
             signal.signal(number, original)
     if _handlers:
-        signal.set_wakeup_fd(-1)  # it would wake the parent's event loop
+        signal.set_wakeup_fd(-1)  # the inherited descriptor would wake the parent's event loop
     _handlers.clear()
     _unblock_signals()
     nothing = os.open(os.devnull, os.O_RDWR)

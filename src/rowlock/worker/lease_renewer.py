@@ -196,7 +196,7 @@ class LeaseRenewer:
 
     def stop(self) -> None:
         """Ask the thread to end, without waiting for it."""
-        with suppress(RuntimeError):  # it has ended already
+        with suppress(RuntimeError):  # the event loop is already closed
             self._loop.call_soon_threadsafe(self._stopped.set)
 
     def _serve(self) -> None:

@@ -67,7 +67,7 @@ class JobRegistry:
         self.db = db
         self.jobs = jobs_of(app, db)
         self.enqueueable = list(self.jobs)
-        """The jobs that services such as the scheduler may enqueue. The test kit can restrict them."""
+        """The jobs that background services may enqueue. The test kit can restrict them."""
         self.claimed_names = {name for job in self.jobs for name in job.names}
         """The job names that the worker claims. The test kit can restrict them."""
         settings = app.settings.job

@@ -66,7 +66,7 @@ class Settler(Service):
         self._waiting: deque[Entry] = deque()
         self._under_way: list[Entry] = []
         self._unsure: set[str] = set()
-        """Tokens of settlements whose statement failed. It may have taken effect all the same."""
+        """Tokens of settlements whose statement failed. The write may still have been committed."""
         self._singles: dict[str, asyncio.Task[None]] = {}
         self._claiming: set[object] = set()
         """The queues' `Slots` that will claim again as soon as a slot is free."""

@@ -29,7 +29,7 @@ from rowlock.worker.timeouts import end_all
 
 # How long cancelled handlers may take to clean up, at the end of a shutdown.
 CUT_OFF_S = 1.0
-# How long the last settlements may take after that.
+# How long a shutdown waits for the last settlements to be written.
 FLUSH_S = 5.0
 # How long `drain` waits for the database to write its settlements.
 DRAIN_FLUSH_S = 60.0

@@ -33,7 +33,7 @@ class _Callback(msgspec.Struct):
     ended_parameter: str | None
     """The parameter that gets the BatchEnded."""
     templates: dict[str, str]
-    """The job's "lock" and "limit". They can name fields of the BatchEnded, so they are filled again at the end."""
+    """The callback's "lock" and "limit" templates. Rendered when the batch ends, as they can use its counts."""
     values: dict[str, Any]
     """The template values that are known when the batch begins."""
     dedupe_ms: int = 0

@@ -55,7 +55,7 @@ class Results:
 
     def _waiting(self, job: Job[Any, Any], id: int, timeout_s: float) -> AbstractContextManager[Future[Any]]:
         db = self._database(job, id)
-        context = copy_context()  # in tests, it says which case the job belongs to
+        context = copy_context()  # the test kit finds the current test in a context variable
         return db.per_process(ResultPoller).waiting(
             id, timeout_s, lambda found, explain: context.run(self._answer, db, job, id, found, explain)
         )

@@ -135,5 +135,5 @@ class ResultPoller:
 
 
 def _fail(waiter: _Waiter, error: Exception) -> None:
-    with suppress(InvalidStateError):  # it was cancelled meanwhile
+    with suppress(InvalidStateError):  # the future was cancelled meanwhile
         waiter.future.set_exception(error)

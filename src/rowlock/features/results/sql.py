@@ -23,7 +23,7 @@ class Found(NamedTuple):
     """A job's name, state and result. Each is None if its row doesn't exist."""
 
     job: str | None
-    """None if there is no record with this id, or none any more."""
+    """None if the job doesn't exist, or was deleted."""
     state: State | None
     value: bytes | str | None
     """The result as JSON. None if there is none, or it has expired."""

@@ -52,7 +52,7 @@ class SweepReport:
     reclaimed: int = 0
     """Bytes by which an SQLite file shrank."""
     finished: bool = True
-    """Whether nothing was due any more at the end."""
+    """Whether the sweep left no expired rows behind."""
     seconds: float = 0.0
     tables: tuple[TableSweep, ...] = ()
 

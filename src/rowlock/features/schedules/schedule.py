@@ -67,7 +67,7 @@ def _cron(value: object, job: str) -> Cron:
     if isinstance(value, Cron):
         return value
     try:
-        return Cron(value)  # pyright: ignore[reportArgumentType]  # it refuses other types itself
+        return Cron(value)  # pyright: ignore[reportArgumentType]  # Cron checks the type
     except CronError as error:
         raise DeclarationError(f"{job}: schedule: {error}") from None
 

@@ -30,8 +30,8 @@ _from_json = msgspec.json.Decoder().decode
 class WireType(Generic[T]):
     """The compiled codec of one type. Created by `wire_type`. Any thread may use it.
 
-    `payload_class` is None for a single value. `name` is its name in messages, and `fingerprint` that
-    of its schema.
+    `name` is the type's name in error messages, and `fingerprint` is the hash of its schema. `payload_class` is None
+    if the type is a plain value and not a class with fields.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ def wire_type(tp: type[T], *, where: str, localns: Mapping[str, Any] | None = No
 @overload
 def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]: ...
 def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]:
-    """Return the codec of a result, or of a queue table's payload. Each type is compiled once.
+    """Return the codec of a type. Each type is compiled once.
 
     `tp` is a payload class, a closed generic of one, or the type of a single value. `where` is the message prefix, as
     in "job news.publish". `localns` has names of an enclosing function that annotations use.

@@ -120,7 +120,7 @@ def each_item(convert: _Convert, values: Iterable[Any]) -> list[Any]:
     done: list[Any] = []
     try:
         for value in values:
-            done.append(convert(value))  # noqa: PERF401  # `done` says where it stopped
+            done.append(convert(value))  # noqa: PERF401  # `len(done)` is the failing index
     except Misfit as misfit:
         misfit.under(f"[{len(done)}]")
         raise

@@ -115,7 +115,7 @@ else:
                     early = int
             return Annotated[early, ModelId(model, key)]
 
-        def __new__(cls) -> NoReturn:  # noqa: D102  # it only refuses
+        def __new__(cls) -> NoReturn:  # noqa: D102  # always raises
             raise TypeError("Id is an annotation, not a value; write the plain key value")
 
 

@@ -20,7 +20,7 @@ from rowlock.model.validation import QUEUE_BYTES
 
 Mode = Literal["api", "worker", "all"]
 _Slots: TypeAlias = Annotated[int, Meta(ge=1, le=256)]
-# It is written into statements, and PostgreSQL cuts names at 63 bytes.
+# The schema name is interpolated into SQL, and PostgreSQL cuts names at 63 bytes.
 _SchemaName: TypeAlias = Annotated[str, Meta(max_length=63, pattern=r"\A[\w -]+\Z")]
 _Port: TypeAlias = Annotated[int, Meta(ge=0, le=65_535)]  # 0 picks a free port
 

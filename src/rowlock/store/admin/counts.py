@@ -92,7 +92,7 @@ def _few(conn: Connection, db: SqlContext, state: State) -> bool:
 def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
     """Estimate from one run of ids in each of `RUNS` equal parts between the oldest and the newest job."""
     ends = [*_end(conn, db, state, "ASC"), *_end(conn, db, state, "DESC")]
-    if not ends:  # they were deleted meanwhile
+    if not ends:  # the jobs were deleted meanwhile
         return []
     low, high = min(ends), max(ends)
     size = high - low + 1

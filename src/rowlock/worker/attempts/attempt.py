@@ -309,7 +309,7 @@ class Attempt:
             return
         if self.begun is None:  # still waiting for a thread, so its timeout hasn't started
             self.check_at = monotonic() + self.record.timeout_ms / 1000
-        elif self.deadline > monotonic() + CLOSE_S:  # it had to wait for a thread
+        elif self.deadline > monotonic() + CLOSE_S:  # the handler started late, waiting for a thread
             self.check_at = self.deadline
         elif not self.is_held():  # the process was suspended: report that, and not a slow handler
             for part in self.parts:

@@ -161,7 +161,7 @@ class TransactionalRun:
     def _failed(self, error: BaseException) -> float:
         """Report a failed transaction. Return the seconds to wait before requeueing the record."""
         attempt = self._attempt
-        if attempt.settled is not None:  # it was committed, and only giving the connection back failed
+        if attempt.settled is not None:  # the commit succeeded, and only releasing the connection failed
             return 0.0
         if attempt.begun is None and not isinstance(error, MissingDriver):  # that would requeue forever
             attempt.abort_commit(GivenBack())

@@ -1,4 +1,4 @@
-"""The concurrency slots of one queue or queue table. They start attempts and process their outcomes."""
+"""The concurrency slots of one queue. They start attempts and process their outcomes."""
 
 from __future__ import annotations
 
@@ -261,7 +261,7 @@ class Slots:
 
     def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
         """Update metrics and emit events for a settlement's result."""
-        if not attempt.closed:  # it was committed together with the handler's work
+        if not attempt.closed:  # the settlement was committed together with the handler's work
             self.settler.drop(attempt)
             attempt.transition(Trigger.CLOSE)
             self.open -= 1

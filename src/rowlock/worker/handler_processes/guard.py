@@ -20,7 +20,7 @@ def kill_with_all(pid: int) -> None:
         for each in _below(pid):
             with suppress(OSError):
                 os.kill(each, signal.SIGKILL)
-    with suppress(OSError):  # it has ended already
+    with suppress(OSError):  # the process has already exited
         os.killpg(pid, signal.SIGKILL)
 
 

@@ -60,7 +60,7 @@ class Signals:
     def attach(self, loop: asyncio.AbstractEventLoop, at_once: Callable[[], None], soon: Callable[[], None]) -> None:
         """Let the first signal call `at_once` in the signal handler itself, and then `soon` on the loop."""
         self._loop, self._at_once, self._soon = loop, at_once, soon
-        if self.received:  # it came during the imports, and something has caught the SystemExit
+        if self.received:  # a signal came during the imports, and something has caught the SystemExit
             at_once()
             loop.call_soon(soon)
 

@@ -79,7 +79,7 @@ class LockConnections:
             session = self._idle.pop()
             if session.since > self.db.trusted_from:
                 return session.renew()
-            self.drop_later(session)  # it predates a connection failure
+            self.drop_later(session)  # opened before a connection failure
         return await self._opened()
 
     async def _opened(self) -> Session:
@@ -209,7 +209,10 @@ class LockConnections:
         return [verdicts[each.id] for each in settlements]
 
     async def _end_anew(self, session: Session, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Settle on a new connection, which starts waiting for the row locks before the old one is closed."""
+        """Write the settlements on a new connection, and close the session's connection.
+
+        The write starts first. So it is already waiting for the row locks when closing the session releases them.
+        """
         other = await self._opened()
         other.held.inherit(session.held)
         writing = asyncio.create_task(self.run(other, lambda: other.held.finish_anew(settlements, wait=True)))

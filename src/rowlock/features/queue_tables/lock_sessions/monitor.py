@@ -51,7 +51,7 @@ class SessionMonitor(Service):
         for table in self._tables:
             for session in tuple(table.connections.in_use):
                 if session.held.number is None:
-                    continue  # it is being closed
+                    continue  # the session is closing
                 if session.held.is_cut:
                     _mark_lost(table, session)
                 else:

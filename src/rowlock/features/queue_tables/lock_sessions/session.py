@@ -128,7 +128,7 @@ async def _discard(held: LockSession) -> None:
     if held.aconnection is None:
         _discard_sync(held)
         return
-    with suppress(SQLAlchemyError):  # it is closed already
+    with suppress(SQLAlchemyError):  # the connection is already closed
         await engines.drop(held.aconnection)
     await held.aconnection.close()
 

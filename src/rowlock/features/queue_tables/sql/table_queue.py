@@ -236,7 +236,10 @@ class TableQueue:
         return tuple(lanes)
 
     def values_of(self, row: Sequence[Any]) -> tuple[Values | None, ...]:
-        """Return a row's values for each lane, or None where one is NULL. In `row`, they follow the id."""
+        """Return a row's mutual exclusion keys, one for each of `lanes`. A key that contains a NULL is None.
+
+        `row` has the id first, then the columns of `lanes` in order.
+        """
         values: list[Values | None] = []
         start = 1
         for lane in self.lanes:

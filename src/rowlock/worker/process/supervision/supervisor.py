@@ -78,7 +78,7 @@ class Process:
         """Whether it is exclusive, so that its replacement can start only after it exits."""
         self.has_imported = False
         self.is_leaving = False
-        """Whether it was told to retire or to shut down."""
+        """Whether the process was asked to retire or to shut down."""
         self.kill_at = float("inf")
         self._is_ending = False
         self.dead = dead

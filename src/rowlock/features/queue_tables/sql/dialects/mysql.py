@@ -69,7 +69,7 @@ class MySQLTables(TableDialect):
 
     def end_session(self, conn: Connection, id_: Any) -> None:
         if self.sessions_among(conn, [id_]):
-            with suppress(OperationalError):  # it has ended meanwhile
+            with suppress(OperationalError):  # the session has already ended
                 conn.exec_driver_sql(f"KILL {int(id_.partition(' ')[0])}")
 
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
