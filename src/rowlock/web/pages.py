@@ -167,7 +167,7 @@ class Step:
 
     number: int
     state: State | None
-    """None if it failed."""
+    """None for a failed attempt, whose details are in `failed`."""
     at: datetime | None
     took: timedelta | None
     worker: str | None

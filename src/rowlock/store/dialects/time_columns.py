@@ -162,7 +162,8 @@ class SQLiteAging(TimeColumns):
         day = latest.astimezone(UTC).date().isoformat()
         ahead = sa.and_(column > self.moment(column, at), column <= self.moment(column, latest))
         first, last = (sa.literal(f"{day}{mark}", sa.String()) for mark in "TU")
-        # "2027/03/01" sorts after all ISO timestamps of its year, and "31.12.2027" or "Mon, 1 Mar" after this century.
+        # Non-ISO text needs two more ranges, because it compares as if it were in the future: "2027/03/01" sorts
+        # after every "2027-…", and "31.12.2027" or "Mon, 1 Mar" after every "20…".
         # The "~" stops SQLite from comparing a bound as a number, which sorts before any string.
         year, century, last_year = (sa.literal(text, sa.String()) for text in (f"{day[:4]}-~", "20~", f"{day[:4]}~"))
         others = [column.between(year, last_year), column > century]
