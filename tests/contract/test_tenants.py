@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from rowlock import App, BatchEnded, Context
+from rowlock import App, BatchEnded, Context, Dead
 from rowlock.errors import NotMigrated, SettingsError, WrongDatabase
 from rowlock.store import migrations
 from rowlock.testing import TestApp
@@ -347,3 +347,34 @@ def test_a_copy_gets_its_own_id(
         ping.using(conn).enqueue()
     assert app.databases["default"].run(migrations.verify) == original
     copy.clear()
+
+
+@SERVERS
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("decoy", [True, False])
+def test_queue_tables_follow_the_engines_translate_map(
+    app_factory: AppFactory, database: Database, engine: sa.Engine, tenant: str, form: str, decoy: bool
+) -> None:
+    # contract: E3
+    mail = Queue(Live(app_factory, database), form, "attempt", types={"payload": sa.Text})
+    letters = mail.letters()
+    mail.add("other", "other")
+    translated = engine.execution_options(schema_translate_map={None: tenant})
+    with translated.begin() as conn:
+        mail.metadata.create_all(conn)
+        conn.execute(mail.table.insert(), [{"id": 1, "body": "good"}, {"id": 2, "body": "bad"}])
+    if not decoy:
+        mail.metadata.drop_all(engine)
+    app, seen = App(translated), list[str]()
+
+    @app.subscribe(mail.described, max_attempts=2, dead_letter=letters)
+    def send(body: str) -> Dead | None:
+        seen.append(body)
+        return Dead("no") if body == "bad" else None
+
+    with closing(app), app.worker_thread():
+        wait_until(lambda: "other" in seen or not run(engine, f"SELECT id FROM {tenant}.mail"))
+    assert sorted(seen) == ["bad", "good"]
+    assert run(engine, f"SELECT body FROM {tenant}.failed_mail") == ["bad"]
+    if decoy:
+        assert run(engine, "SELECT body FROM mail") == ["other"] * 2

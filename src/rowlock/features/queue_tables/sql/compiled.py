@@ -34,15 +34,18 @@ class Statements:
 
     def get(self, conn: Connection, key: tuple[object, ...], make: Callable[[], Any]) -> CompiledStatement | None:
         """Return the cached statement for `key`, or None if it can't be precompiled. `make` runs once per driver."""
-        key = (conn.dialect.driver, *key)
+        schemas: Mapping[str | None, str | None] = conn.get_execution_options().get("schema_translate_map") or {}
+        key = (conn.dialect.driver, tuple(schemas.items()), *key)
         if key not in self._made:
-            self._made[key] = _written(conn, make())
+            self._made[key] = _written(conn, make(), schemas)
         return self._made[key]
 
 
-def _written(conn: Connection, statement: Any) -> CompiledStatement | None:
+def _written(conn: Connection, statement: Any, schemas: Mapping[str | None, str | None]) -> CompiledStatement | None:
     dialect = conn.dialect
-    compiled = statement.compile(dialect=dialect)
+    compiled = statement.compile(
+        dialect=dialect, schema_translate_map=dict(schemas) or None, render_schema_translate=bool(schemas)
+    )
     kinds = [column.type for column in getattr(statement, "selected_columns", ())]
     if any(kind.dialect_impl(dialect).result_processor(dialect, None) is not None for kind in kinds):
         return None

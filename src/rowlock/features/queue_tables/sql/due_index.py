@@ -151,7 +151,7 @@ class DueIndex:
         table = self._table
         order = [column.name for column in (self._priority, self._run_at) if column is not None]
         by_name = {column.name: column for column in table.c}
-        for index in sa.inspect(conn).get_indexes(table.name, schema=table.schema):
+        for index in sa.inspect(conn).get_indexes(table.name, schema=conn.schema_for_object(table)):
             names = [name or "" for name in index["column_names"]]
             first = names.index(order[0]) if order[0] in names else 0
             if names[first : first + len(order)] == order and self._equal.issuperset(names[:first]):

@@ -145,13 +145,13 @@ def _copy(
     changed = {column.name: sa.literal(value, column.type) for column, value in fresh.items()}
     values: list[ColumnElement[Any]] = [changed.get(name, sa.column(name)) for name in names]
     rows = sa.select(*values).select_from(queue.table).where(by_ids(db, queue, ids))
-    into = sa.table(target.name, *map(sa.column, names), schema=target.schema)
+    into = sa.table(target.name, *map(sa.column, names), schema=conn.schema_for_object(target))
     conn.execute(sa.insert(into).from_select(names, rows))
 
 
 def stored_columns(conn: Connection, table: Table) -> list[str]:
     """Return the columns of the live table, except computed ones. Its description may leave out some."""
-    live = sa.inspect(conn).get_columns(table.name, schema=table.schema)
+    live = sa.inspect(conn).get_columns(table.name, schema=conn.schema_for_object(table))
     return [column["name"] for column in live if not column.get("computed")]
 
 

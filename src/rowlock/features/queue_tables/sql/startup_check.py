@@ -66,7 +66,9 @@ def refuse_missing(conn: Connection, db: SqlContext, queue: TableQueue, table: T
     """
     where = f"subscription {queue.name!r}: database {db.name!r} has no"
     try:
-        there = {column["name"] for column in sa.inspect(conn).get_columns(table.name, schema=table.schema)}
+        there = {
+            column["name"] for column in sa.inspect(conn).get_columns(table.name, schema=conn.schema_for_object(table))
+        }
     except NoSuchTableError:
         there = set[str]()
     if not there:
@@ -80,7 +82,9 @@ def refuse_missing(conn: Connection, db: SqlContext, queue: TableQueue, table: T
 
 def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
     """Raise `StartRefused` if the dead letter lacks a column, because whole rows move there."""
-    there = {column["name"] for column in sa.inspect(conn).get_columns(target.name, schema=target.schema)}
+    there = {
+        column["name"] for column in sa.inspect(conn).get_columns(target.name, schema=conn.schema_for_object(target))
+    }
     if lost := [name for name in settle.stored_columns(conn, queue.table) if name not in there]:
         raise StartRefused(
             f"subscription {queue.name!r}: the dead-letter table {target.fullname!r} has no column "

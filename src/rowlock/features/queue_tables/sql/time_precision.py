@@ -46,7 +46,7 @@ def rounded_up(at: datetime, unit: timedelta) -> datetime:
 
 
 def _by_server(conn: Connection, column: Column[Any]) -> timedelta:
-    for found in sa.inspect(conn).get_columns(column.table.name, schema=column.table.schema):
+    for found in sa.inspect(conn).get_columns(column.table.name, schema=conn.schema_for_object(column.table)):
         if found["name"] == column.name:
             kind: Any = found["type"]
             if not isinstance(kind, sa.DateTime):
