@@ -23,7 +23,7 @@ LOOK = {
     "mariadb": "SELECT concat(@@idle_transaction_timeout, ' ', @@idle_write_transaction_timeout, ' ', @@wait_timeout)",
     "mysql": "SELECT concat(@@wait_timeout)",
 }
-LONG = {"postgresql": "3hUTC10", "mariadb": "10800 10800 10800", "mysql": "10800"}
+LONG = {"postgresql": "3dUTC10", "mariadb": "259200 259200 259200", "mysql": "259200"}
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: a file has no sessions")

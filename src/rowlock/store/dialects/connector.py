@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 from sqlalchemy.engine import URL, Connection
 
+from rowlock.model.job_options import LEASE_MAX, TIMEOUT_MAX
 from rowlock.store.dialects.session_state import SessionState
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
-LONGEST_HOLD_S = 10_800
-"""The idle timeout of database sessions that stay open while a handler runs."""
+LONGEST_HOLD_S = int((TIMEOUT_MAX + LEASE_MAX).total_seconds())
+"""The idle timeout of database sessions that stay open while a handler runs: the longest timeout and overrun."""
 CONNECT_TIMEOUT_S = 10
 
 
