@@ -6,6 +6,8 @@ exceptions catches it.
 
 from __future__ import annotations
 
+import functools
+
 
 class RowlockError(Exception):
     """The base class of all errors that Rowlock raises on purpose."""
@@ -143,7 +145,7 @@ class NotShared(RowlockError):
 
 
 class ResultError(SafeError, ValueError):
-    """What a handler returned can't be kept as its job's result. The attempt has failed."""
+    """What a handler returned can't be kept as its job's result. The job is dead, without further attempts."""
 
 
 class StartRefused(RowlockError):
@@ -164,6 +166,10 @@ class JobFailed(RowlockError):
         """The error category, for example failed or timed_out."""
         self.error_class = None if error_class is None else str(error_class)
         """The dotted path of the exception's class."""
+
+    def __reduce__(self) -> tuple[object, ...]:
+        make = functools.partial(type(self), category=self.category, error_class=self.error_class)
+        return make, (self.id, self.state, str(self)), vars(self)
 
 
 class NotFinished(RowlockError):
@@ -199,6 +205,9 @@ class KeyTaken(RowlockError):
         )
         self.id = id
         self.holder = holder
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.id, self.holder), vars(self)
 
 
 # --- the test kit ------------------------------------------------------------------------------------------

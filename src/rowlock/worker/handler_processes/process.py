@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import pickle
-import signal
 import socket
 import subprocess
 import sys
@@ -19,6 +18,7 @@ from rowlock.model.attachments import Attachment
 from rowlock.model.context import StopReason
 from rowlock.model.error_text import CLASSES, PLACE
 from rowlock.worker.attempts.middleware import name_of
+from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.forks import allow, forbid
 from rowlock.worker.handler_processes.guard import kill_with_all
 from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
@@ -152,8 +152,7 @@ class HandlerProcess:
                         pass
         except (OSError, EOFError, pickle.UnpicklingError):
             self.kill("")
-            code = self._process.wait()
-            how = f"it was ended by {signal.Signals(-code).name}" if code < 0 else f"it ended with exit code {code}"
+            how = f"it {describe_exit(self._process.wait())}"
             raise HandlerKilled(f"the handler's process is gone: {self._why or how}") from None
 
     def _send_stop(self, reason: StopReason | None) -> None:

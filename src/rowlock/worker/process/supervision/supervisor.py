@@ -23,6 +23,7 @@ from time import monotonic
 
 from rowlock.errors import StartRefused
 from rowlock.worker import process_name
+from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.process.endpoint.exposition import Families, added, counted
 from rowlock.worker.process.endpoint.report import Report, answers
 from rowlock.worker.process.endpoint.server import Endpoint
@@ -361,7 +362,7 @@ class Supervisor:
                 self._code = self._code or 1
         elif process.is_retired:
             if code and process.is_ready:
-                log.warning("worker process %d %s while it finished its jobs", process.pid, _how(code))
+                log.warning("worker process %d %s while it finished its jobs", process.pid, describe_exit(code))
         elif self._changes is not None and code > 0 and not process.is_ready:
             log.warning("the program can't start; it is tried again when its source changes")
             self._next_at = float("inf")
@@ -374,15 +375,8 @@ class Supervisor:
             else:
                 self._back_off()
             when = f" in {self._pause_s:g} s" if self._pause_s else ""
-            log.warning("worker process %d %s; another one starts%s", process.pid, _how(code), when)
+            log.warning("worker process %d %s; another one starts%s", process.pid, describe_exit(code), when)
 
     def _end_all(self) -> None:
         for process in self._processes:
             process.end()
-
-
-def _how(code: int) -> str:
-    if code >= 0:
-        return f"ended with exit code {code}"
-    names = {each.value: each.name for each in signal.Signals}  # real-time signals have none
-    return f"was ended by {names.get(-code, f'signal {-code}')}"
