@@ -15,7 +15,7 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, Job, State
-from rowlock.errors import DirectCall, MissingDriver, WrongDatabase
+from rowlock.errors import DirectCall, EncodeError, MissingDriver, WrongDatabase
 from rowlock.testing import KitError, TestApp
 
 
@@ -380,3 +380,19 @@ def test_another_engine_is_refused_with_both_paths_and_a_hint(
             job.using(connection).enqueue()
         for part in (str(tmp_path / "own.db"), t.url().database, "t.engine()"):
             assert part in str(refused.value)
+
+
+def test_a_case_keeps_the_payload_limit_and_full_errors() -> None:
+    app = App("sqlite:///unused.db", errors="full", settings={"job": {"payload_max": 100}})
+
+    @app.job(name="fail", max_attempts=1, timeout=5)
+    def fail(text: str) -> None:
+        raise ValueError(text)
+
+    with TestApp(app) as case:
+        with pytest.raises(EncodeError, match="payload_max"):
+            fail.enqueue("x" * 100)
+        id_ = fail.enqueue("out of paper").id
+        case.drain()
+        assert "out of paper" in str(case.jobs.get(id_).error_summary)
+        assert len(case.failures) == 1

@@ -59,6 +59,7 @@ class TestApp:
     """A test case for an application: `with TestApp(app) as t:`, or the pytest fixture `rowlock_test`.
 
     Inside the block, the application has the default settings, a frozen clock, and temporary SQLite files.
+    It keeps its own `job.errors`, `job.payload_max` and `job.timeout_max_ms`.
 
     Args:
         app: The application under test.

@@ -102,9 +102,16 @@ def names_of(app: App) -> tuple[str, ...]:
 
 
 def settings_of(app: App) -> Settings:
-    """Return the default settings. The application keeps its queues' names and its cap on timeouts."""
-    queues = dict.fromkeys(app.settings.job.queues, 1)
-    return Settings(job=JobSettings(queues=queues, unknown_ms=0, timeout_max_ms=app.settings.job.timeout_max_ms))
+    """Return the default settings, except those that decide what is accepted and what is stored."""
+    own = app.settings.job
+    job = JobSettings(
+        queues=dict.fromkeys(own.queues, 1),
+        unknown_ms=0,
+        timeout_max_ms=own.timeout_max_ms,
+        payload_max=own.payload_max,
+        errors=own.errors,
+    )
+    return Settings(job=job)
 
 
 def enter(case: OpenCase) -> None:
