@@ -75,12 +75,12 @@ class Session:
 async def opened(
     threads: Threads, handlers: Handlers, form: LockSource, patience_s: float, *, is_async: bool
 ) -> Session:
-    """Open a new session. Raises database errors, and `TimeoutError` after `patience_s` if it is async."""
+    """Open a new session. Raises database errors, and `TimeoutError` after `patience_s`."""
     if is_async:
         return Session(threads, await aopen_lock_session(handlers, form, patience_s))
-    return Session(
-        threads, await ThreadCall(threads, lambda: open_lock_session(handlers, form), unwanted=_discard_sync)
-    )
+    async with handlers.within(patience_s):
+        held = await ThreadCall(threads, lambda: open_lock_session(handlers, form), unwanted=_discard_sync)
+    return Session(threads, held)
 
 
 @contextmanager
