@@ -186,7 +186,9 @@ HOSTILE: dict[str, tuple[Any, Any, str]] = {
 
 
 @pytest.mark.parametrize("transactional", [False, True], ids=["plain", "transactional"])
-def test_an_unstorable_result_fails_the_attempt(case: TestApp, jobs: JobGroup, transactional: bool) -> None:
+def test_a_job_whose_result_cannot_be_stored_is_dead_at_once(
+    case: TestApp, jobs: JobGroup, transactional: bool
+) -> None:
     # contract: P1 W2 S6
 
     def returning(value: Any, tp: Any) -> Callable[[], Any]:
@@ -197,13 +199,14 @@ def test_an_unstorable_result_fails_the_attempt(case: TestApp, jobs: JobGroup, t
         return handler
 
     for name, (tp, value, _) in HOSTILE.items():
-        options: Any = {**POLICY, "max_attempts": 1, "name": name, "transactional": transactional}
+        options: Any = {**POLICY, "max_attempts": 3, "name": name, "transactional": transactional}
         jobs.job(**options)(returning(value, tp))
     records = {name: case.app.declared_jobs[name].enqueue().id for name in HOSTILE}
     case.drain()
     for name, (_, _, words) in HOSTILE.items():
         record = case.jobs.get(records[name])
         assert (record.state, record.error_class) == ("dead", "rowlock.errors.ResultError"), name
+        assert record.attempt == 1, name
         assert words in str(record.error_summary), name  # names the rule and no value, so it is kept
     assert {type(failure.exception) for failure in case.failures} == {ResultError}
     assert results(case.databases["default"]) == {}

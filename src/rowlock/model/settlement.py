@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import msgspec
 
-from rowlock.errors import HandlerKilled, OutcomeError
+from rowlock.errors import HandlerKilled, OutcomeError, ResultError
 from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
@@ -190,10 +190,12 @@ def decide(
 
 
 def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] | None) -> bool:
-    """Return whether `retry_on` allows another attempt. It doesn't apply to outcomes, or to a crashed process.
+    """Return whether an error allows another attempt. `retry_on` doesn't apply to outcomes or a crashed process.
 
     Classes are compared by name, because not every exception can be sent from a handler process to the worker.
     """
+    if issubclass(type(error), ResultError):  # a retry would only repeat the work
+        return False
     if retry_on is None or issubclass(type(error), Outcome | HandlerKilled):
         return True
     return not class_paths(error).isdisjoint(map(class_path, retry_on))
