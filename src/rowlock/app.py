@@ -246,18 +246,17 @@ class App(JobDecorators, HookDecorators, Retaining):
     def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         self._declared.add_subscriptions(subscriptions)
 
-    def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
+    def queue(self, name: str, *, workers: int | None = None) -> None:
         """Declare a queue, and how many of its jobs one process runs at once.
 
         Args:
             name: The queue's name, 1..128 bytes.
             workers: Its slots in each process, 1..256. By default the settings give the number.
-            claim: Must be None. Only queue tables have claim forms; jobs are always held by leases.
 
         Raises:
             DeclarationError: A value has a wrong type or is out of bounds.
         """
-        self._declared.queue(name, workers=workers, claim=claim)
+        self._declared.queue(name, workers=workers)
 
     def limit(
         self, name: str, *, concurrency: int | None = None, rate: int | None = None,

@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, registry, scoped_session, sessionmaker
 
-from rowlock import AdvisoryLock, App, Context, Job, JobGroup, Lease, QueueTable, RowLock, State
+from rowlock import AdvisoryLock, App, Context, Job, JobGroup, Lease, QueueTable, State
 from rowlock.errors import (
     ArgumentError,
     ConnectionTypeError,
@@ -359,11 +359,12 @@ def test_a_queue_has_slots_within_bounds() -> None:
         app.subscribe(object())
 
 
-@pytest.mark.parametrize("claim", [AdvisoryLock("{job}"), RowLock(), Lease(), "lease"])
-def test_a_queue_of_jobs_has_no_claim_form(claim: Any) -> None:
-    # contract: C1
-    with pytest.raises(DeclarationError, match=r"queue 'a': jobs are always held by leases.*give the job lock="):
-        App().queue("a", claim=claim)
+def test_one_url_with_two_schemas_is_two_databases() -> None:
+    # contract: E3
+    schemas = {"a": "shop", "b": "blog", "c": "shop"}
+    entries = {name: {"url": "postgresql://localhost/app", "schema": schema} for name, schema in schemas.items()}
+    [found] = [each for each in App(settings={"database": entries}).findings() if each.code == "database"]
+    assert "'a' and 'c' have the same URL" in found.message
 
 
 def test_subscription_slots_are_configured_like_queue_slots() -> None:

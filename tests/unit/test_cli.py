@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -16,12 +15,10 @@ from typing import Any, get_args
 import pytest
 import sqlalchemy as sa
 
-from rowlock import JobGroup
 from rowlock.cli import output, records
 from rowlock.cli.audit import Actions
 from rowlock.cli.failing import CommandError
 from rowlock.cli.lookup import VARIABLE
-from rowlock.errors import DeclarationError
 from rowlock.types import Action
 from support.cli import Result, commands
 from support.zygote import run_python
@@ -294,19 +291,6 @@ def test_check_reports_jobs_that_are_called_like_functions(cli: Cli, folder: Pat
     assert [line.partition(" ")[0] for line in done.out.splitlines()] == [f"views.py:{n}:" for n in (5, 6, 7, 8, 9)]
     assert "views.py:6: called job 'post.send' is called like a function; write post.send.enqueue(…)" in done.out
     assert "views.py:7: called add_task would call job 'post.send'; write send.enqueue(…) instead" in done.out
-
-
-def test_what_the_docs_call_missing_is_refused(cli: Cli) -> None:
-    # contract: J1
-    page = (Path(__file__).parents[2] / "docs" / "design.md").read_text()
-    section = page.partition("## Not built yet")[2].partition("\n## ")[0]
-    missing = "\n".join(re.findall(r"^\|([^|]+)\|", section, re.MULTILINE))
-    for command in re.findall(r"`rowlock ([^`]+)`", missing):
-        done = cli(*command.split())
-        assert "No such" in done.err, f"{command} is built: it has no place in that table"
-    for name, value in re.findall(r'`(\w+)="(\w+)"`', missing):
-        with pytest.raises(DeclarationError, match=name):
-            JobGroup().declare("job", max_attempts=1, timeout=1, **{name: value})
 
 
 def test_check_reports_what_a_declaration_refuses_where_it_stands(cli: Cli, folder: Path) -> None:

@@ -133,7 +133,7 @@ def _of_served(
 
 
 def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
-    """Find missing drivers, and two names with the same URL. Different URLs of one database are found at start."""
+    """Find missing drivers, and two names with the same URL and schema. Other duplicates are found at start."""
     seen: dict[object, str] = {}
     for name, db in databases.items():
         url = db.url
@@ -141,7 +141,14 @@ def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]
             yield "driver", why
         if url.database in (None, "", ":memory:"):  # such a URL doesn't say which database it is
             continue
-        identity = (url.get_backend_name(), url.host, url.port, url.database, tuple(sorted(url.query.items())))
+        identity = (
+            url.get_backend_name(),
+            url.host,
+            url.port,
+            url.database,
+            db.schema,
+            tuple(sorted(url.query.items())),
+        )
         first = seen.setdefault(identity, name)
         if first != name:
             yield (

@@ -92,14 +92,9 @@ class Declarations:
                     f"the setting job.timeout_max_ms"
                 )
 
-    def queue(self, name: str, *, workers: int | None = None, claim: None = None) -> None:
+    def queue(self, name: str, *, workers: int | None = None) -> None:
         """Validate and add a queue. See `App.queue`."""
         name = check_text(name, what="app.queue: name", high=QUEUE_BYTES)
-        if claim is not None:
-            raise DeclarationError(
-                f"queue {shown(name)}: jobs are always held by leases, so claim= isn't possible here. To run one at a "
-                f'time for each customer, give the job lock="customer:{{customer}}"'
-            )
         if workers is not None:
             what = f"queue {shown(name)}: workers"
             workers = check_int(workers, what=what, low=1, high=256)
