@@ -22,7 +22,8 @@ else:
             from importlib import import_module
 
             return import_module(f"{__name__}.{name}")
-        if name not in {"__all__", "current_context"} and not name[0].isupper():  # Python imports modules by itself
+        # Leave submodules to the import system.
+        if name not in {"__all__", "current_context"} and not name[0].isupper():
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from rowlock import public
 

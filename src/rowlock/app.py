@@ -136,7 +136,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         self.include(self._own_group, *groups_of(include))
 
     def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
-        """Return the databases. An integration overrides this if its framework has them."""
+        """Return the databases. An integration overrides this to use its framework's database settings."""
         return configured(default, others, settings, self._features)
 
     def __repr__(self) -> str:
@@ -179,7 +179,7 @@ class App(JobDecorators, HookDecorators, Retaining):
 
     @property
     def declared_queues(self) -> Mapping[str, int | None]:
-        """The queues that `app.queue(…)` declared, and their slots. None: the settings give the number."""
+        """The concurrency of each queue declared with `app.queue(…)`. None means that the settings apply."""
         return self._declared.queues
 
     @property
@@ -344,7 +344,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         operation = self._write(db, calls, caller and caller.sync_connection)
         return await operate.arun(db, operation, caller, what="an enqueue")
 
-    if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these calls, too
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these calls too
 
         def enqueue(self, *_args: object, **_kwargs: object) -> None:
             """Raise EnqueueValueError, and show how a job is enqueued by its name."""
@@ -391,7 +391,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         return self._database_of(calls[0].job), self._joined(calls[0].job, connection, detached)
 
     def _joined(self, job: Job[Any, Any], connection: object, detached: bool) -> object:
-        """Return the given or bound connection, or that of the transactional handler that enqueues. Else None."""
+        """Return the connection for an enqueue: the given, the bound, or the current handler's connection, or None."""
         joined = self._binding.choose(connection, detached=detached, job=job.name)
         own = open_here() if joined is None else None
         if own is None or own.db not in self.databases.values():
@@ -438,7 +438,7 @@ class App(JobDecorators, HookDecorators, Retaining):
     # --- the lifecycle ------------------------------------------------------------------------------------
 
     def _set_concurrency(self, slots: int) -> None:
-        """Apply `rowlock run --concurrency`. The settings win."""
+        """Apply `rowlock run --concurrency`. Values in the settings take precedence."""
         settings = self.settings
         if not settings.given("job.workers"):
             self._parts = replace(self._parts, settings=settings.with_workers(slots))
@@ -486,7 +486,7 @@ class App(JobDecorators, HookDecorators, Retaining):
         self._parts.databases.close()
 
     async def aclose(self) -> None:
-        """`close`, including the connections of the running loop."""
+        """Close all database connections of this process, including the running loop's async connections."""
         await self._parts.databases.aclose()
 
     def worker(self, *, queues: Collection[str] | None = None) -> AbstractAsyncContextManager[object]:

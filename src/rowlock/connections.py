@@ -68,8 +68,8 @@ class Binding:
             yield
         finally:
             bound.ended = True
-            # Not `ContextVar.reset`: a fixture may end in a copy of the context in which it began.
-            # A generator can also be closed inside somebody else's block, whose binding must stay.
+            # Avoid `ContextVar.reset`, because a fixture may exit in a copy of its original context. Also, a generator
+            # can be closed inside another `bind` block, whose binding must stay.
             if self._variable.get() is bound:
                 self._variable.set(outer)
 
@@ -104,10 +104,10 @@ def _entered_by_thread_pool() -> bool:
         if frame.f_globals.get("__name__", "").startswith(_THREAD_POOLS):
             return entering
         code = frame.f_code
-        if code.co_name == "__enter__":  # a wrapping context manager: what counts is how that one is entered
+        if code.co_name == "__enter__":  # a wrapping context manager, so check how the wrapper is entered
             by_call = False
         elif code.co_name == "enter_context" or (entering and "__enter__" in code.co_names):
-            by_call = True  # a `with` statement doesn't name the method
+            by_call = True  # an explicit call, because a `with` statement doesn't name the method
         entering = code.co_name in ("__enter__", "enter_context") or bool(code.co_flags & inspect.CO_GENERATOR)
     return False
 

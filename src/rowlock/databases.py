@@ -39,7 +39,7 @@ class Databases:
             db.close()
 
     async def aclose(self) -> None:
-        """`close`, including the connections of the running loop."""
+        """Close all database connections of this process, including the running loop's async connections."""
         for db in (self._made or {}).values():
             await db.aclose()
 

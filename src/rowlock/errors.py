@@ -111,7 +111,10 @@ class LeaseLost(RowlockError):
 
 
 class TransactionMisuse(RowlockError):
-    """A handler used a transaction that it doesn't have, or ended it. Or a call can't join the caller's."""
+    """A handler used a transaction that it doesn't have, or ended its transaction itself.
+
+    Also raised when a call can't join the caller's transaction.
+    """
 
 
 class CorruptPayload(RowlockError):

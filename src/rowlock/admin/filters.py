@@ -34,16 +34,16 @@ class ActionOptions(TypedDict, total=False):
     """Options of every call that changes something."""
 
     by: str | None
-    """The name of the person or program that does it, for the audit log. At most 255 bytes."""
+    """The person or program that makes the change, for the audit log. At most 255 bytes."""
     database: str | None
-    """The name of the database. It can be left out if there is only one, and for the one named "default"."""
+    """The name of a configured database. Optional if there is only one, or one named "default"."""
 
 
 class ChangeOptions(JobFilter, ActionOptions, total=False):
     """The options of `replay`, `purge`, `release` and `cancel`."""
 
     ids: Collection[int] | None
-    """Change only jobs with these ids. Pass the `ids` of a dry run to change nothing that it didn't count."""
+    """Change only jobs with these ids. Pass a dry run's `ids` to limit the change to the jobs that it found."""
     limit: int | None
     """The maximum number of jobs to change, the oldest first. The default is all."""
     dry_run: bool

@@ -28,11 +28,11 @@ class QueueInfo:
 
     name: str
     paused_at: datetime | None
-    """When it was paused, or None."""
+    """When the queue was paused, or None if it isn't paused."""
     workers: int | None
     """How many attempts one process of this program runs at once. None if this program doesn't serve the queue."""
     counts: tuple[Count, ...]
-    """Its number of jobs in each state, as in `jobs.counts()`."""
+    """The queue's number of jobs in each state, as in `jobs.counts()`."""
     table: str | None = None
     """For a subscription, the name of its queue table. Rows of queue tables aren't counted. None for jobs."""
 

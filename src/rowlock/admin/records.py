@@ -351,7 +351,7 @@ class StoredJobs:
         if id is not None and (wanted != Filter() or limit is not None):
             raise ArgumentError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")
         if id is None and wanted == Filter() and action is not Action.RELEASE:
-            # An id that is None by mistake must not stand for all records.
+            # An accidental `id=None` must not select all jobs.
             state = State.PENDING if action is Action.CANCEL else State.DEAD
             raise ArgumentError(
                 f"{action} is given neither an id nor a filter; for all {state} jobs, say state={state.value!r}"

@@ -11,8 +11,8 @@ from rowlock.worker.process.signals import SIGNALS
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command with these arguments, or those of the process. Raises SystemExit with its exit code."""
     given = list(sys.argv[1:] if arguments is None else arguments)
-    if "run" in given:  # only this command shuts down gracefully; a signal ends any other at once
-        SIGNALS.install()  # as early as possible: a signal during the imports must drain, too
+    if "run" in given:  # only `rowlock run` shuts down gracefully; other commands exit at once on a signal
+        SIGNALS.install()  # install early, so that a signal during the imports also exits cleanly
 
     from rowlock.cli import failing
     from rowlock.cli.root import root

@@ -38,7 +38,7 @@ class AttemptLog:
         self._others: Counter[str] = Counter()
 
     def __call__(self, event: Event) -> None:
-        """Log the line, or count it."""
+        """Log the finished attempt, or only count it if the log's rate limit is reached."""
         if event.outcome == "interrupted" and event.seconds is None:  # the handler never started
             return
         if (now := monotonic()) >= self._until:
@@ -62,7 +62,7 @@ class AttemptLog:
         )  # fmt: skip
 
     def sum_up(self) -> None:
-        """Log how many attempts got no line of their own."""
+        """Log how many attempts were omitted because of the log's rate limit."""
         if self._others:
             ends = ", ".join(f"{number:,} {_ENDS.get(end, end)}" for end, number in self._others.most_common())
             log.info("%s more attempts ended: %s", f"{self._others.total():,}", ends)

@@ -84,7 +84,7 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
                 result = run(dry_run=True)
                 if result.count:
                     _ask(verb, done, result.count)
-                    changed = run(ids=result.ids)  # more jobs may match by the time of the answer
+                    changed = run(ids=result.ids)  # more jobs may match by the time the user confirms
                     result = replace(changed, conflicts=changed.conflicts + result.conflicts)
             else:
                 result = run(dry_run=dry_run)

@@ -12,7 +12,7 @@ log = logging.getLogger("rowlock")
 
 
 class Lines(logging.Formatter):
-    """`2027-03-01T12:00:00.123Z INFO shop.jobs: message [job 42 ('shop.pay')]`, in UTC. Tracebacks follow."""
+    """A text log formatter, in UTC: `2027-03-01T12:00:00.123Z INFO shop.jobs: message [job 42 ('shop.pay')]`."""
 
     converter = time.gmtime
     default_time_format = "%Y-%m-%dT%H:%M:%S"
@@ -30,7 +30,7 @@ class Lines(logging.Formatter):
 
 
 class JsonLines(Lines):
-    """One object per line, with the fields that the program gives as `extra`."""
+    """A log formatter that writes one JSON object per line, including the `extra` fields."""
 
     _known = frozenset({*logging.makeLogRecord({}).__dict__, "message", "asctime", "taskName"})
 

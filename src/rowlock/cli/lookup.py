@@ -121,7 +121,7 @@ def _imported(name: str, reference: Reference) -> ModuleType:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
-        # The module itself is missing, or a package above it. Anything else is missing in what it imports.
+        # Distinguish a missing module or parent package from a failed import inside the module.
         if error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise _failure(error, name, reference) from error
         raise CommandError(
@@ -153,7 +153,7 @@ def _code(error: RowlockError) -> str:
 
 
 def _place(error: BaseException) -> tuple[str, int]:
-    """Return the last line of the user's own code that led to the error, else the last one of an installed package."""
+    """Return the error's innermost source location in user code, or else in an installed package."""
     if isinstance(error, SyntaxError) and error.filename:
         return error.filename, error.lineno or 1
     steps = [(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__)]

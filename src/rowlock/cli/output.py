@@ -46,7 +46,7 @@ def document(value: Any) -> None:
 
 
 def answer(text: str, value: object, *, json: bool) -> None:
-    """Print a sentence, or with `json` a document that says the same."""
+    """Print a command's result as a sentence, or as JSON if `json` is set."""
     if json:
         document(value)
     else:

@@ -55,7 +55,7 @@ def pause(
         there = [each.name for each in program.queues.list(database=database) if each.counts or each.workers]
     said = f"queue {name!r} is paused{'' if changed else ', as it was before'}"
     output.answer(said, {"queue": name, "paused": True, "changed": changed}, json=json)
-    if name not in there:  # allowed, since other programs have queues, too, but it may be a typo
+    if name not in there:  # another program may own the queue, but the name may also be a typo
         known = ", ".join(map(repr, there)) or "none"
         output.note(
             output.readable(

@@ -66,7 +66,7 @@ def not_included(groups: list[JobGroup]) -> list[Finding]:
 
 
 def ignored() -> list[Finding]:
-    """Return the user's modules that Python ignores, because another one has the same name. Their jobs are missing."""
+    """Return findings for user modules that are shadowed by a module of the same name. Their jobs aren't loaded."""
     return [
         Finding(
             str(beside),

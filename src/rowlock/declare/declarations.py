@@ -34,11 +34,11 @@ class Declarations:
         """Called before a job is added. It can refuse the job with a DeclarationError."""
         self._lock = threading.Lock()
         self.jobs: Mapping[str, Job[Any, Any]] = MappingProxyType({})
-        """By name and by alias. Replaced as a whole, never changed."""
+        """The jobs by name and by alias. The mapping is replaced, never mutated."""
         self.subscriptions: tuple[Subscription[Any], ...] = ()
         self.limits: dict[str, Limit] = {}
         self.queues: dict[str, int | None] = {}
-        """The slots of each declared queue. None: the settings give the number."""
+        """The concurrency of each declared queue. None means that the settings apply."""
 
     def add_jobs(self, jobs: Sequence[Job[Any, Any]]) -> None:
         """Add jobs, all or none. Their group calls this.
@@ -50,7 +50,7 @@ class Declarations:
             taken = dict(self.jobs)
             for job in jobs:
                 job._inherit(self._defaults)
-                _ = job.max_attempts  # raises if it isn't set anywhere
+                _ = job.max_attempts  # raises if neither the job, its group nor the app sets `max_attempts`
                 self._check_caps(job.where, job.timeout, job.lease, job.overrun)
                 for name in job.names:
                     other = taken.setdefault(name, job)
@@ -133,7 +133,7 @@ def _groups_of_module(name: object) -> list[JobGroup]:
     try:
         module = importlib.import_module(name)
     except ModuleNotFoundError as exc:
-        # Only if this module itself or a package above it is missing, not something that it imports.
+        # Distinguish a missing module or parent package from a failed import inside the module.
         if exc.name is None or not f"{name}.".startswith(f"{exc.name}."):
             raise
         raise DeclarationError(
@@ -158,13 +158,13 @@ def _groups_in(module: ModuleType) -> list[JobGroup]:
 
 
 def _with_modules_below(module: ModuleType) -> Iterator[ModuleType]:
-    """Yield the module, and import what is below it if it is a package. Folders need no `__init__.py`."""
+    """Yield the module and, for a package, import and yield all submodules. Folders need no `__init__.py`."""
     yield module
     folders = list(getattr(module, "__path__", ()))
     names = {each.name for each in pkgutil.iter_modules(folders)}
     names |= {path.parent.name for folder in folders for path in Path(folder).glob("*/*.py")}
     for name in sorted(names):
-        if name.isidentifier() and name != "__main__":  # importing that would run the package
+        if name.isidentifier() and name != "__main__":  # importing `__main__` would run the package
             yield from _with_modules_below(importlib.import_module(f"{module.__name__}.{name}"))
 
 

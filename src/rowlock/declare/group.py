@@ -84,7 +84,7 @@ _OPTIONS = frozenset(get_type_hints(JobOptions)) - {"name", "signature"}
 
 
 class _Untyped:
-    """No annotation names this class, so only an untyped parameter accepts it.
+    """A marker type that only an unannotated parameter accepts, because no annotation names it.
 
     Without the overload that uses it, a type checker would take an untyped first parameter for the Context.
     """
@@ -94,7 +94,7 @@ class Host(Enqueuer, Protocol):
     """The part of `App` that a job group uses."""
 
     def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
-        """Add jobs, all or none: those of the group when it is included, and each one that is declared later."""
+        """Add jobs atomically. Called when the group is included, and for each job declared later."""
         ...
 
     def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
@@ -152,7 +152,7 @@ class JobDecorators:
             return Declarator(self._group, options)
         return self._group._declare_handler(caller(), function, options)
 
-    if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these names, too
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these names too
 
         def task(self, function: object = None, /, **_options: object) -> None:
             """Raise DeclarationError, with a hint. This is other libraries' name for `job`."""

@@ -23,7 +23,8 @@ OTHER_WORDS = frozenset({"apply_async", "defer", "defer_async", "delay", "send"}
 
 def users_modules() -> list[ModuleType]:
     """Return the imported modules that belong neither to Python nor to a library."""
-    imported: list[object] = [module for _, module in sorted(sys.modules.items())]  # a program can put anything there
+    # `sys.modules` can contain objects that aren't modules.
+    imported: list[object] = [module for _, module in sorted(sys.modules.items())]
     return [
         module
         for module in imported
@@ -42,7 +43,7 @@ def direct_calls(jobs: Collection[Job[Any, Any]]) -> Iterator[tuple[str, int, st
 def _of_module(module: ModuleType, jobs: set[int]) -> Iterator[tuple[str, int, str]]:
     file = str(module.__file__)
     names = {name: value for name, value in vars(module).items() if _leads_to_job(value, jobs)}
-    if not names:  # most modules; parsing them all takes seconds in a large program
+    if not names:  # skip most modules, because parsing them all takes seconds in a large program
         return
     try:
         tree = ast.parse(Path(file).read_bytes())

@@ -27,7 +27,7 @@ URL = f"sqlite:///{HOME / 'newsroom.db'}"
 
 LEASE_S = 3.0
 TIMEOUT_S = 2.5
-"""Shorter than the lease, as SQLite needs it."""
+"""The job timeout. On SQLite, it must be shorter than the lease."""
 
 FAILS_TWICE = "its source fails twice"
 SLOW = "its press is slow"
@@ -137,7 +137,7 @@ def _accident_happened() -> bool:
 
 
 def _end_with_the_director() -> None:
-    """End this worker when the demo's own process is gone. Then the pipe between them closes."""
+    """Stop this worker when the demo's main process exits, which closes the worker's stdin."""
     os.read(0, 1)  # not through sys.stdin, whose lock a thread must not hold when the interpreter ends
     signal.raise_signal(signal.SIGTERM)  # on Windows, os.kill would skip the signal handler
 

@@ -19,7 +19,7 @@ from rowlock.demo.workers import Worker
 
 LONGEST_S = 28.0
 EMBARGOES_S = (3.0, 4.0, 5.0)
-"""Counted from the start. Even on a slow machine, the workers are ready before the first one is over."""
+"""The articles' publication delays, from the demo's start. Even on a slow machine, the workers are ready earlier."""
 POLL_S = 0.02
 
 
@@ -65,7 +65,7 @@ class Play:
             self.engine.dispose()
 
     def _write(self, read: list[Story]) -> tuple[int, int]:
-        """Write each article and its job in one transaction. Return the records of the slow and of the failing one."""
+        """Write each article and its job in one transaction. Return the ids of the slow job and the failing job."""
         now = datetime.now(UTC)
         records: list[int] = []
         for number, story in enumerate(read):

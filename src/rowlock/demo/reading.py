@@ -35,7 +35,7 @@ def stories(paths: Iterable[Path]) -> tuple[list[Story], list[str]]:
     """Return the stories in these folders and files, and a message for each thing that was left out."""
     found: list[Story] = []
     notes: list[str] = []
-    taken = {"index"}  # the front page
+    taken = {"index"}  # reserved for the front page
     for path in paths:
         for file in _files(path):
             if len(found) == MAX_ARTICLES:
@@ -54,7 +54,7 @@ def _files(path: Path) -> Iterator[Path]:
         yield path
         return
     for file in sorted(path.rglob("*.md")):
-        # Tools and environments keep files of their own below a project.
+        # Skip the folders of tools and virtual environments.
         hidden = any(part.startswith((".", "node_modules")) for part in file.relative_to(path).parts)
         if not hidden and file.is_file():
             yield file

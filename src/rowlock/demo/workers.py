@@ -69,7 +69,7 @@ class Worker:
         self._told = True
         if has_fork():
             self._process.send_signal(signal.SIGTERM)
-        else:  # on Windows that would kill it; it signals itself when its stdin closes
+        else:  # on Windows, SIGTERM would kill the worker, so close its stdin to make it stop itself
             self._close()
         code = self._process.wait(ENDING_S)
         self._close()

@@ -13,7 +13,7 @@ _REFERENCE = re.compile(rf"({_NAME})(?::({_NAME})(\(.*\))?)?")
 
 
 class AppReference(NamedTuple):
-    """A module, a name in it (empty if there is none), and the arguments if that name is a factory to call."""
+    """A parsed reference to an application: a module, an optional attribute, and a factory's arguments."""
 
     module: str
     attribute: str = ""

@@ -29,7 +29,7 @@ class TableView(Protocol):
 
     @property
     def done(self) -> ColumnElement[bool] | None:
-        """The condition for processed rows. None if they are deleted."""
+        """The condition that matches processed rows, or None if processed rows are deleted."""
         ...
 
 
@@ -38,22 +38,22 @@ class SubscriptionView(Protocol):
 
     @property
     def name(self) -> str:
-        """Its name, which is used like the name of a queue."""
+        """The subscription's name, which is used like a queue name."""
         ...
 
     @property
     def database(self) -> str:
-        """The name of its database."""
+        """The name of the subscription's database."""
         ...
 
     @property
     def workers(self) -> int | None:
-        """Its slots in each process. None: the settings give the number."""
+        """The subscription's concurrency per process, or None to use the settings."""
         ...
 
     @property
     def table(self) -> TableView:
-        """The table that it consumes."""
+        """The table that the subscription consumes."""
         ...
 
 
@@ -82,7 +82,7 @@ class AppView(Protocol):
 
     @property
     def declared_queues(self) -> Mapping[str, int | None]:
-        """The queues that `app.queue(…)` declared, and their slots. None: the settings give the number."""
+        """The concurrency of each queue declared with `app.queue(…)`. None means that the settings apply."""
         ...
 
     @property

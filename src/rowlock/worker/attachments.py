@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 PACE_S = 0.95
-"""The time between two writes. The thread that renews leases checks once a second, or more often."""
+"""The minimum interval between writes. It is just under 1 s, because the buffer is checked at least once a second."""
 
 
 class AttachmentBuffer:
@@ -23,7 +23,7 @@ class AttachmentBuffer:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._waiting: dict[tuple[str, str], Attached] = {}
-        """By token and feature."""
+        """The unwritten attachments, keyed by claim token and feature name."""
         self._written_at = float("-inf")
 
     def add(self, id: int, token: str, attachment: Attachment) -> None:

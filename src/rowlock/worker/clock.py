@@ -9,4 +9,4 @@ from functools import partial
 _ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
 monotonic = time.monotonic if _ID is None else partial(time.clock_gettime, _ID)
-"""Return seconds since an arbitrary moment. Only compare them with others of this clock."""
+"""Return monotonic seconds. Don't compare the result with values of another clock."""

@@ -22,12 +22,12 @@ class ConnectionBudget(NamedTuple):
     """The connections that one process needs in one database."""
 
     held: Mapping[str, int]
-    """Slots that need a connection each, by queue or subscription: for locks, or for the handler's transaction."""
+    """The number of slots that each need a connection (for a lock or a transaction), by queue or subscription."""
     subscriptions: int
 
     @property
     def slots(self) -> int:
-        """The connections for slots."""
+        """The total number of connections that slots need."""
         return sum(self.held.values())
 
     @property

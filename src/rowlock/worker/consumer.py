@@ -18,11 +18,11 @@ from rowlock.worker.resources import WorkerResources
 
 
 class ConsumerServices(NamedTuple):
-    """The loops of a consumer. The worker starts and stops them with its own."""
+    """A consumer's background services. The worker starts and stops them."""
 
     producers: Sequence[Producer]
     maintenance: Sequence[Service]
-    """Cancelled when the shutdown begins."""
+    """The services that are cancelled when the shutdown begins."""
     renewal: Sequence[RenewalService]
 
 
@@ -36,12 +36,12 @@ class Consumer(Protocol):
 
     @property
     def connections(self) -> Mapping[str, int]:
-        """The number of slots that need a connection each, by a label for messages."""
+        """The number of slots that each need a connection, keyed by the label shown in error messages."""
         ...
 
     @property
     def short_leases(self) -> Sequence[str]:
-        """The names of the queues for which `outlives_lease` is true."""
+        """The names of the queues whose handlers may run longer than their lease on SQLite."""
         ...
 
     @property
@@ -73,7 +73,7 @@ class Consumer(Protocol):
         transactions: TransactionSlots,
         health: Callable[[str], ServiceHealth],
     ) -> ConsumerServices:
-        """Create the loops, with these numbers of slots. `health` adds a service's name to `app.health()`."""
+        """Create the consumer's services with the given concurrency. `health` registers a service in `app.health()`."""
         ...
 
 
@@ -82,7 +82,7 @@ class ConsumerFeature(Feature, ABC):
 
     @abstractmethod
     def consumer(self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
-        """Return its consumer for `db`, without any query. `queues` and `largest_lease` are those of `Worker`."""
+        """Return this feature's consumer for `db`, without a query. See `Worker` for `queues` and `largest_lease`."""
 
 
 def consumers_of(

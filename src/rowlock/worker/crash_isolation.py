@@ -25,6 +25,6 @@ class CrashIsolation:
         return True
 
     def assign(self, token: str | None, held: Container[str | None]) -> None:
-        """End the reservation. The suspect with this token keeps the slot while it is in `held`."""
+        """Assign the reserved slot to the crash suspect with this token, for as long as the token is in `held`."""
         self._reserved = False
         self._token, self._held = token, held

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class DatabaseWorker:
-    """Serves `queues` of the job table, and the queues of `consumers`. Each has its number of slots.
+    """The part of a worker that serves one database: its job `queues`, and the queues of its `consumers`.
 
     The names of its services end with `suffix`.
     """

@@ -26,7 +26,7 @@ class ServiceContext:
     db: Database
     resources: WorkerResources
     jobs: Sequence[Job[Any, Any]]
-    """The jobs that a service may enqueue on its own initiative."""
+    """The jobs that background services may enqueue."""
     hooks: JobHooks
     health: Callable[[str], ServiceHealth]
     """Adds a service with this name to `app.health()`."""
@@ -59,7 +59,10 @@ class Feature(StoreFeature):
     def worker_services(
         self, app: AppView, resources: WorkerResources, outages: Mapping[str, Outage]
     ) -> Sequence[Service]:
-        """Return services that every worker runs, whatever its queues. `outages` has those of its served databases."""
+        """Return the services that every worker runs, whatever its queues.
+
+        `outages` has the outage state of each served database.
+        """
         return ()
 
 

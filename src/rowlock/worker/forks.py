@@ -30,7 +30,7 @@ def forbid(number: int) -> None:
 
 
 def allow(number: int) -> None:
-    """Forget a socket that is about to be closed. Its number can be reused afterwards."""
+    """Stop closing this socket in forks. Call this before closing it, because descriptor numbers are reused."""
     _sockets.discard(number)
 
 
@@ -47,7 +47,7 @@ def ignore_signal(number: int) -> None:
 
 
 def exit_if_forked(pid: int, error: BaseException | None) -> None:
-    """Exit if this is a fork of process `pid` that has left its handler, with the exit code Python gives for `error`.
+    """Exit if this process is a fork of `pid` that returned from the handler. `error` determines the exit code.
 
     Otherwise the fork would go on as a second worker, on its parent's connections.
     """

@@ -16,6 +16,6 @@ class JobHooks:
     attachments: AttachmentBuffer | None = None
     """Collects the attachments of running attempts. With None, they are dropped."""
     after_settlement: list[Callable[[Claimed], None]] = field(default_factory=list[Callable[[Claimed], None]])
-    """Called on the event loop after each committed settlement. They must be fast, and must not raise."""
+    """Callbacks to run on the event loop after each committed settlement. They must be fast and must not raise."""
     on_limit_freed: Callable[[], None] = lambda: None
     """Called when a job with a lock or a limit is settled."""

@@ -18,7 +18,7 @@ class Leased(Protocol):
 
     @property
     def where(self) -> str:
-        """Its name and source location, for messages."""
+        """The handler's name and source location, for messages."""
         ...
 
     @property
@@ -28,7 +28,7 @@ class Leased(Protocol):
 
     @property
     def transactional(self) -> bool:
-        """Whether it runs in a transaction."""
+        """Whether the handler runs in a transaction."""
         ...
 
 

@@ -42,12 +42,12 @@ class RenewalService(Protocol):
 
     @property
     def held(self) -> Mapping[str, Attempt]:
-        """Its attempts, by token."""
+        """The attempts that this service watches, by claim token."""
         ...
 
     @property
     def pace_s(self) -> float:
-        """The seconds between its rounds."""
+        """The interval between the service's iterations, in seconds."""
         ...
 
     def start(self, on_stuck: Callable[[str], None], /) -> asyncio.Task[None]:
@@ -55,7 +55,7 @@ class RenewalService(Protocol):
         ...
 
     async def close(self) -> None:
-        """Close its connections."""
+        """Close the service's connections."""
         ...
 
 
@@ -80,7 +80,7 @@ class RenewedLeases(Service):
         self._max_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 1))
 
     async def work(self) -> float:
-        """Renew the leases that are due, check the others, and tell the attempts that have lost theirs."""
+        """Renew the leases that are due, check the other leases, and notify attempts whose lease is lost."""
         fault_points.hit("renewer")
         now = monotonic()
         due: list[Attempt] = []
@@ -134,9 +134,9 @@ class RenewedLeases(Service):
         return await self.ask(statement, max(0.2, shortest / SHARE))
 
     def _renew_singly(self, hold: Attempt) -> None:
-        """Wait for a row that another transaction has locked, so that it delays only its own renewal.
+        """Renew the lease of a locked row separately, so that waiting for the lock doesn't delay other renewals.
 
-        If too many wait already, the row is tried again with the others.
+        If too many renewals are already waiting for locks, the row is retried in a later batch.
         """
         task = asyncio.create_task(self._single(hold), name="rowlock renew one")
         self.singles[hold.token] = task
@@ -161,7 +161,7 @@ class RenewedLeases(Service):
                 self._lost(hold)
 
     def _lost(self, hold: Attempt) -> None:
-        # If it was settled meanwhile, it has left the dict, and isn't lost.
+        # A record that is no longer in `held` was settled meanwhile, so its lease wasn't lost.
         if self.held.pop(hold.token, None) is None:
             return
         hold.mark_lost()

@@ -43,7 +43,7 @@ class Lifespan:
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, on_stuck: Callable[[str], None]) -> Any:
-        """Enter the context manager, and return what it yields. Raises what it raises.
+        """Enter the lifespan and return the value that it yields. Exceptions propagate.
 
         If the context manager ends by itself, for example because a task of its task group failed, call `on_stuck`.
         """
@@ -55,7 +55,7 @@ class Lifespan:
             await end_all([task])
             raise
         if not opened.done():
-            await task  # raises
+            await task  # re-raises the lifespan's exception
         why = "the lifespan of App(…) ended, so ctx.state is no longer usable"
         task.add_done_callback(lambda _: None if self._over.is_set() else on_stuck(why))
         return opened.result()

@@ -20,9 +20,9 @@ from rowlock.store.sessions.file_lock import try_lock
 from rowlock.worker import forks, process_name
 
 STALE_S = 86_400
-"""How long the file of a dead process is kept. Workers of each of its databases need it."""
+"""How long a dead process's lock file is kept, so that the workers of all its databases can see the file."""
 _LOCKED = b"locked"
-"""Written after the lock is taken. An empty file proves nothing."""
+"""The lock file's content, written once the lock is held. An empty file doesn't prove that its process died."""
 
 
 def hold() -> None:
@@ -59,14 +59,14 @@ def is_dead(name: str) -> bool:
 
 
 def _path(name: str) -> Path:
-    """Return the file of a process. Raises OSError if another user could forge it."""
+    """Return the path of a process's lock file. Raises OSError if another user could forge the file."""
     user = os.geteuid() if hasattr(os, "geteuid") else None  # on Windows, each user has a temporary folder
     folder = Path(tempfile.gettempdir(), f"rowlock-workers-{user or 0}")
     folder.mkdir(mode=0o700, exist_ok=True)
     found = folder.lstat()
     if user is not None and (found.st_uid != user or found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)):
         raise PermissionError(folder)
-    # With this host's name: a copy of the folder on another host has the files, but not their locks.
+    # Include the host name, because a copy of this folder on another host has the files but not their locks.
     return folder / hashlib.sha256(f"{socket.gethostname()} {name}".encode()).hexdigest()
 
 

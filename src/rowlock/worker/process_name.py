@@ -44,4 +44,4 @@ def pid_namespace() -> str:
 @cache
 def _id() -> str:
     """Return the id that a supervisor has given this process, or else a new one."""
-    return os.environ.pop(VARIABLE, None) or secrets.token_hex(4)  # subprocesses must not inherit it
+    return os.environ.pop(VARIABLE, None) or secrets.token_hex(4)  # subprocesses must not inherit the variable

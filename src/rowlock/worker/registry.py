@@ -100,7 +100,7 @@ class JobRegistry:
         self._keep_texts = settings.errors == "full"
 
     batch: int | None = None
-    """Handlers of jobs take one record each."""
+    """Always None, because a job's handler takes one record per call."""
 
     def learn(self, found: Iterable[JobVersion]) -> set[JobVersion]:
         """Register the job versions whose stored schema is compatible with a handler. Return the new ones."""
@@ -149,7 +149,7 @@ class JobRegistry:
         return self._source(queue, self.specs)
 
     def split_sources(self, queue: str) -> tuple[Source, Source]:
-        """Return two sources of `queue`: transactional jobs, and the others."""
+        """Return separate claim parameters for the transactional and the non-transactional jobs of `queue`."""
         transactional = {version for version, spec in self.specs.items() if spec.transactional}
         return self._source(queue, transactional), self._source(queue, self.specs.keys() - transactional)
 
@@ -239,7 +239,7 @@ def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, li
 
 
 def slots_of_subscription(app: AppView, subscription: SubscriptionView) -> int:
-    """Return how many calls of its handler one process runs at once."""
+    """Return the subscription's concurrency per process."""
     return subscription.workers or app.settings.workers_for(subscription.name)
 
 

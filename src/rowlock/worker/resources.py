@@ -18,7 +18,7 @@ from rowlock.worker.threads import Threads
 
 
 class WorkerResources:
-    """Shared by the parts of one worker. Created on the worker's event loop."""
+    """The state shared by all parts of one worker. Create it on the worker's event loop."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, threads: Threads, events: Events, health: Health, *,

@@ -32,13 +32,16 @@ SINGLES = 2
 AGAIN_S = 0.2
 """The retry interval for a locked row. At most `SINGLES` rows wait for their lock on separate connections."""
 MAX_DEFERRED = 32
-"""A larger batch is worth its own commit, and is written in parallel with the claim."""
+"""Max successes that a claim writes in its own transaction. A larger batch is committed separately, in parallel."""
 MAX_DEFER_S = 0.1
-"""Max wait of a deferred success, first for a claim and then for its result. After that, the settler writes it."""
+"""How long a success may wait for a claim to write it.
+
+The limit applies to the claim's start, and again to its result. After that, the settler writes the success itself.
+"""
 
 
 class Loan(NamedTuple):
-    """The successes that a claim writes. It adds the ids of those that it has committed to `settled`."""
+    """Successful settlements that a claim writes on the settler's behalf. `settled` gets the committed record ids."""
 
     successes: list[Settlement]
     settled: set[int]
@@ -110,7 +113,7 @@ class Settler(Service):
 
         A settlement that is in flight, or whose statement failed, is kept, because it may have been committed in time.
         """
-        if not attempt.closed:  # nothing was added
+        if not attempt.closed:  # an open attempt has no queued settlement
             return
         self._stop_deferring()
         if single := self._singles.get(attempt.token):
@@ -186,7 +189,10 @@ class Settler(Service):
     # --- successes that go with a claim -----------------------------------------------------------------------
 
     def expect_claim(self, slots: object, *, expected: bool) -> None:
-        """Set whether a claim will call `lend` as soon as one of these slots is free."""
+        """Tell the settler whether this queue will claim as soon as a slot is free.
+
+        Such a claim can write successful settlements in its own transaction. See `lend`.
+        """
         if expected:
             self._claiming.add(slots)
         elif slots in self._claiming:
@@ -195,7 +201,10 @@ class Settler(Service):
 
     @contextmanager
     def lend(self) -> Generator[Loan]:
-        """Pass the deferred successes to the claim in the block. Queue those that it doesn't settle in time."""
+        """Yield the deferred successes for a claim to write.
+
+        Any that the claim doesn't write in time return to the settler's queue.
+        """
         entries = self._take_deferred()
         loan = Loan([entry.settlement for entry in entries], set())
         self._lent += len(entries)
@@ -239,7 +248,7 @@ class Settler(Service):
     # --- rows that another transaction has locked -------------------------------------------------------------
 
     def _wait_singly(self, entry: Entry) -> None:
-        """Let a locked row delay only its own settlement."""
+        """Settle a locked row separately, so that waiting for the lock doesn't delay other settlements."""
         token = entry.settlement.token
         if entry.attempt.lost and token not in self._unsure:
             self._answer(entry, SettleResult.LOST)

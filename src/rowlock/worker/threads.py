@@ -52,11 +52,11 @@ class ThreadCall(Generic[T]):
         try:
             yield from self._future
         except asyncio.CancelledError:
-            if not self._future.cancelled():  # the result came at the same moment
+            if not self._future.cancelled():  # the result arrived together with the cancellation
                 self.on_loop()
             raise
         if self._error is not None:
-            raise self._error  # not through the future, which refuses StopIteration
+            raise self._error  # raised directly, because a future can't carry StopIteration
         return self._result
 
     def in_thread(self) -> None:
@@ -95,7 +95,7 @@ class Threads:
 
         Return False if the system refuses the new thread. Then `work` doesn't run.
         """
-        # If all threads exist, the first one that becomes idle takes this work.
+        # If the pool is at its max size, the work waits for the next idle thread.
         if not self._idle.acquire(blocking=False) and len(self._threads) < self._max_threads:
             try:
                 self.grow()
@@ -134,7 +134,7 @@ class Threads:
         while (work := self._queue.get()) is not None:
             # Each run has its own context, so the next one doesn't see the context variables that this one sets.
             contextvars.copy_context().run(work.in_thread)
-            self._idle.release()  # before the result frees a slot, whose next job would ask for a new thread
+            self._idle.release()  # mark this thread idle first, or the slot's next job would start a new thread
             self._done.append(work)
             del work  # an idle thread must not keep a record's input alive
             # One wake-up of the event loop delivers all results that are ready.

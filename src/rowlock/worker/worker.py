@@ -69,7 +69,7 @@ class Worker:
         self._lifespan = Lifespan(app._open_state)
         self._resources: WorkerResources | None = None
         self.pipelines: list[DatabaseWorker] = []
-        """One for each database that is served. Health and metrics read them, too."""
+        """One `DatabaseWorker` per served database. Health reports and metrics also read this list."""
         self._renewer: LeaseRenewer | None = None
         self._feature_tasks: list[asyncio.Task[None]] = []
         self._stopping: asyncio.Task[bool] | None = None
@@ -107,7 +107,10 @@ class Worker:
         return [each for consumers in self.consumers.values() for each in consumers]
 
     async def start(self) -> None:
-        """Begin to claim. The tables must exist. Raises `StartRefused` if another worker runs where only one may."""
+        """Start claiming jobs.
+
+        The tables must exist. Raises `StartRefused` if another process holds a required exclusive lock.
+        """
         self.acquire_locks()
         await self._build()
         assert self._resources is not None
@@ -140,7 +143,7 @@ class Worker:
             self._resources.draining = True
 
     async def finish(self) -> None:
-        """Stop claiming, and wait for the running attempts. Only their own timeouts limit them. Call `stop` next."""
+        """Stop claiming, and wait until the running attempts finish or time out. Call `stop` next."""
         self.health.status = "draining"
         await asyncio.gather(*(pipeline.finish() for pipeline in self.pipelines))
 
@@ -281,7 +284,7 @@ class Worker:
 
     @staticmethod
     async def _within(seconds: float, what: Any) -> bool:
-        """Wait for `what`. Return False if it takes longer, and cancel it."""
+        """Await `what` with a timeout. On timeout, cancel it and return False."""
         try:
             await asyncio.wait_for(what, max(seconds, 0.0))
         except TimeoutError:

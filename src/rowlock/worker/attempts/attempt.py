@@ -92,14 +92,17 @@ class Attempt:
     cancelled = False
     """Whether a cancel request has arrived. That can happen in any state."""
 
-    # These belong to a transactional handler. See `transactional.py`.
+    # The following attributes are for transactional handlers. See `transactional.py`.
     transaction: HandlerTransaction | None = None
     settled: Sequence[Settlement] | None = None
     """The settlements that were committed together with the handler's work."""
     unsure = False
     """Whether a commit's outcome is unknown. The next settlement checks whether it took effect."""
     _unreported: tuple[BaseException, End] | None = None
-    """A failure to report after the rollback. Earlier, a hook that writes could block on the handler's locks."""
+    """A failure to report after the rollback.
+
+    Before the rollback, a failure hook could block on the handler's locks.
+    """
 
     _arguments: tuple[Any, ...]
     _remote: Callable[[Attempt], Awaitable[Any]] | None = None
@@ -182,7 +185,8 @@ class Attempt:
                     else:
                         value = await self._handle()
                 except BaseException as raised:  # noqa: BLE001 - no exception may reach the event loop
-                    # A remote error brings its own traceback. The local one has none of the user's code.
+                    # An error from a handler process has its own traceback. Drop the local traceback, which shows no
+                    # user code.
                     error = raised if remote is None else raised.with_traceback(None)
                 self.end = self._outcome(value, error)
         except BaseException:  # noqa: BLE001, S110 - inspecting the result raised, so there is no outcome
@@ -231,7 +235,7 @@ class Attempt:
     # --- 3. decide the outcome ------------------------------------------------------------------------------
 
     def _outcome(self, value: Any, error: BaseException | None) -> End | None:
-        """Return how the attempt ended. None if the outcome was final before, or the record is lost.
+        """Return how the attempt ended, or None if the attempt is already closed or its claim is lost.
 
         This runs on the handler's own thread or task, and calls the failure hooks there.
         """
@@ -255,7 +259,7 @@ class Attempt:
             if value is not None and not self.understands(value):
                 self.report_failure(not_an_outcome(value))
             return Returned(value)
-        if not is_outcome(error):  # also a CancelledError that Rowlock hasn't sent
+        if not is_outcome(error):  # includes a CancelledError that Rowlock didn't cause
             if self.broke_off(error) or (self.owner.resources.draining and _child_was_stopped(error)):
                 return GivenBack(started=True)
             self.report_failure(error)
@@ -276,7 +280,7 @@ class Attempt:
             self._close_committed(self.settled)
         elif self.end is not None:
             self.close(self.end)
-        else:  # another thread found the record lost
+        else:  # another thread detected that the claim was lost
             self.lose()
             self._report_dropped()
         self.end = None
@@ -311,7 +315,7 @@ class Attempt:
             self.check_at = monotonic() + self.record.timeout_ms / 1000
         elif self.deadline > monotonic() + CLOSE_S:  # the handler started late, waiting for a thread
             self.check_at = self.deadline
-        elif not self.is_held():  # the process was suspended: report that, and not a slow handler
+        elif not self.is_held():  # the process was suspended, so report a lost lease instead of a timeout
             for part in self.parts:
                 part.lose()
         elif self.stop is not StopReason.SHUTDOWN:
@@ -382,7 +386,7 @@ class Attempt:
     # --- the lease ------------------------------------------------------------------------------------------
 
     def renewed(self, sent: float) -> None:
-        """Record a successful renewal that was sent at this time. On the lease renewer's thread."""
+        """Record when the last successful lease renewal was sent. Called on the lease renewal thread."""
         self.renewed_at = max(self.renewed_at, sent)
 
     def is_held(self) -> bool:
@@ -453,7 +457,7 @@ class Attempt:
 
     @property
     def parts(self) -> Sequence[Attempt]:
-        """The per-record attempts: this one, or the members of a batch."""
+        """One attempt per record: only `self`, or the members of a batch."""
         return (self,)
 
     def understands(self, value: Any) -> bool:
@@ -471,7 +475,7 @@ class Attempt:
         if self._context is None:
             record, db = self.record, self.owner.db
             now, run_at = db.clock.host_now(), record.run_at
-            if not (isinstance(run_at, datetime) and run_at.tzinfo is UTC):  # as the driver returned it
+            if not (isinstance(run_at, datetime) and run_at.tzinfo is UTC):  # convert the driver's raw value
                 run_at = db.dialect.from_db(run_at)
             left_s = record.timeout_ms / 1000 if self.begun is None or db.clock.bound else self.deadline - monotonic()
             # The test kit runs process jobs on threads. `ctx.state` must be unavailable there too.
@@ -590,7 +594,7 @@ class Owner(Protocol):
         ...
 
     def is_final(self, attempt: Attempt, end: End) -> bool:
-        """Return whether the record would be dead after this end."""
+        """Return whether the outcome `end` would make the record dead, with no further retry."""
         ...
 
     def end(self, attempt: Attempt, end: End) -> None:
@@ -602,7 +606,7 @@ class Owner(Protocol):
         ...
 
     def lost(self, attempt: Attempt) -> None:
-        """Give up the record. The attempt has lost it, and another worker may run it now."""
+        """Stop tracking a record whose claim was lost. Another worker may now run the record."""
         ...
 
     def overran(self, attempt: Attempt) -> None:
@@ -622,7 +626,7 @@ def _child_was_stopped(error: BaseException) -> bool:
 
 
 def _completed(value: Any, error: BaseException | None) -> End | None:
-    """Return the handler's end if it is final (done, dropped or dead), else None."""
+    """Return the handler's outcome if that outcome finishes the job (done, dropped or dead), else None."""
     said = value if error is None else error
     if said is None:
         return Returned(None)

@@ -1,4 +1,4 @@
-"""One timer for the deadlines of all attempts of a queue. One timer each took a tenth of a short attempt's time."""
+"""A shared timer for all attempt deadlines of a queue. A timer per attempt cost 10% of a short attempt's time."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ class DeadlineTimer:
         self._running = running
         self._timer: asyncio.TimerHandle | None = None
         self.at = float("inf")
-        """When it fires (monotonic)."""
+        """The monotonic time at which the timer fires."""
 
     def set(self, deadline: float) -> None:
-        """Fire at `deadline`, or before."""
+        """Make the timer fire no later than `deadline`."""
         if deadline < self.at:
             self.stop()
             self.at = deadline

@@ -52,7 +52,7 @@ class HandlerSpec:
     """Whether records are claimed with a lease rather than a lock."""
     overrun_s: float
     decode: Callable[[Any], Any]
-    """Returns the input for a stored payload. Raises `CorruptPayload`, and whatever the user's code does."""
+    """Decodes a stored payload into the handler's input. Raises `CorruptPayload`, or any error from user code."""
 
 
 def decode(spec: HandlerSpec, payload: bytes | str) -> Any:

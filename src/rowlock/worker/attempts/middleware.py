@@ -16,7 +16,7 @@ from rowlock.model.validation import shown
 
 
 async def acall(handler: Callable[[], Awaitable[Any]], middleware: Sequence[Middleware], ctx: Context) -> Any:
-    """Await the handler inside the middleware, the first outermost. Return its result."""
+    """Await the handler inside the middleware, and return its result. The first middleware is the outermost."""
     answer = None
     async with AsyncExitStack() as stack:
         for each in middleware:
@@ -35,7 +35,7 @@ def call(
     ctx: Context,
     get_loop: Callable[[], asyncio.AbstractEventLoop],
 ) -> Any:
-    """Call a sync handler inside the middleware, the first outermost. Return its result.
+    """Call a sync handler inside the middleware, and return its result. The first middleware is the outermost.
 
     Sync middleware runs on this thread. Async middleware runs on the loop that `get_loop` returns, which must run on
     another thread: the clients and pools that such middleware uses belong to one loop.
@@ -59,7 +59,7 @@ def call(
 
 
 def name_of(middleware: Middleware) -> str:
-    """Return a name that is the same in every process."""
+    """Return a name for the middleware that is the same in every process."""
     return getattr(middleware, "__qualname__", type(middleware).__qualname__)
 
 

@@ -51,7 +51,7 @@ class MultiRowAttempt(Attempt):
 
     @property
     def parts(self) -> Sequence[Attempt]:
-        """The attempts of its records."""
+        """The attempts of the batch's records."""
         return self.members
 
     def understands(self, value: object) -> bool:
@@ -86,12 +86,12 @@ class MultiRowAttempt(Attempt):
         super()._close_committed(settlements)
 
     def is_held(self) -> bool:
-        """Return whether any of its records still belongs to it."""
+        """Return whether the batch still holds the claim on at least one record."""
         held = [member.is_held() for member in self.members]  # no short circuit: each call updates its member
         return not self.closed and any(held)
 
     def lose(self) -> None:
-        """Close the batch. Its members handle their own loss."""
+        """Close the batch after a lost claim. Each record's attempt handles its own lost claim."""
         self.transition(Trigger.CLOSE)
 
     def _begin(self) -> bool:

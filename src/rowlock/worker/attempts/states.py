@@ -15,13 +15,16 @@ class AttemptState(StrEnum):
     COMMITTING = auto()
     """A transactional handler has ended, and its transaction writes the settlement."""
     COMMITTING_LOST = auto()
-    """The claim appeared lost during the commit. The commit itself can cause that, so its result decides."""
+    """The claim appeared lost during the commit.
+
+    The commit itself can cause that, so the attempt waits for the commit's result.
+    """
     LOSING = auto()
-    """A thread has found the record lost, and the event loop hasn't closed the attempt yet."""
+    """Another thread detected that the claim is lost, and the event loop hasn't closed the attempt yet."""
     CLOSED = auto()
     """The outcome is final, and is queued in the settler or already written."""
     LOST = auto()
-    """The attempt is closed, and another worker can have the record."""
+    """The attempt is closed because its claim was lost. Another worker may run the record."""
 
 
 class Trigger(StrEnum):
@@ -40,7 +43,8 @@ TRANSITIONS = {
     (AttemptState.OPEN, Trigger.BEGIN_COMMIT): AttemptState.COMMITTING,
     (AttemptState.OPEN, Trigger.LOSE): AttemptState.LOSING,
     (AttemptState.TIMED_OUT, Trigger.CLOSE): AttemptState.CLOSED,
-    (AttemptState.TIMED_OUT, Trigger.BEGIN_COMMIT): AttemptState.COMMITTING,  # its thread ended just in time
+    # The handler's thread finished just in time.
+    (AttemptState.TIMED_OUT, Trigger.BEGIN_COMMIT): AttemptState.COMMITTING,
     (AttemptState.TIMED_OUT, Trigger.LOSE): AttemptState.LOSING,
     (AttemptState.COMMITTING, Trigger.CLOSE): AttemptState.CLOSED,
     (AttemptState.COMMITTING, Trigger.ABORT_COMMIT): AttemptState.OPEN,
@@ -50,7 +54,7 @@ TRANSITIONS = {
     (AttemptState.LOSING, Trigger.CLOSE): AttemptState.LOST,
     (AttemptState.CLOSED, Trigger.LOSE): AttemptState.LOST,
 }
-"""Threads race to report events. A trigger that isn't listed for a state came too late, and changes nothing."""
+"""The next state for each (state, trigger) pair. Threads race, so an unlisted trigger came too late and is ignored."""
 
 CLOSED_STATES = frozenset({AttemptState.CLOSED, AttemptState.LOST})
 LOST_STATES = frozenset({AttemptState.COMMITTING_LOST, AttemptState.LOSING, AttemptState.LOST})

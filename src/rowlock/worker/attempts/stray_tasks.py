@@ -48,7 +48,7 @@ def current_context() -> Context | None:
 
 
 class StrayExit(Exception):  # noqa: N818 - named after SystemExit
-    """A task of a handler raised SystemExit or KeyboardInterrupt. That exception is the cause of this one."""
+    """Wraps a SystemExit or KeyboardInterrupt from a task that a handler started. `__cause__` is the original."""
 
 
 async def _contained(coro: Coroutine[Any, Any, Any], attempt: Blamed) -> Any:
@@ -94,7 +94,7 @@ class _Factory:
         return asyncio.Task(coro, loop=loop, **options)
 
     def restore(self, loop: asyncio.AbstractEventLoop) -> None:
-        # If the application has set another factory meanwhile, that one still calls ours, so both stay.
+        # If the application has since installed its own task factory, that factory calls ours, so leave both in place.
         if loop.get_task_factory() is self:
             loop.set_task_factory(self._previous)
 
@@ -103,7 +103,7 @@ _factories: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Factory] = wea
 
 
 def install(loop: asyncio.AbstractEventLoop) -> None:
-    """Set the task factory of a loop. Several workers can share one."""
+    """Install Rowlock's task factory on the loop. Several workers can share a loop."""
     factory = _factories.get(loop)
     if factory is None:
         factory = _factories[loop] = _Factory(loop)

@@ -51,7 +51,7 @@ class Transactions(Protocol):
 
 
 def open_here() -> HandlerTransaction | None:
-    """Return the transaction of the handler that calls this. None if it has none, or has ended."""
+    """Return the current handler's transaction, or None if the handler isn't transactional or has finished."""
     attempt = cast("Attempt | None", current.get())
     return None if attempt is None or attempt.ended is not None else attempt.transaction
 
@@ -93,7 +93,7 @@ class TransactionalRun:
                 try:
                     await attempt.arun()
                 except BaseException:
-                    if attempt.ended is None:  # else it is the handler's GeneratorExit, raised once more
+                    if attempt.ended is None:  # otherwise this is the handler's own GeneratorExit, re-raised
                         raise
                 if attempt.stop is not None:
                     transaction.mark_dropped()
@@ -163,7 +163,8 @@ class TransactionalRun:
         attempt = self._attempt
         if attempt.settled is not None:  # the commit succeeded, and only releasing the connection failed
             return 0.0
-        if attempt.begun is None and not isinstance(error, MissingDriver):  # that would requeue forever
+        # With a missing driver, the record would be requeued forever.
+        if attempt.begun is None and not isinstance(error, MissingDriver):
             attempt.abort_commit(GivenBack())
             health = self._transactions.health
             if isinstance(error, DATABASE_FAILURES):

@@ -26,12 +26,12 @@ PEEK_S = 0.25
 
 
 class Claimer(Protocol):
-    """Takes records of one queue, and starts them. There is one for leases, and one for locks."""
+    """An object that claims and starts the records of one queue, using either leases or locks."""
 
     met_limited: bool
     """Whether the last claim included jobs with a lock or a limit."""
     drained: bool
-    """The last claim took all that was due, so another one would find nothing."""
+    """Whether the last claim took every due record, so that claiming again would find nothing."""
 
     def peek(self) -> Coroutine[Any, Any, Peek]:
         """Poll for due records with a single read."""
@@ -106,7 +106,10 @@ class Producer(Service):
         self.wake()
 
     def enqueued(self) -> None:
-        """Claim now, and poll again shortly: the job may not be committed yet, and the next may come unannounced."""
+        """Claim now, and poll again shortly.
+
+        The new job may not be committed yet, and further jobs may arrive without a notification.
+        """
         self._worked_at = monotonic()
         self.call()
 
@@ -211,7 +214,8 @@ class JobClaimer(LeaseClaimer):
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
         if not self.met_limited and source is self._jobs:
             return await self._settle_and_claim(limit, skip.suspects)
-        # This claim may wait for the limit lock, or on SQLite for a handler's transaction, so it settles nothing.
+        # Don't combine settlements with this claim. The claim may block on the lock for limits or, on SQLite, on a
+        # handler's transaction.
         self._settler.expect_claim(self._slots, expected=False)
         skip.limited = self.met_limited
         records = await super()._send(source, limit, skip)

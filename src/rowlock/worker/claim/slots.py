@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from rowlock.worker.resources import WorkerResources
 
 NOT_HERE_MS = 1_000
-"""How long a record waits if it can't be started here, because its earlier handler still runs in this process."""
+"""The requeue delay for a record whose previous attempt is still running in this process."""
 SHORT_S = 0.001
 """The threshold for a short handler, one that finishes faster than a claim query."""
 
@@ -65,7 +65,7 @@ class SettlementWriter(Protocol):
         ...
 
     def drop(self, attempt: Attempt) -> None:
-        """Write nothing for this record. It is lost, or was settled in its handler's own transaction."""
+        """Skip this record's settlement, because the claim is lost or the handler's transaction has settled it."""
         ...
 
     async def flush(self) -> None:
@@ -73,7 +73,7 @@ class SettlementWriter(Protocol):
         ...
 
     async def close(self) -> None:
-        """Write nothing more. Records that aren't settled keep their leases."""
+        """Stop writing settlements. Unsettled records keep their leases."""
         ...
 
 
@@ -119,7 +119,7 @@ class Slots:
         self._overran: set[Attempt] = set()
         self._short_in_a_row = 0
         self.here: dict[Any, Attempt] = {}
-        """The attempts whose handlers run, by record id. Until one ends, its record isn't started here again."""
+        """The running attempts, by record id. Prevents starting a record twice in this process."""
         self._changed: asyncio.Future[None] | None = None
 
     def on_free_slot(self, callback: Callable[[], None]) -> None:
@@ -127,7 +127,10 @@ class Slots:
         self._on_free_slot = callback
 
     def found_nothing_due(self, polled_at: float) -> None:
-        """Record an empty poll. The latency of later jobs counts from then at the earliest."""
+        """Record the time of an empty poll.
+
+        The queue latency of later jobs is measured from no earlier than this time.
+        """
         self._nothing_due_at = polled_at
 
     # --- from the claim to the handler ----------------------------------------------------------------------
@@ -170,7 +173,7 @@ class Slots:
         return len(attempts)
 
     async def let_short_handlers_end(self, started: int) -> None:
-        """Give the handlers that have just started up to `SHORT_S` to end, if the last ones were all that short.
+        """Wait up to `SHORT_S` for the new handlers to finish, if the previous handlers were that fast.
 
         Otherwise the first thread to end triggers a claim for its slot alone, and the slots stay split over two claims.
         """
@@ -246,7 +249,7 @@ class Slots:
         return self.registry.decide(end, attempt.record, self.resources.jitter())
 
     def is_final(self, attempt: Attempt, end: End) -> bool:
-        """Return whether the record would be dead after this end."""
+        """Return whether the outcome `end` would make the record dead, with no further retry."""
         return self.registry.decide(end, attempt.record, 0.0).state is State.DEAD
 
     def end(self, attempt: Attempt, end: End) -> None:
@@ -372,7 +375,7 @@ class Slots:
             try:
                 await changed
             finally:
-                if self._changed is changed:  # else the shutdown has begun to wait meanwhile
+                if self._changed is changed:  # otherwise the shutdown is now the waiter
                     self._changed = None
 
     def _notify_change(self) -> None:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 LONGEST_GAP_S = 0.11
-"""The longest gap between two handlers, in which others can write. A waiting writer tries again within 0.1 s."""
+"""Max pause between transactional handlers, so that other connections can write. Blocked writers retry within 0.1 s."""
 SHORTEST_GAP_S = 0.002
 FIRST_EVERY_S = 0.1
 """Max time that a backlog of other jobs can delay the claim of transactional ones."""
@@ -38,7 +38,7 @@ class TransactionSlots:
         self._place = None if path is None else FileLock(path)
 
     def writes_wait(self) -> bool:
-        """Return whether a handler of any process has the file's write lock now."""
+        """Return whether a handler in any process currently holds SQLite's write lock."""
         return self._place is not None and self._place.is_taken()
 
     def alone(self, source: PooledSource, others: PooledSource | None) -> WriterSlot | None:
@@ -53,7 +53,7 @@ class TransactionSlots:
 
 
 class PooledTransactions:
-    """Transactions for records that are held by leases: on any connection of the handlers' pool."""
+    """A provider of handler transactions for leased records. It uses the handlers' connection pool."""
 
     def __init__(self, handling: TransactionSlots, source: PooledSource) -> None:
         self.health = handling.health
@@ -86,9 +86,9 @@ class WriterSlot:
         """The token of the record whose handler holds the slot."""
         self._on_free: Callable[[], None] = lambda: None
         self.skip_others_until = 0.0
-        """Claims leave out `others` until then (monotonic)."""
+        """The monotonic time until which claims skip non-transactional jobs."""
         self.goes_first_at = math.inf
-        """From then on (monotonic), `source` is claimed before `others`, so that their backlog can't starve it."""
+        """The monotonic time from which transactional jobs are claimed first, so that they don't starve."""
         self._first_every_s = FIRST_EVERY_S
         self._place = place
         self._since = 0.0
@@ -106,15 +106,21 @@ class WriterSlot:
         return True
 
     def found_no_others(self, took_s: float) -> None:
-        """Pause the claims of `others`. Each reads past the whole backlog of `source`, which would slow that down."""
+        """Stop claiming non-transactional jobs for a while.
+
+        Each such claim scans the whole backlog of transactional jobs, which is slow.
+        """
         self.skip_others_until = monotonic() + min(10 * took_s, MAX_SKIP_S)
 
     def others_started(self) -> None:
-        """Note that `others` took slots, and perhaps locks, that `source` could have used."""
+        """Record that non-transactional jobs took slots or locks that transactional jobs could have used."""
         self.goes_first_at = min(self.goes_first_at, monotonic() + self._first_every_s)
 
     def went_first(self, took_s: float) -> None:
-        """Claim `others` first again. The slower this claim was, the longer they keep that priority."""
+        """Give non-transactional jobs priority again.
+
+        The slower the transactional claim was, the longer the priority lasts.
+        """
         self.goes_first_at, self._first_every_s = math.inf, max(FIRST_EVERY_S, 20 * took_s)
 
     def hold(self, token: str | None) -> None:

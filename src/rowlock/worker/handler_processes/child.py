@@ -45,7 +45,7 @@ PLAIN = (str, int, float, bool, type(None))
 
 
 def main(number: int) -> None:
-    """Serve the worker at the other end of this socket until it closes it."""
+    """Handle the worker's requests on this socket until the worker disconnects."""
     worker = socket.socket(fileno=number)
     process_name.is_of_handler = True
     printed: Any = sys.stdout
@@ -78,7 +78,7 @@ class Handlers:
             ended = _end_of(lambda call=call: self._run(call))
             self._context = None
             self._send(ended._replace(memory_mb=memory_mb()))
-        # Python's own exit would first wait for the threads that handlers have left behind.
+        # Run the `atexit` functions directly. A normal exit would first wait for threads that handlers left running.
         self._send(_end_of(atexit._run_exitfuncs))  # noqa: SLF001
 
     def _set_up(self, setup: Setup) -> None:
@@ -131,7 +131,7 @@ class Handlers:
                     case Flush() as flush:
                         self._calls.put(flush)
                     case call:
-                        self._context = ProcessContext(**call.context)  # before a `Stop` can arrive
+                        self._context = ProcessContext(**call.context)  # set before a `Stop` message can arrive
                         self._calls.put(call)
         time.sleep(GUARD_S)  # normally the guard kills this process first
         os.killpg(0, signal.SIGKILL)
@@ -165,7 +165,10 @@ def _event_loop() -> asyncio.AbstractEventLoop:
 
 
 def _middleware_of(app: AppView, in_worker: list[str]) -> list[Middleware]:
-    """Return the middleware. Raise if it isn't the worker's: a job must not run without its tenant, for example."""
+    """Return the middleware, or raise if it differs from the worker's.
+
+    A job must not run without middleware that it relies on, for example to select a tenant.
+    """
     here = [middleware.name_of(each) for each in app._hooks.middleware]
     if here != in_worker:
         raise SafeError(

@@ -13,7 +13,7 @@ class Setup(NamedTuple):
     """The modules to import. The process replies with `Ended` once they are loaded."""
 
     path: list[str]
-    """`sys.path`."""
+    """The worker's `sys.path`."""
     modules: list[str]
     log_level: int
 

@@ -47,7 +47,7 @@ class ProcessPool:
         else:
             remote = process.run
         await attempt.arun(remote)
-        if process is not None:  # return it before the next attempt takes the slot
+        if process is not None:  # release the process before the next attempt takes the slot
             self._give_back(process)
 
     async def aclose(self) -> None:

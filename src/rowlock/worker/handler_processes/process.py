@@ -36,7 +36,10 @@ _FIELDS = ("id", "job", "key", "attempt", "max_attempts", "deadline", "queue", "
 
 
 class HandlerProcess:
-    """A process that runs one handler at a time. Its own thread waits for each answer, because a handler can hang."""
+    """A child process that runs one handler at a time.
+
+    A dedicated thread waits for replies, because a handler can hang.
+    """
 
     def __init__(self) -> None:
         """Raises OSError or RuntimeError if the system refuses the thread, the socket or the process."""
@@ -55,9 +58,9 @@ class HandlerProcess:
         forbid(self._socket.fileno())
         self._from_process = self._socket.makefile("rb")
         self.memory_mb = 0.0
-        """Its resident memory after the last handler."""
+        """The process's resident memory after its last handler call."""
         self.pid = self._process.pid
-        """Also the id of its process group."""
+        """The process id, which is also the process group id."""
         self.is_alive = True
         self.runs = 0
         self._why = ""
@@ -92,7 +95,10 @@ class HandlerProcess:
         await self._ask_idle(Flush())
 
     async def ping(self) -> bool:
-        """Return whether an idle process answers. A killed one has no exit code until its memory is freed."""
+        """Return whether an idle process answers a ping.
+
+        Checking the exit code isn't enough, because a killed process has none until its memory is freed.
+        """
         await self._ask_idle(Ping())
         return self.is_alive
 
@@ -116,7 +122,7 @@ class HandlerProcess:
         self._threads.close(0.0)
 
     def _clean_up(self) -> None:
-        self._process.wait()  # this can take a while, if it had much memory
+        self._process.wait()  # a process with a lot of memory can be slow to exit
         allow(self._socket.fileno())
         self._from_process.close()
         self._socket.close()

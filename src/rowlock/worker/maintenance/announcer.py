@@ -57,12 +57,12 @@ class Announcer(Service):
         self._known_limits = {limit.name for limit in registry.limits}
 
     async def work(self) -> float:
-        """Announce if that is due, then check the pending jobs of unknown versions."""
+        """Announce this worker's job versions when due, then check pending jobs of unknown versions."""
         fault_points.hit("announcer")
         db, registry = self.db, self._registry
         if monotonic() - self._announced_at >= self._announce_s:
             await self.ask(db.arun(announce, registry.pairs))
-            if registry.limits:  # every time, because an older deployment may have overwritten them
+            if registry.limits:  # store the limits every time, because an older deployment may have overwritten them
                 others = await self.ask(db.arun(declare, registry.limits))
                 if others and self._listed:
                     log.warning(

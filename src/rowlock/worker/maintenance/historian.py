@@ -36,7 +36,7 @@ class Historian(Service):
             if series.labels["job_name"] in self._jobs:
                 ended.update(series.settled)
         now = sum(ended[each] for each in SUCCEEDED), sum(ended[each] for each in FAILED)
-        before, self._written = self._written, now  # before the write, so a failure can't count twice
+        before, self._written = self._written, now  # update first, so that a failed write can't count attempts twice
         if now != before:
             new = now[0] - before[0], now[1] - before[1]
             self._place = await self.ask(self.db.arun(add, *new, self._place))

@@ -94,7 +94,7 @@ class Listener(Service):
         if self._signals is not None and self._signals.socket is not None:
             try:
                 self._resources.loop.add_reader(self._signals.socket, self.wake)
-            except NotImplementedError:  # the usual loop on Windows
+            except NotImplementedError:  # the default event loop on Windows can't watch file descriptors
                 self._signals.socket = None
         return self._signals
 

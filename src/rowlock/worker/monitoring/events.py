@@ -46,7 +46,7 @@ class Hooks:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something that happened. Fields that don't apply to it are None."""
+    """The event that an `app.on` listener receives. Fields that don't apply to the event are None."""
 
     name: str
     """One of `EVENTS`."""
@@ -58,17 +58,25 @@ class Event:
     attempt: int | None = None
     """The number of the attempt, 1 for the first."""
     outcome: str | None = None
-    """settled: how the attempt ended. dead, blocked: the category. outage: begun or over. swept: the table."""
+    """The event's detail.
+
+    For `settled`, how the attempt ended. For `dead` and `blocked`, the failure category. For `outage`, "begun" or
+    "over". For `swept`, the table name.
+    """
     seconds: float | None = None
-    """settled, lost: the handler's run time. claimed: the time since the job was both due and committed."""
+    """A duration in seconds.
+
+    For `settled` and `lost` events, the handler's run time. For `claimed`, the time since the job was both due and
+    committed.
+    """
     state: str | None = None
     """The job's state now: pending, running, succeeded, dead, blocked or cancelled."""
     database: str | None = None
     """The name of the database."""
     count: int | None = None
-    """swept: how many rows."""
+    """For a `swept` event, the number of deleted rows."""
     error: BaseException | None = field(default=None, repr=False, compare=False)
-    """dead: what the last attempt raised. None after a crash, and if the handler returned its outcome."""
+    """For a `dead` event, the last attempt's exception. None after a crash, or if the handler returned an outcome."""
 
 
 class Events:
@@ -118,7 +126,7 @@ class Events:
                 self.gave_up(Event(record.state.value, *about, state=record.state, database=database))
 
     def gave_up(self, event: Event, detail: str | None = None, *, logged: bool = False) -> None:
-        """Write the one ERROR line of a dead or blocked job, unless it is `logged` already, and emit its event."""
+        """Emit the event for a dead or blocked job, and log an ERROR unless `logged` is true."""
         if not logged:
             log_failure(
                 event.error, "job %s (%r) is %s (%s): %s%s", event.id, event.job, event.name, event.outcome,
@@ -155,7 +163,7 @@ class Events:
         return answers
 
     def log_once(self, hook: Callable[..., object], error: BaseException, what: str) -> None:
-        """Log that a hook failed, but only the first time, so that it can't write a line for each job."""
+        """Log a hook's first failure only, so that a broken hook can't flood the log."""
         if id(hook) in self._logged:
             return
         self._logged.add(id(hook))

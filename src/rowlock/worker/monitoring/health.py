@@ -21,19 +21,19 @@ class LoopReport(TypedDict):
     """One background loop. Times are ISO strings in UTC."""
 
     beat: str | None
-    """The time of its last successful iteration."""
+    """The time of the loop's last successful iteration."""
     error: str | None
-    """Its last failure, in one sentence without secrets. None if it never failed."""
+    """The loop's last failure, in one sentence without secrets. None if the loop never failed."""
     error_at: str | None
-    """The time of its last failure."""
+    """The time of the loop's last failure."""
     failures: int
     """The number of failures since startup."""
     working: bool
-    """Whether its last iteration succeeded and the next isn't overdue."""
+    """Whether the loop's last iteration succeeded and the next iteration isn't overdue."""
 
 
 class CountersReport(TypedDict):
-    """Totals over all queues and jobs. `app.metrics()` has them for each."""
+    """Counter totals over all queues and jobs. `app.metrics()` has the counts per queue and job."""
 
     claimed: int
     lost: int

@@ -22,7 +22,7 @@ OTHERS = ("(other)", "(other)")
 
 
 class Bucket(NamedTuple):
-    """How many observations were at most `le` seconds. The last bucket's `le` is infinite, and it counts all."""
+    """A histogram bucket: the number of observations of at most `le` seconds. The last bucket's `le` is infinite."""
 
     le: float
     total: int
@@ -42,7 +42,7 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A metric with all its samples. Each sample has a value forevery name in `labels`."""
+    """A metric with all its samples. Each sample has a value for every name in `labels`."""
 
     name: str
     kind: Literal["counter", "gauge", "histogram"]
@@ -65,7 +65,7 @@ class Histogram:
         self.sum = 0.0
 
     def observe(self, seconds: float) -> None:
-        """Count one observation. If a clock went back, it counts as 0."""
+        """Count one observation. A negative duration, caused by a clock change, counts as 0."""
         seconds = max(seconds, 0.0)
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.sum += seconds
@@ -95,9 +95,9 @@ class Series:
         self.labels = {"queue": queue, "job_name": job}  # Prometheus reserves the label `job`
         self.enqueued = self.duplicates = self.claimed = self.lost = self.rescued = 0
         self.settled: Counter[str] = Counter()
-        """By outcome."""
+        """The number of settled attempts, by outcome."""
         self.blocked: Counter[str] = Counter()
-        """By category."""
+        """The number of blocked jobs, by failure category."""
         self.latency = Histogram()
         self.seconds = Histogram()
 
@@ -136,14 +136,14 @@ class Tally:
 
 
 class Meter:
-    """All counts of an application. A forked child begins with none."""
+    """All metric counters of an application. In a forked child, the counters restart at zero."""
 
     def __init__(self) -> None:
         self._lock = ProcessLock()
         self._forget()
 
     def begin(self) -> Tally:
-        """Return the tally for a worker that starts."""
+        """Create the counters for a starting worker."""
         with self._lock:
             self._after_fork()
             self._live.append(tally := Tally())

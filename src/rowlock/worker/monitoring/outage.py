@@ -52,7 +52,7 @@ class Pauses:
 
 
 RECENT_S = 10.0
-"""How long after an outage it is still blamed for expired leases and lost sessions."""
+"""For this long after an outage, expired leases and lost sessions are attributed to the outage."""
 
 
 class Outage:
@@ -76,7 +76,7 @@ class Outage:
         """Called when one service recovers while others are still backing off. It may run on the renewal thread."""
 
     def connect(self, *, writes_wait: Callable[[], bool], on_sign: Callable[[], None]) -> None:
-        """Set the callbacks. The worker's parts that they call are created after this object."""
+        """Set the callbacks. They aren't constructor arguments, because their targets are created later."""
         self.writes_wait, self.on_sign = writes_wait, on_sign
 
     @property
@@ -150,7 +150,7 @@ class ServiceHealth:
         self.answered = False
 
     def note_answer(self) -> None:
-        """Record an answer that didn't come through `ask`."""
+        """Record a successful query that wasn't run through `ask`."""
         self.answered = True
 
     async def ask(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:

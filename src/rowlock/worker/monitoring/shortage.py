@@ -26,7 +26,7 @@ def shortage_of(error: BaseException) -> str | None:
 
 
 class Shortage:
-    """The entry `resources` of a worker's health. Use it only on the event loop."""
+    """Reports resource shortages as `resources` in the worker's health. Use it only on the event loop."""
 
     def __init__(self, health: Health) -> None:
         self._health = health

@@ -53,7 +53,7 @@ class Http:
         class Server(uvicorn.Server):
             @contextmanager
             def capture_signals(self) -> Generator[None]:
-                yield  # the command handles signals
+                yield  # `rowlock run` handles signals, so uvicorn must not
 
             async def startup(self, sockets: list[socket.socket] | None = None) -> None:
                 await super().startup(sockets=sockets)
@@ -116,7 +116,7 @@ class Http:
                 pass  # uvicorn exits after logging a failed startup
             except Exception as error:  # noqa: BLE001 - any error shuts the process down with exit code 1
                 log.error("serving HTTP failed (%s)", brief(error))
-        if not self._stopping and self._server.started:  # otherwise `listen` reports it
+        if not self._stopping and self._server.started:  # `listen` reports a failed startup
             self._failed = True
             self._on_end()
 

@@ -302,7 +302,7 @@ class _Live:
             self.stopping = asyncio.ensure_future(self.on_stop())
 
     async def unless_stopped(self, what: Awaitable[T]) -> T | None:
-        """Return the result of `what`. If the stop comes first, cancel it and return None."""
+        """Await `what` and return its result. If the worker is stopped first, cancel `what` and return None."""
         doing = asyncio.ensure_future(what)
         stopping = asyncio.ensure_future(self.stopped.wait())
         try:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NoReturn
 from rowlock.worker.forks import handle_signal
 
 if TYPE_CHECKING:
-    import asyncio  # importing it takes long, and the command must handle signals before that
+    import asyncio  # asyncio is slow to import, and the signal handlers must be installed first
 
 HANDLED = (signal.SIGTERM, signal.SIGINT)
 SECOND_SIGNAL = "a second signal: the process ends at once; its jobs run again when their leases end"
@@ -36,7 +36,10 @@ class Signals:
     def __init__(self) -> None:
         self.installed = False
         self.is_supervised = False
-        """Under a supervisor, a second signal is ignored, because both it and systemd may send one."""
+        """Whether a supervisor runs this process.
+
+        If so, a second signal is ignored, because the supervisor and systemd may each send a signal.
+        """
         self._count = 0
         self._first: tuple[int, float] = (0, 0.0)
         self._finished = False
@@ -58,7 +61,7 @@ class Signals:
         return self._count > 0
 
     def attach(self, loop: asyncio.AbstractEventLoop, at_once: Callable[[], None], soon: Callable[[], None]) -> None:
-        """Let the first signal call `at_once` in the signal handler itself, and then `soon` on the loop."""
+        """Set the callbacks for the first signal: `at_once` runs in the signal handler, then `soon` on the loop."""
         self._loop, self._at_once, self._soon = loop, at_once, soon
         if self.received:  # a signal came during the imports, and something has caught the SystemExit
             at_once()
@@ -67,7 +70,8 @@ class Signals:
     def finish(self) -> None:
         """Ignore a first signal from here on: the work is over, and the exit code is known."""
         self._finished = True
-        if self.is_supervised:  # Python removes its handlers while it exits, and a shutdown can begin just then
+        # Python removes signal handlers during exit, when the supervisor may still send a signal.
+        if self.is_supervised:
             for number in HANDLED:
                 signal.signal(number, signal.SIG_IGN)
 
@@ -84,7 +88,7 @@ class Signals:
             return
         if self._loop is None:
             raise SystemExit(0)  # nothing is claimed yet, so just abort the imports
-        # The loop may be blocked by a handler, so `at_once` doesn't wait for it.
+        # Call this directly, because a job's handler may be blocking the event loop.
         self._at_once()
         try:
             self._loop.call_soon_threadsafe(self._soon)

@@ -76,7 +76,10 @@ async def _check_database(app: AppView, db: Database, worker: Worker, dead: Coll
 
 
 def refuse_green_threads() -> None:
-    """Raise `StartRefused` in a monkey-patched process. Call it before starting a thread, which would block all."""
+    """Raise `StartRefused` in a process that is monkey-patched for green threads.
+
+    Call this before starting a thread, which would block the whole process.
+    """
     if library := patched_by():
         raise StartRefused(
             f"{library} has monkey-patched this process, and a worker needs real threads to renew its leases. "
@@ -200,13 +203,13 @@ async def _until_it_can(step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
 
 
 async def _migrate(db: Database, seconds: float) -> list[str]:
-    """The database must answer within `seconds`. Creating or upgrading the tables may then take longer."""
+    """Migrate the database. `seconds` limits the wait for a response, but not creating or upgrading tables."""
     try:
         await bounded(db, db.aread(verify), seconds)
     except NotMigrated:
         pass
     else:
-        return await bounded(db, db.arun(migrate), seconds)  # only repairs
+        return await bounded(db, db.arun(migrate), seconds)  # the schema is current, so this only repairs it
     return await db.arun(migrate)
 
 

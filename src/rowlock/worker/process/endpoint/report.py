@@ -24,7 +24,7 @@ class Report(NamedTuple):
     metrics: Families
 
     def after(self, seconds: float) -> Report:
-        """Return the report, marked as failing or hung if it is stale at an age of `seconds`."""
+        """Return this report at an age of `seconds`. A stale report is marked as failing or hung."""
         if seconds < SILENT_S:
             return self
         is_hung = self.is_hung or seconds > HUNG.total_seconds()

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.metrics import Metric
 
 _FOLDERS = re.compile(r"(?<= at )(?:[A-Za-z]:)?[/\\][^:]*[/\\](?=[^/\\]+:\d+:)")
-"""The folders in "at /srv/shop/jobs.py:7:pay". The endpoint has no password, so only the log shows them."""
+"""Matches the directories in "at /srv/shop/jobs.py:7:pay". Reports omit them, because the endpoint has no password."""
 
 
 class Reporter:
@@ -35,7 +35,7 @@ class Reporter:
     def report(self, *, with_backlog: bool = True) -> Report:
         """Return the report. `with_backlog` adds queue sizes, which only one supervised process should query."""
         health = self._health()
-        status = health["status"] if health["loops"] or not self.is_ready else "ok"  # may be HTTP-only
+        status = health["status"] if health["loops"] or not self.is_ready else "ok"  # an HTTP-only process has no loops
         if not self.is_ready:
             status = "starting"
         watch = health["loops"].get("watch")

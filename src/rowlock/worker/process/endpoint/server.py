@@ -23,7 +23,10 @@ LIVE, READY, METRICS = "/healthz/live", "/healthz/ready", "/metrics"
 SLOW_S = 10.0
 """The deadline of a connection, for its one request and the response."""
 MAX_CLIENTS = 50
-"""Beyond this, the oldest connection is dropped. So slow clients can't lock a probe out, or use up file descriptors."""
+"""Max open connections.
+
+Beyond this, the oldest is dropped, so slow clients can't block probes or exhaust file descriptors.
+"""
 MAX_REQUEST = 16_384
 _REQUEST = re.compile(r"(\S+) ([^\s?]+)\S* HTTP/1\.[01]\r?\n")
 _HOST = re.compile(r"^host:[ \t]*(\S*)", re.IGNORECASE | re.MULTILINE)

@@ -28,7 +28,7 @@ VARIABLE = "ROWLOCK_SUPERVISED"
 POLL_S = 1.0
 REPORT_S = 5.0
 ORPHAN_S = 30.0
-"""How long after `shutdown_ms` a process without its supervisor exits, even if its event loop is blocked."""
+"""If the supervisor dies, this process exits at most this long after `shutdown_ms`, even with a blocked event loop."""
 REPLACE = "replace "
 IMPORTED = "imported"
 ALONE = "alone"
@@ -90,7 +90,7 @@ class Supervised:
         self._may_ask = True
 
     def report(self, reporter: Reporter, host: str, port: int) -> None:
-        """Let the supervisor serve health and metrics at this address. It gets a report every few seconds."""
+        """Ask the supervisor to serve health and metrics at this address, and send reports every few seconds."""
         self._reporter = reporter
         self._say(f"{LISTEN}{json.dumps([host, port])}")
         self.say_report()
@@ -119,7 +119,8 @@ class Supervised:
         if not SIGNALS.received:
             os.kill(os.getpid(), signal.SIGTERM)
         SIGNALS.is_supervised = False
-        # Nobody else would end it: signals to the supervisor's terminal or process group don't reach this session.
+        # Force an exit after a timeout. Signals to the dead supervisor's terminal or process group don't reach this
+        # process.
         sleep(self._shutdown_s + ORPHAN_S)
         leave_now("the supervisor is gone, and the shutdown hangs; the jobs run again when their leases end")
 
@@ -143,7 +144,7 @@ class Supervised:
         max_jobs, max_mb = self._orders.max_jobs, self.max_memory_mb
         if max_jobs is not None and (jobs := self._jobs()) >= max_jobs:
             return f"it has started {counted(jobs, 'job')} (--max-jobs {max_jobs})"
-        if self._started_too_large and not self._jobs():  # its replacement would be just as large
+        if self._started_too_large and not self._jobs():  # a replacement process would exceed the memory limit too
             return None
         if max_mb is not None and (used := memory_mb()) >= max_mb:
             return f"it uses {used:.0f} MB (--max-memory {max_mb})"
@@ -152,5 +153,5 @@ class Supervised:
 
 def supervised(jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> Supervised | None:
     """Return the connection to this process's supervisor, or None if it has none."""
-    given = os.environ.pop(VARIABLE, None)  # subprocesses must not inherit it
+    given = os.environ.pop(VARIABLE, None)  # subprocesses must not inherit the variable
     return None if given is None else Supervised(Orders(*json.loads(given)), jobs, retire, shutdown_s)

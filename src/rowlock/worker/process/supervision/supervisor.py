@@ -53,7 +53,7 @@ MAX_DEAD = 100
 FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
 LAST_WORDS_S = 2.0
-"""How long processes may take to end after a second signal, or after the first one during their import."""
+"""How long processes get to exit after a second signal, or after a first signal while they are still importing."""
 START_S = 60.0
 """The minimum startup timeout. It applies once any process has started successfully."""
 NO_PROCESS = Report(False, False, {"status": "starting", "loops": {}}, {})
@@ -76,7 +76,7 @@ class Process:
         self.is_retired = False
         """Whether this process is being replaced."""
         self.is_alone = False
-        """Whether it is exclusive, so that its replacement can start only after it exits."""
+        """Whether the process must run alone, so that its replacement can only start after it exits."""
         self.has_imported = False
         self.is_leaving = False
         """Whether the process was asked to retire or to shut down."""
@@ -131,12 +131,12 @@ class Process:
             self._command(RETIRE)
 
     def end(self) -> None:
-        """Shut it down: its jobs get `shutdown_ms` to finish."""
+        """Shut the process down gracefully. Running jobs get `shutdown_ms` to finish."""
         self.is_retired = self.is_leaving = True
         if not self._is_ending:
             self._is_ending = True
             self._process.terminate()
-            if not self.has_imported:  # it has no jobs, and an import can hang where no signal handler runs
+            if not self.has_imported:  # the process has no jobs yet, and a hung import may never handle a signal
                 self.kill_at = monotonic() + LAST_WORDS_S
 
     def abort(self) -> None:
@@ -145,7 +145,7 @@ class Process:
         self.kill_at = min(self.kill_at, monotonic() + LAST_WORDS_S)
 
     def kill(self) -> None:
-        """Kill it, and the process group that it leads, which has the subprocesses of its handlers."""
+        """Kill the process and its process group, which includes the handlers' subprocesses."""
         self._process.kill()
         with suppress(OSError):  # there is no such group
             os.killpg(self.pid, signal.SIGKILL)
@@ -184,7 +184,7 @@ class Supervisor:
         self._stopping: tuple[int, float] | None = None
         """The first signal, and when it came."""
         self._start_s = float("inf")
-        """How long a process may take to become ready. The first one has no limit."""
+        """The startup timeout of a worker process. The first process has no timeout."""
         self._reported_at = monotonic()
         self._code = 0
         self._endpoint: Endpoint | None = None
@@ -263,7 +263,8 @@ class Supervisor:
             and sum(not each.is_retired for each in self._processes) < (self._number if self._is_up else 1)
         ):
             if len(self._processes) > 2 * self._number:
-                # Retired processes with long jobs must not pile up. The next one starts when one has exited.
+                # Retiring processes with long jobs must not pile up, so wait for an exit before starting another
+                # process.
                 self._retire_replaced()
                 return
             try:
@@ -302,7 +303,7 @@ class Supervisor:
     def _on_line(self, process: Process, line: str) -> None:
         if line.startswith(REPLACE):
             log.info("worker process %d is replaced: %s", process.pid, line.removeprefix(REPLACE))
-            process.is_retired = True  # it keeps working until its replacement is ready
+            process.is_retired = True  # the process keeps working until its replacement is ready
             if process.is_alone:
                 process.retire()
         elif line == IMPORTED:
@@ -353,7 +354,7 @@ class Supervisor:
 
     def _on_end(self, process: Process, code: int) -> None:
         if code or not process.is_leaving:
-            process.kill()  # so that its subprocesses don't overlap with the retries
+            process.kill()  # kill leftover subprocesses before their jobs are retried
         self._dead = [*self._dead, process.name][-MAX_DEAD:]
         if process.reads_backlog and (heir := next((each for each in self._processes if each.is_ready), None)):
             heir.let_read_backlog()
@@ -367,7 +368,7 @@ class Supervisor:
             log.warning("the program can't start; it is tried again when its source changes")
             self._next_at = float("inf")
         elif code > 0 and not process.is_ready and not self._was_full:
-            self._code, self._stopping = code, (0, 0.0)  # it logged a startup error that a restart would repeat
+            self._code, self._stopping = code, (0, 0.0)  # a restart would repeat the logged startup error
             self._end_all()
         else:
             if monotonic() - process.began_at > HEALTHY_S:
