@@ -97,7 +97,7 @@ def _savepoint(db: Database, caller: Any) -> Generator[Any]:
         yield caller
         savepoint.commit()
     except BaseException:
-        # After a deadlock or a lost connection, the savepoint is gone with its transaction. The first error says so.
+        # After a deadlock or a lost connection, the savepoint no longer exists. Raise the original error.
         with suppress(SQLAlchemyError):
             savepoint.rollback()
         raise

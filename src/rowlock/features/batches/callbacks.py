@@ -1,4 +1,4 @@
-"""The callback of a batch: a call that is stored when the batch begins, and enqueued by whichever worker ends it."""
+"""A batch's callback: a job that is stored when the batch begins, and enqueued when the batch ends."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class _Callback(msgspec.Struct):
     timeout_ms: int
     request: EnqueueRequest
     ended_parameter: str | None
-    """The parameter that gets the BatchEnded."""
+    """The name of the callback's parameter that receives the `BatchEnded` counts."""
     templates: dict[str, str]
     """The callback's "lock" and "limit" templates. Rendered when the batch ends, as they can use its counts."""
     values: dict[str, Any]
@@ -53,7 +53,7 @@ def callback_of(then: object) -> Call:
 
 
 def begin(conn: Connection, db: SqlContext, then: Call) -> int:
-    """Write a new batch, and return its id. `then` is enqueued when it ends, with the options that it has now."""
+    """Insert a batch, and return its id. The callback `then` is stored with its current options."""
     job, parameters = then.job, then.job._parameters
     templates: dict[str, str] = {}
     values: dict[str, Any] = {}
@@ -66,7 +66,7 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     callback = _Callback(
         job.name, job.names, job.max_attempts, job.timeout_ms, then.request, parameters.batch_ended, templates, values
     )
-    # In ASCII: the character set of a caller's session may lack other characters.
+    # Store ASCII-only JSON, because the caller's connection may use a limited character set.
     return batches.begin(conn, db, job.name, json.dumps(msgspec.to_builtins(callback)))
 
 
@@ -76,7 +76,7 @@ def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:
 
 
 def end_empty(conn: Connection, db: SqlContext, id: int) -> Then | None:
-    """End a batch of this transaction if it has no job."""
+    """End a batch that this transaction created, if no job was added to the batch."""
     return batches.end_empty(conn, db, id, _enqueue)
 
 

@@ -25,9 +25,10 @@ REST = 20
 
 
 class Closer(Service):
-    """The service that ends finished batches. It polls soon after a batch's job ends here, and every 5 s.
+    """The service that ends finished batches.
 
-    `on_made` gets the queues of new records.
+    It polls every 5 s, and soon after this worker settles a job of a batch. `on_made` is called with the queues of the
+    enqueued callbacks.
     """
 
     def __init__(
@@ -48,7 +49,7 @@ class Closer(Service):
             self._soon = asyncio.get_running_loop().call_later(self._soon_s, self.wake)
 
     async def work(self) -> float:
-        """End a page of batches. Return 0 if there may be more."""
+        """End one page of finished batches. Return the seconds until the next poll, 0 if more may remain."""
         fault_points.hit("batches")
         if self._soon is not None:
             self._soon.cancel()

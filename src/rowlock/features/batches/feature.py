@@ -24,7 +24,7 @@ from rowlock.worker.feature import Feature, ServiceContext
 
 
 class BatchesFeature(Feature):
-    """Tracks the jobs of batches from their enqueue to their deletion, and runs the closer."""
+    """The feature that tracks which jobs belong to a batch, and ends finished batches."""
 
     name = "batches"
     tables = {
@@ -64,7 +64,7 @@ class BatchesFeature(Feature):
         )
 
         def settled(record: Claimed) -> None:
-            # Cheaper than parsing the headers. A false match only costs a poll.
+            # A substring test is cheaper than parsing the headers. A false match only costs a poll.
             if record.headers is not None and HEADER in str(record.headers):
                 closer.poll_soon()
 
@@ -81,7 +81,7 @@ class _AddMembers:
         sql.keep_open(conn, self.db, self.batch_ids)
 
     def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
-        # Duplicates belong to the batch, too, so that it waits for them.
+        # If a job was deduplicated, add the existing job to the batch, so that the batch waits for it.
         sql.add(conn, self.db, [(request.batch, job.id) for request, job in jobs if request.batch is not None])
 
 

@@ -10,7 +10,7 @@ from rowlock.worker.application import AppView
 
 
 class Batches:
-    """The batches of an application. `app.batch(…)` begins one."""
+    """Queries for an application's batches. To create a batch, use `app.batch(…)`."""
 
     def __init__(self, program: AppView) -> None:
         self._program = program

@@ -1,8 +1,8 @@
-"""Batches: jobs that belong together, and one more that is enqueued when all of them have ended.
+"""The SQL for batches: sets of jobs with a callback that is enqueued when all the jobs have ended.
 
-Each job of a batch has a row in `rowlock_batch_job`. Whether it has ended is read from the job itself. So nothing
-has to be written when one ends, and no number can be wrong after a crash. An open batch names one job that it waits
-for. While that one hasn't ended, the others aren't read.
+Each member job has a row in `rowlock_batch_job`. States are read from the jobs themselves, so there is no counter that
+a crash could corrupt. An open batch stores the id of one unfinished job in `waits_for`. Polls skip the batch until that
+job ends.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class EndedPage(NamedTuple):
 
 
 class _Count(NamedTuple):
-    """The jobs of a batch that are in one state."""
+    """The number of a batch's jobs in one state, and the highest id among them."""
 
     number: int
     newest: int
@@ -71,7 +71,7 @@ class BatchStatus:
     """The name of the callback, which is enqueued when all jobs have ended."""
     created_at: datetime
     ended_at: datetime | None
-    """When all of its jobs had ended. None while it is open."""
+    """When the batch ended. None while the batch is open."""
     succeeded: int
     dead: int
     cancelled: int
@@ -82,9 +82,9 @@ class BatchStatus:
     waiting: int
     """Pending and running jobs."""
     waits_for: int | None
-    """One of the jobs that haven't ended, a blocked one if there is any."""
+    """The id of an unfinished job of the batch, preferably a blocked job."""
     callback_id: int | None
-    """The id of the job that was enqueued at the end."""
+    """The id of the callback job. None while the batch is open."""
 
 
 # --- making a batch, and adding records --------------------------------------------------------------------------
@@ -109,10 +109,10 @@ def before_savepoint(conn: Connection, db: SqlContext) -> None:
 
 
 def keep_open(conn: Connection, db: SqlContext, batches: Iterable[int]) -> None:
-    """Keep these batches from ending before this transaction does. Raises InvalidState if one has ended."""
+    """Lock these batches so that they can't end during this transaction. Raises InvalidState if a batch has ended."""
     c = schema.batch.c
     for id in sorted(batches):
-        if db.dialect.one_writer:  # a caller's transaction may not have begun yet, and a read wouldn't begin it
+        if db.dialect.one_writer:  # sqlite3 begins a transaction only at a write, so run a no-op UPDATE
             conn.execute(schema.batch.update().where(c.id == id).values(waits_for=c.waits_for))
         row = conn.execute(select(c.ended_at).where(c.id == id).with_for_update(read=True)).first()
         if row is None:
@@ -145,7 +145,7 @@ _COUNTS = """
 SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.job_id)
   FROM rowlock_batch_job m LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE m.batch = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
-"""Count the jobs of a batch by state. One statement sees all of them at one time."""
+"""Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
 
 
 def end_ready(conn: Connection, db: SqlContext, after: int, enqueue: EnqueueCallback) -> EndedPage:
@@ -161,19 +161,19 @@ def end_ready(conn: Connection, db: SqlContext, after: int, enqueue: EnqueueCall
 
 
 def end_empty(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> Then | None:
-    """End a batch of this transaction if it has no job."""
+    """End a batch that this transaction created, if no job was added to the batch."""
     there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
     return _end(conn, db, id, enqueue) if there is None else None
 
 
 def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> Then | None:
-    """End a batch, or note which job it waits for. Do nothing if somebody has locked it, or has ended it."""
+    """End a batch, or store which job it waits for. Skip a batch that is locked or has already ended."""
     c = schema.batch.c
     wanted = select(c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)
     request = conn.execute(wanted).scalar_one_or_none()
     if request is None:
         return None
-    # The newest first: it is likely to end last.
+    # Wait for the newest unfinished job, which is likely to end last.
     waits_for = conn.execute(
         text(
             "SELECT m.job_id FROM rowlock_batch_job m JOIN rowlock_job j ON j.id = m.job_id"
@@ -201,9 +201,9 @@ def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) ->
 
 
 def _adopt_children(conn: Connection, id: int) -> bool:
-    """Add the jobs that members of this batch have added to another one. Return whether there were new ones.
+    """Add the jobs that this batch's members enqueued into other batches. Return whether any were added.
 
-    By its key, a job can belong to several batches, but its `ctx.batch` is the first of them.
+    Through deduplication, a job can belong to several batches, but its `ctx.batch` is only the first batch.
     """
     c, other = schema.batch_job.c, schema.batch_job.alias().c
     sharing = select(other.batch).distinct().where(c.batch == id, other.job_id == c.job_id, other.batch != id)

@@ -50,7 +50,7 @@ def _reader(subscription: Subscription[Any]) -> Callable[[Any], Any]:
 
 
 class RowRegistry:
-    """The handler of a subscription, and the rules for its rows."""
+    """A subscription's handler, with the timing and retry policy for its rows."""
 
     def __init__(
         self, db: Database, subscription: Subscription[Any], settings: JobSettings, *, largest_lease: bool
@@ -128,6 +128,6 @@ def _ms(span: timedelta) -> int:
 
 
 def row_lease(subscription: Subscription[Any], default: timedelta, db: Database) -> timedelta:
-    """Return the lease of a subscription's rows. Raises `StartRefused` if the declared one is too short."""
+    """Return the lease duration for a subscription's rows. Raises `StartRefused` if the declared lease is too short."""
     claim = subscription.table.claim
     return effective_lease(subscription, declared_lease(claim), default, db) if isinstance(claim, Lease) else default

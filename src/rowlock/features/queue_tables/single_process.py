@@ -1,4 +1,4 @@
-"""Let only one process serve the queue tables of an SQLite file that use advisory locks. Refuse a second one."""
+"""Allow only one process per SQLite file to consume queue tables that use advisory locks."""
 
 from __future__ import annotations
 

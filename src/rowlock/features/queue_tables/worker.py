@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from rowlock.worker.resources import WorkerResources
 
 Bury = Callable[[int], Awaitable["list[Rescued]"]]
-"""Moves at most this many rows to the dead letter, and returns them."""
+"""A function that dead-letters exhausted rows, up to a given limit, and returns the moved rows."""
 MAX_BURIED = 200
 MAX_PAUSE_S = 5.0
 
@@ -57,7 +57,7 @@ class SubscriptionWorker:
         self.kept: RenewedLeases | None = None
         """The lease renewal service, or None if the table uses locks."""
         self.monitored: Monitored | None = None
-        """The connections that hold its rows. None for leases, and on SQLite."""
+        """The locking connections for the session monitor to check. None for leases, and on SQLite."""
         self._resources, self._rows, self._handling, self._health = resources, rows, handling, health
         db, subscription, name = rows.db, rows.subscription, rows.subscription.name
         self._claiming = health(f"claim:{name}")
@@ -77,12 +77,12 @@ class SubscriptionWorker:
         )
         self.slots.settler.on_written(self.producer.on_capacity)
         self.exhausted: ExhaustedRows | None = None
-        """The service for rows without attempts left. None if there can't be any."""
+        """The service that dead-letters rows without attempts left. None if attempts are unlimited."""
         if subscription.max_attempts is not None and queue.column("attempt") is not None:
             self.exhausted = ExhaustedRows(resources, rows, health(f"set aside:{name}"), bury)
 
     def _by_statements(self, source: LeasedRows | ProcessLockedRows, size: int) -> tuple[Slots, Claimer, Bury]:
-        """Return the parts for rows that any connection can claim and settle."""
+        """Create the slots, claimer and dead-letter function for rows that any connection can settle."""
         db, name = self._rows.db, self._rows.subscription.name
         settler = Settler(db, self._health(f"settler:{name}"), source)
         transactions = PooledTransactions(self._handling, source)
@@ -97,7 +97,7 @@ class SubscriptionWorker:
         return slots, LeaseClaimer(slots, self._claiming, source, self._skip), bury
 
     def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, Bury]:
-        """Return the parts for rows that are held by the connection that claimed them, which also settles them."""
+        """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""
         subscription, claiming = self._rows.subscription, self._claiming
         connections = LockConnections(
             self._rows.db,

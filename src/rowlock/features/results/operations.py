@@ -23,7 +23,7 @@ from rowlock.store.database import Database
 from rowlock.worker.application import AppView
 
 GRACE_S = 30.0
-"""How long after its timeout a wait ends even if the database doesn't answer."""
+"""The extra seconds after the caller's timeout to wait for an unresponsive database."""
 UNFINISHED = (State.PENDING, State.RUNNING)
 
 
@@ -65,7 +65,7 @@ class Results:
         while _own(job, id, found).state not in (State.SUCCEEDED, None):
             if found.state in UNFINISHED and not explain:
                 raise NotFinished(f"job {id} ({job.name!r}) is {found.state}, so it has no result yet")
-            # This is a later read. If the job has succeeded or was deleted by now, begin again.
+            # `explain` reads the job again. If the job has succeeded or was deleted meanwhile, repeat the lookup.
             with suppress(NotFound):
                 why = self._records.explain(id, database=job.database)
                 if why.state is not State.SUCCEEDED:

@@ -1,7 +1,6 @@
-"""One poll for all callers of a process that wait for jobs of one database.
+"""Poll for job results, with one query for all waiting callers of a process and database.
 
-It runs on a thread that exists only while somebody waits. So it serves threads and event loops alike, with one
-connection.
+The polling thread exists only while callers wait. It serves both sync and async callers with one connection.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 1 / 256, 1.0
 MIN_GAP_S = 0.002
 """The minimum time between polls, so that waiters that arrive together share one."""
 MAX_EXPLAINED = 10
-"""How many timeouts one poll explains. An explanation takes several statements, and the other waiters wait for it."""
+"""The maximum number of timeout errors per poll that get a diagnosis, which costs several queries each."""
 
 
 @dataclass(eq=False, slots=True)
@@ -38,7 +37,7 @@ class _Waiter:
 
 
 class ResultPoller:
-    """The waiters of one database. Get it with `db.per_process(ResultPoller)`."""
+    """The poller shared by all callers that wait for results in a database. Use `db.per_process(ResultPoller)`."""
 
     def __init__(self, db: Database) -> None:
         self._db = db
@@ -59,7 +58,7 @@ class ResultPoller:
         with self._lock:
             self.awaited.setdefault(id, set()).add(waiter)
             is_first = self._wake is None
-            # Created this late because gevent may patch `threading` after the application was imported.
+            # Create the event lazily, because gevent may patch `threading` after the application is imported.
             wake = self._wake = self._wake or threading.Event()
         try:
             if is_first:
@@ -106,7 +105,7 @@ class ResultPoller:
                     return
                 due = [waiter for waiter in waiters if waiter.poll_at <= now]
                 for waiter in due:
-                    # At multiples of the pause, so that waiters share their polls whenever they began.
+                    # Align polls to multiples of the interval, so that waiters share queries.
                     waiter.poll_at = min((now // waiter.pause_s + 1) * waiter.pause_s, waiter.deadline)
                     waiter.pause_s = min(2 * waiter.pause_s, LONGEST_PAUSE_S)
                 next_at = min(waiter.poll_at for waiter in waiters)

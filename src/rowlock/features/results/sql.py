@@ -23,7 +23,7 @@ class Found(NamedTuple):
     """A job's name, state and result. Each is None if its row doesn't exist."""
 
     job: str | None
-    """None if the job doesn't exist, or was deleted."""
+    """The job's name, or None if the job doesn't exist."""
     state: State | None
     value: bytes | str | None
     """The result as JSON. None if there is none, or it has expired."""

@@ -56,7 +56,7 @@ def move(
 
 
 def copy(conn: Connection, db: Database, subject: SweptTable, rows: Sequence[Any]) -> set[Key]:
-    """Copy the rows into the archive. Leave out those whose key another row has there, and return their keys."""
+    """Copy rows to the archive. Skip rows whose key conflicts with a different archived row, and return those keys."""
     archive = subject.archive
     assert archive is not None
     by_key = {key_of(subject, row): row for row in rows}
@@ -92,7 +92,7 @@ def _replaced(
 
 
 def _same_instant(one: Any, other: Any) -> bool:
-    """Compare to the second, because the two columns may keep other fractions and time zones."""
+    """Return whether two times are within a second, because the columns may differ in precision and time zone."""
     if not (isinstance(one, datetime) and isinstance(other, datetime)):
         return one == other
     one, other = (each.replace(tzinfo=UTC) if each.tzinfo is None else each for each in (one, other))

@@ -17,7 +17,7 @@ LifecycleClass: TypeAlias = Literal["record", "transient", "telemetry", "event",
 CLASSES: Final[tuple[LifecycleClass, ...]] = ("record", "transient", "telemetry", "event", "audit")
 
 LONGEST = timedelta(days=36_500)
-"""The longest window: a hundred years."""
+"""The maximum retention period: 100 years."""
 _AMBIGUOUS = re.compile(r"\s*[\d.]+\s*m?\s*")
 
 
@@ -168,7 +168,7 @@ class Lifecycle:
 
     @property
     def only_when(self) -> Mapping[Any, object]:
-        """The values that a row must have to leave the table."""
+        """The column values that a row must have to be deleted or archived."""
         policy = self.retention or self.ttl
         return {} if policy is None else policy.only_when
 
@@ -244,7 +244,7 @@ def _refuse_misplaced(what: str, misplaced: Mapping[str, object]) -> None:
 
 
 def refuse_below(table: str, span: timedelta | None, floors: Iterable[MinimumRetention]) -> None:
-    """Raise `DeclarationError` if the window is shorter than a reader of the table needs. An equal one is legal."""
+    """Raise `DeclarationError` if the retention period `span` is shorter than any minimum in `floors`."""
     floor = highest(floors)
     if span is not None and floor is not None and span < floor.at_least:
         raise DeclarationError(
@@ -254,14 +254,14 @@ def refuse_below(table: str, span: timedelta | None, floors: Iterable[MinimumRet
 
 
 def highest(floors: Iterable[MinimumRetention]) -> MinimumRetention | None:
-    """Return the floor that asks for the longest window."""
+    """Return the longest minimum retention, or None if `floors` is empty."""
     return max(floors, key=lambda floor: floor.at_least, default=None)
 
 
 def overridden(
     table: str, declared: timedelta | None, text: str | None, floors: Iterable[MinimumRetention]
 ) -> tuple[timedelta | None, str | None]:
-    """Return the window that applies. If the override is rejected, also say why: then the declared window applies."""
+    """Return the effective retention period, and an error message if the override `text` was rejected."""
     if text is None:
         return declared, None
     where = f"retention.overrides.{table}"

@@ -38,7 +38,7 @@ def plan(
             database=db.name,
             table=subject.name,
             kind=subject.lifecycle.kind,
-            column=None if subject.time is None else f"{subject.time.name}",  # a plain str
+            column=None if subject.time is None else f"{subject.time.name}",  # a plain str, not a subclass
             declared=subject.declared,
             window=subject.window,
             at_least=None if floor is None else floor.at_least,

@@ -47,13 +47,13 @@ _ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_history": Lifecycle("transient", ttl=Ttl("at", "7d")),
     "rowlock_attempt": _RECORD,  # deleted with its record
     "rowlock_limit": _RECORD,
-    "rowlock_rate": _RECORD,  # deleted by the next claim that writes one
-    "rowlock_wait_list": _RECORD,  # deleted by the worker that finds it empty
+    "rowlock_rate": _RECORD,  # expired rows are deleted by later rate-limited claims
+    "rowlock_wait_list": _RECORD,  # a worker deletes the row when the wait list is empty
     "rowlock_payload_schema": _RECORD,  # one row for each signature; a dead job may need it years later
     "rowlock_meta": _RECORD,
     "rowlock_pause": _RECORD,
 }
-"""The engine's tables. A test fails if one is missing here, because it would grow forever."""
+"""The retention policy of each engine table. A test checks that no table is missing."""
 _AGED_BY = {"rowlock_audit": "at"}
 
 
@@ -122,22 +122,22 @@ class Lifecycles:
         self.add_floor(name, MinimumRetention(window(at_least, what=f"{what}: at_least"), **texts))
 
     def add_floor(self, name: str, floor: MinimumRetention) -> None:
-        """Set a floor for a table by its name. Raises DeclarationError if the table's window is below it."""
+        """Add a minimum retention for the table `name`. Raises DeclarationError if its rows expire sooner."""
         for (_, table), subject in self._declared.items():
             if table == name:
                 refuse_below(name, subject.window, [floor])
-        if name in self._own_tables:  # only an override in the settings can make its window longer
+        if name in self._own_tables:  # only a settings override can extend a Rowlock table's retention
             text, before = self._overrides.get(name), self._floors.get(name, [])
             windows = (
                 overridden(name, self._own_tables[name].window, text, floors)[0]
                 for floors in (before, [*before, floor])
             )
-            # The longer of the two windows, so that an override that is also below this floor is refused.
+            # Check the longer effective retention, with or without the new minimum, against that minimum.
             refuse_below(name, max((span for span in windows if span is not None), default=None), [floor])
         self._floors.setdefault(name, []).append(floor)
 
     def guard(self, given: object, guard: Guard) -> None:
-        """Add a guard that is asked before rows are deleted. Raises DeclarationError if the table isn't declared."""
+        """Register a callback that can veto deletions. Raises DeclarationError if the table has no lifecycle."""
         table = table_of(given, what="app.retention_guard")
         found = {key: subject for key, subject in self._declared.items() if key[1] == table.fullname}
         if not found:
@@ -158,7 +158,7 @@ class Lifecycles:
     def subjects(
         self, db: SqlContext, overrides: Mapping[str, str], subscriptions: Iterable[SubscriptionView]
     ) -> list[SweptTable]:
-        """Return all declared tables of this database, also those kept forever, with the windows that apply.
+        """Return every table of this database that has a lifecycle, with its effective retention period.
 
         If a table has one of these `subscriptions`, only its rows that are done are deleted.
         """
@@ -192,7 +192,7 @@ class Lifecycles:
         return bool(self._declared)
 
     def highest(self, name: str) -> MinimumRetention | None:
-        """Return the highest floor of a table, or None."""
+        """Return the table's longest minimum retention, or None."""
         return highest(self._floors.get(name, ()))
 
     def unknown_overrides(self, overrides: Mapping[str, str]) -> list[str]:

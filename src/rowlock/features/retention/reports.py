@@ -11,7 +11,7 @@ CREATED_AT = "created_at"
 FINISHED_FOR = timedelta(days=7)
 """Rowlock keeps succeeded and cancelled records at least this long after their creation."""
 FINISHED_SINCE = timedelta(hours=1)
-"""Rowlock also keeps them at least this long after they have ended."""
+"""The minimum time that succeeded and cancelled jobs are kept after they end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +32,7 @@ class TableSweep:
     table: str
     swept: int = 0
     skipped: int = 0
-    """Due rows that stayed, because a guard, a lock, a change or an error kept them."""
+    """The number of expired rows that were kept because of a guard, a lock, a concurrent update or an error."""
     finished: bool = True
     """False if rows are still due, because the time was up or the table failed."""
 
@@ -42,9 +42,9 @@ class SweepReport:
     """The result of one sweep."""
 
     swept: int = 0
-    """Deleted or moved rows, of all tables."""
+    """The number of rows deleted or archived, across all tables."""
     skipped: int = 0
-    """Due rows that stayed, of all tables."""
+    """The number of expired rows that were kept, across all tables."""
     errors: tuple[str, ...] = ()
     """One sentence for each failure."""
     violations: tuple[str, ...] = ()
@@ -72,17 +72,17 @@ class SweepReport:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """The declared retention of a table, and the one that applies."""
+    """A table's declared and effective retention."""
 
     database: str
     table: str
     kind: str
-    """record, transient, telemetry, event or audit."""
+    """The lifecycle class: record, transient, telemetry, event or audit."""
     column: str | None
     """The column from which the age is counted; None if rows are kept forever."""
     declared: timedelta | None
     window: timedelta | None
-    """The window that applies: the declared one, or an accepted override."""
+    """The effective retention period: a valid override from the settings, or else the declared period."""
     at_least: timedelta | None
     """The highest minimum retention that `retention_floor` or `dedupe_for` requires."""
     who: str | None
@@ -95,6 +95,6 @@ class RetentionPlan:
     due: int | None = None
     """How many rows would be deleted now (dry run)."""
     oldest_goes_at: datetime | None = None
-    """When the oldest of the other rows will be deleted (dry run)."""
+    """When the next row will expire. Only set in a dry run."""
     error: str | None = None
     """Why the rows couldn't be counted."""

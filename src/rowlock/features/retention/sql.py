@@ -1,7 +1,7 @@
-"""Find rows that are due, and delete them with a statement that checks again.
+"""Find expired rows and delete them.
 
-A row can be replayed, changed or locked after it was found. So the deleting statement repeats every condition, and its
-clock is read when the rows are locked.
+A row can be replayed, changed or locked after it was found. So the DELETE repeats every condition, using the time at
+which the rows were locked.
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ class Page(NamedTuple):
 def find_due(
     conn: Connection, db: SqlContext, subject: SweptTable, branch: int, after: Place | None, limit: int = PAGE_SIZE
 ) -> Page:
-    """Return the oldest due rows of one branch, after the cursor `after`. This locks nothing, and waits for no lock."""
+    """Return the oldest expired rows that match `subject.branches[branch]`, after the cursor `after`.
+
+    Takes no locks.
+    """
     time = subject.time
     assert time is not None
     due = _due(db, subject, branch, database_now(conn, db))
@@ -105,8 +108,8 @@ def remove(
 
 
 def hold(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Key]:
-    """Lock those rows that still match, except those that others have locked. Return their keys."""
-    if db.dialect.one_writer:  # the transaction is the lock
+    """Lock the rows that still match the policy's filters, skipping locked rows. Return their keys."""
+    if db.dialect.one_writer:  # the transaction already holds SQLite's write lock
         return list(keys)
     still = [*subject.branches[branch], *subject.when]
     statement = sa.select(*subject.keys).where(*subject.these(db, keys, still)).with_for_update(skip_locked=True)
@@ -129,7 +132,7 @@ def count_due(conn: Connection, db: SqlContext, subject: SweptTable) -> int:
 
 
 def next_due(conn: Connection, db: SqlContext, subject: SweptTable) -> Any:
-    """Return the time in the oldest row that isn't due yet, as its column's type reads it, or None."""
+    """Return the timestamp of the oldest row that hasn't expired yet, or None."""
     time = subject.time
     assert time is not None
     assert subject.window is not None
@@ -147,7 +150,7 @@ def _due(db: SqlContext, subject: SweptTable, branch: int, now: datetime) -> lis
 
 
 def _behind(db: SqlContext, subject: SweptTable, after: Place) -> list[ColumnElement[bool]]:
-    """Return the condition for rows after a cursor. It begins with a range of the index."""
+    """Return the keyset pagination conditions for rows after the cursor. The first allows an index range scan."""
     time = subject.time
     assert time is not None
     at = db.dialect.aging.at_place(time, after.at)

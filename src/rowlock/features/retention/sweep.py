@@ -32,7 +32,7 @@ Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 PIECE = 100
 """The number of rows per DELETE. It takes a few milliseconds, so it doesn't hold up claims."""
 FASTEST, SLOWEST = 3_000, 2_200
-"""Rows per second. Within these bounds, the sweep sleeps three times as long as each DELETE took."""
+"""The bounds of the deletion rate, in rows per second. Within them, a sweep sleeps 3 times each DELETE's duration."""
 TRIES = 3
 """How often a DELETE is tried if it deadlocks."""
 MAX_REFUSED = 20
@@ -49,7 +49,7 @@ class GuardFailed(Exception):  # noqa: N818 - named after the event
 
 
 class Walk:
-    """A sweep's progress in one table, or in one branch of its rows."""
+    """A sweep's cursor and counters for one entry of a table's `SweptTable.branches`."""
 
     def __init__(self, subject: SweptTable, branch: int, position: Mapping[str, Any]) -> None:
         self.subject = subject
@@ -65,7 +65,7 @@ class Walk:
 
 
 class Sweep:
-    """A single sweep. `databases` are those of the program, for archives. `until` is a time of `monotonic()`."""
+    """One retention sweep of a database. `databases` is used to find archives. `until` is a monotonic deadline."""
 
     def __init__(
         self, db: Database, subjects: Sequence[SweptTable], turn: SweepLease, *, databases: Mapping[str, Database],
@@ -89,7 +89,7 @@ class Sweep:
         """Sweep until nothing is due or the time is up. Raise `TurnLost`, or the error of a database that is down."""
         left = self._walks
         while left and self._has_time():
-            for walk in left:  # a page of each, so that a large table doesn't keep the others waiting
+            for walk in left:  # one page per table, so that a large table doesn't starve the others
                 if not self._has_time():
                     return
                 await self._guarded_page(walk)
@@ -195,7 +195,7 @@ class Sweep:
         return await self._take(walk, keys[:half]) + await self._take(walk, keys[half:])
 
     def _keep(self, walk: Walk, error: BaseException | None) -> None:
-        """Report a row that can't be deleted. Raise `TableFailed` if there are too many, one after the other."""
+        """Report a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         assert error is not None
         walk.refused += not isinstance(error, IntegrityError)
         if walk.refused > MAX_REFUSED:
@@ -229,7 +229,7 @@ class Sweep:
         return monotonic() < self._until
 
     def _ends_the_sweep(self, error: DBAPIError) -> bool:
-        """Whether no other statement would work either: the database is down, or its only file stays locked."""
+        """Whether the error affects all tables: a database outage, or a timeout on SQLite's write lock."""
         dialect = self._db.dialect
         return is_outage(self._db, error) or (dialect.one_writer and dialect.errors.is_lock_timeout(error))
 
@@ -256,7 +256,7 @@ def _chosen(answer: Any, rows: list[Any]) -> list[Any]:
 
 
 def _named(error: BaseException) -> str:
-    """Name the class of an error and of the driver's error in it. Its text could quote rows, so it is left out."""
+    """Return the class names of the error and its driver error. Omit the message, which could contain row data."""
     original: object = getattr(error, "orig", None)
     name = error_class(error)
     return f"{name} ({error_class(original)})" if isinstance(original, BaseException) else name

@@ -53,7 +53,7 @@ def peek(conn: Connection, db: SqlContext, every: timedelta) -> tuple[float, dat
 
 
 def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, early: bool = False) -> SweepLease | None:
-    """Take the lease if nobody has it and a sweep is due, else return None. With `early`, it needn't be due."""
+    """Take the sweep lease if it is free and a sweep is due, else return None. `early` ignores the schedule."""
     _make(conn)
     now, limit = db.dialect.now(db), db.dialect.plus_ms
     free = (

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 EVERY = timedelta(hours=1)
 FIRST_S = 60.0
-"""The first sweep comes this long after the start."""
+"""The seconds between the worker's start and its first sweep."""
 LONGEST_PAUSE_S = 300.0
 """The maximum poll interval, because the process that holds the sweep lease may have been killed."""
 RECLAIM_S = 5.0
@@ -59,7 +59,7 @@ class Sweeper(Service):
         self._logged: set[str] = set()
 
     async def run(self) -> None:
-        """Work until cancelled, for the first time after a minute."""
+        """Wait one minute, then sweep periodically until cancelled."""
         self.health.rests(FIRST_S)
         await asyncio.sleep(FIRST_S)
         await super().run()

@@ -26,14 +26,14 @@ Guard = Callable[[Sequence[Any]], object]
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SweptTable:
-    """One declared table. `branches` are fixed conditions, each with its own index. Most tables have one branch."""
+    """A table with a retention policy. `branches` are alternative filters, queried separately to use an index."""
 
     database: str
     table: Table
     lifecycle: Lifecycle
     keys: tuple[Column[Any], ...]
     time: Column[Any] | None
-    """The timestamp column that determines a row's age. None if they are kept forever."""
+    """The timestamp column that determines a row's age. None if rows are kept forever."""
     window: timedelta | None
     when: tuple[ColumnElement[bool], ...] = ()
     branches: tuple[tuple[ColumnElement[bool], ...], ...] = ((),)
@@ -42,7 +42,7 @@ class SweptTable:
     guards: tuple[Guard, ...] = ()
     archive: ArchiveTarget | None = None
     declared: timedelta | None = None
-    """The window before overrides."""
+    """The retention period declared in code, before overrides from the settings."""
     violation: str | None = None
     """The reason if an override is rejected."""
 
@@ -52,7 +52,7 @@ class SweptTable:
         return f"{self.table.fullname}"  # convert SQLAlchemy's str subclass
 
     def in_keys(self, db: SqlContext, keys: Sequence[Key]) -> ColumnElement[bool]:
-        """Return the condition "is one of these rows"."""
+        """Return the condition that a row's primary key is in `keys`."""
         ids = None
         if len(self.keys) == 1 and isinstance(self.keys[0].type, sa.Integer) and all(type(k[0]) is int for k in keys):
             ids = f"{db.dialect.quoted(self.keys[0].name)} {db.dialect.in_ids([key[0] for key in keys])}"

@@ -54,9 +54,9 @@ class LockConnections:
         self.db = db
         self.health = handling.health
         self.in_use: set[Session] = set()
-        """The sessions that hold records. Another thread reads this, too."""
+        """The sessions that currently hold locks. The session monitor's thread also reads this set."""
         self.on_outage: Callable[[Session], None] = lambda _: None
-        """Called when a connection was lost together with the database."""
+        """Called with a session whose connection was lost in a database outage."""
         self._on_written: Callable[[], None] = lambda: None
         self._resources = resources
         self._handlers = handling.handlers
@@ -87,7 +87,7 @@ class LockConnections:
         return await opened(self._resources.threads, self._handlers, self._form, patience_s, is_async=self._is_async)
 
     def give_back(self, session: Session) -> None:
-        """Keep a connection without locks for the next claim."""
+        """Return a connection that holds no locks to the idle list."""
         self._idle.append(session)
 
     def hold(self, session: Session, records: Sequence[Claimed]) -> None:
@@ -141,13 +141,13 @@ class LockConnections:
         return len(self._ending)
 
     def add(self, attempt: Attempt, settlement: Settlement) -> None:
-        """Write the settlement, once all records of its connection have an outcome. Returns at once."""
+        """Buffer a settlement. It is written once every row locked by the same connection has an outcome."""
         session = self._by_token[attempt.token]
         session.ends.append((attempt, settlement))
         self._fixed(session, attempt)
 
     def drop(self, attempt: Attempt) -> None:
-        """Write nothing for this record. It is lost, or was settled in its handler's own transaction."""
+        """Finish an attempt without writing, because its lock was lost or its handler's transaction settled it."""
         session = self._by_token.get(attempt.token)
         if session is not None and attempt.token in session.open:
             session.lost = session.lost or attempt.lost
@@ -172,7 +172,7 @@ class LockConnections:
                 # The handler is still using the connection, or was interrupted mid-statement. Close it and settle on a
                 # new one, unless another worker claims the rows first.
                 verdicts = await self._end_anew(session, settlements)
-        except DATABASE_FAILURES as error:  # the next claim will see whether it was written
+        except DATABASE_FAILURES as error:  # if the settlement wasn't written, the row is claimed again
             lost, failure = True, error
         finally:
             self.in_use.discard(session)
@@ -233,14 +233,14 @@ class LockConnections:
         Return False if the server is unreachable.
         """
         number, session.held.number = session.held.number, None
-        if session.held.is_cut:  # the server has ended it already
+        if session.held.is_cut:  # the server has already ended the session
             number = None
         await session.drop()
         if number is not None and not self.db.pooler:
             try:
                 await self._claiming.ask(self.db.arun(_end_session, number))
             except DATABASE_FAILURES:
-                return False  # the server ends it once it notices the disconnect
+                return False  # the server ends the session once it notices the disconnect
         return True
 
     def drop_later(self, session: Session) -> None:
@@ -248,7 +248,7 @@ class LockConnections:
         self.spawn(self._drop(session))
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> None:
-        """Run something in the background that `flush` waits for."""
+        """Run a coroutine as a background task. `flush` waits for these tasks."""
         task = asyncio.Task(work, loop=self._resources.loop, name="rowlock end of a lock")
         self._ending.add(task)
         task.add_done_callback(self._ended)
@@ -265,7 +265,7 @@ class LockConnections:
 
     @property
     def unrest_s(self) -> float:
-        """The seconds for which lost connections are still blamed on an outage. 0 if the database works."""
+        """The seconds left in which a lost connection counts as an outage, not a crash. 0 without a recent outage."""
         outage = self._claiming.outage
         return RECENT_S if outage.said else max(0.0, outage.over_since + RECENT_S - monotonic())
 

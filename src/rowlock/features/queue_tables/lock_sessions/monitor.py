@@ -1,7 +1,7 @@
-"""Checks that the connections which hold rows still exist, and tells attempts when theirs is gone.
+"""Check that the connections holding locks are alive, and mark the attempts of dead connections as lost.
 
-This runs on the thread that renews leases, and on a connection of its own. The one that holds a row may be in use by
-its handler, and a handler may block the event loop. If the server ends a connection, its rows are free at once.
+The check runs on the lease renewal thread with a separate connection, because a handler may be using the locking
+connection or blocking the event loop. When the server ends a connection, it releases the locks immediately.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ PATIENCE_S = 0.75
 
 
 class Monitored(NamedTuple):
-    """A queue table whose rows are held by connections."""
+    """The locking connections and running attempts of one monitored queue table."""
 
     connections: LockConnections
     held: Mapping[str, Attempt]
-    """Its attempts, by token."""
+    """The table's running attempts, by token."""
 
 
 class SessionMonitor(Service):

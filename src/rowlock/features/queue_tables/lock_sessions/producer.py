@@ -1,7 +1,7 @@
-"""Claims rows of a queue table on connections that hold them: by row locks, or by locks on a key.
+"""Claim rows of a queue table with row locks or advisory locks.
 
-There is one connection for each running row, or for each batch. It claims the row, serves a transactional handler, and
-writes the settlement. One free slot polls for all.
+Each running row or batch has its own connection, which claims the row, runs a transactional handler's statements, and
+writes the settlement. All free slots share one poll.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class LockClaimer:
     Set `one_by_one` if rows exclude each other, so that each claim sees the result of the previous one.
     """
 
-    met_limited = False  # limits are for jobs
+    met_limited = False  # concurrency and rate limits don't apply to queue tables
     drained = False
 
     def __init__(
@@ -88,7 +88,7 @@ class LockClaimer:
         return self._slots.hand_over(records, sent)
 
     async def bury_exhausted(self, limit: int) -> list[Rescued]:
-        """Move rows without attempts left to the dead letter, each while a connection holds it."""
+        """Lock at most `limit` rows without attempts left, and move them to the dead letter."""
         session = await self._connections.take()
         held = session.held
         try:

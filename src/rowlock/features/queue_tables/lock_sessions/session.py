@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 class Session:
-    """One use of a connection, from a claim to the settlement of all that it holds."""
+    """One use of a connection, from a claim until all claimed rows are settled."""
 
     def __init__(self, threads: Threads, held: LockSession) -> None:
         self.held = held
@@ -37,7 +37,7 @@ class Session:
         """The settlements to write once every record has an outcome."""
         self.lost = False
         self.apart = False
-        """Whether it has reserved the worker's slot for a crash suspect. See `suspects.py`."""
+        """Whether this session reserved the worker's only slot for a row suspected of causing a crash."""
         self.since = monotonic()
         """When the connection was checked out, and so last known to work."""
 
@@ -47,7 +47,7 @@ class Session:
         return Session(self._threads, self.held)
 
     async def run(self, function: Callable[[], T]) -> T:
-        """Run a function where the connection can be used: in a task of the loop, or on a thread."""
+        """Run a function that uses the connection: on the event loop if the connection is async, else on a thread."""
         conn = self.held.aconnection
         if conn is None:
             return await ThreadCall(self._threads, lambda: self._on_thread(function))
@@ -64,7 +64,7 @@ class Session:
             await _discard(self.held)
 
     async def close(self) -> None:
-        """Return the connection to the pool. It holds nothing."""
+        """Return the connection to the pool. The connection must hold no locks."""
         held = self.held
         if held.aconnection is not None:
             await held.aconnection.close()
@@ -115,7 +115,7 @@ async def aworking(held: LockSession, handlers: Handlers, patience_s: float) -> 
 
 @contextmanager
 def _closing(held: LockSession) -> Generator[None]:
-    """Close a connection that was given up while this thread used it."""
+    """Close the connection after the block, if another thread marked it as unusable in the meantime."""
     try:
         yield
     finally:

@@ -1,4 +1,4 @@
-"""Rows whose last attempt never ended. They may have crashed their process, so a process runs one of them at a time."""
+"""Isolate crash suspects: rows whose last attempt never ended. A process runs only one suspect at a time."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Suspects:
-    """Crash detection for locked rows, which runs one suspect at a time. `noted=False` disables it."""
+    """A detector for rows that may have crashed a worker, so they run one at a time. `noted=False` disables it."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Suspects:
         connections.on_outage = self.owe
 
     async def take(self, session: Session) -> list[Claimed]:
-        """Claim rows, and count their starts. Return either a single suspect, or rows that aren't suspects."""
+        """Claim rows and log their starts. A row suspected of crashing a worker is always returned alone."""
         held, connections, singly = session.held, self._connections, False
         while True:
             skip, size = self._skip(), 1 if singly else (self._slots.batch or 1)
@@ -66,7 +66,7 @@ class Suspects:
                 session.apart = True
                 return records
             await connections.run(session, held.undo)
-            if used_up:  # give other workers time to record that it was an outage, not a crash
+            if used_up:  # give other workers time to report an outage as the cause
                 await asyncio.sleep(unrest_s)
             elif not singly:
                 held.form.refuse(suspects[0], APART_S)
@@ -111,7 +111,7 @@ class Suspects:
     # --- starts that an outage interrupted ------------------------------------------------------------------------
 
     def owe(self, session: Session) -> None:
-        """Remember that the records were lost in an outage, so that the next worker doesn't take it for a crash."""
+        """Record that an outage interrupted the session's rows, so that their starts don't count as crashes."""
         if session.held.source is not None and not session.held.committed:
             self._owed.update(session.held.records)
             self._connections.spawn(self._pay())

@@ -53,7 +53,7 @@ class AdvisoryLock:
 
     template: str
     fields: tuple[str, ...]
-    """The distinct names of the columns, in order."""
+    """The distinct column names in the template, in order."""
     _literals: tuple[str, ...]
     _names: tuple[str, ...]
 

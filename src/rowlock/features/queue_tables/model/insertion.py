@@ -65,7 +65,7 @@ def execute(connection: Any, statement: sa.Insert, *, is_async: bool, what: str)
 
 
 def new_id(table: QueueTable, result: Any) -> Any:
-    """Return the id of the inserted row, or None if the `Table` doesn't declare it as a primary key."""
+    """Return the inserted row's id, or None if the id column isn't the `Table`'s primary key."""
     return dict(zip(table.table.primary_key.columns, result.inserted_primary_key, strict=False)).get(table.roles["id"])
 
 

@@ -28,11 +28,11 @@ class SubscribeOptions(TypedDict, total=False):
     """
 
     group: ColumnValue | None
-    """Take only the rows of this group. If not given, take all but dead letters. Needs the role `group`."""
+    """Consume only this group's rows. The default is all rows except dead letters. Requires a `group` column."""
     workers: int | None
-    """1..256 slots in one process. If not given, the settings decide."""
+    """The concurrency per process, 1..256. The default comes from the settings."""
     max_attempts: int | None
-    """1..100, including the first attempt.
+    """The maximum number of attempts per row, 1..100, including the first attempt.
 
     Without it, a row is retried forever. It requires `dead_letter`, unless the table has a `status` column, in which
     case exhausted rows are marked as dead.
@@ -40,7 +40,7 @@ class SubscribeOptions(TypedDict, total=False):
     dead_letter: ColumnValue | Table[Any] | type[Any] | None
     """Where dead rows go: another group if the table has groups, otherwise a table with the same columns."""
     timeout: Duration | None
-    """1 ms..1 day, counted from the handler's start. The default is 1 hour."""
+    """The time limit per attempt, 1 ms..1 day, counted from the handler's start. The default is 1 hour."""
     backoff: Backoff | Duration | None
     """How long a row waits after a failed attempt. If not given, the settings decide."""
     poll: Duration | None
@@ -52,7 +52,7 @@ class SubscribeOptions(TypedDict, total=False):
     fifo: bool
     """Run one row of a group at a time, over all processes, in the order of (priority, id)."""
     overrun: Duration | None
-    """1 ms..2 days: how long to wait for a handler after its deadline. The default is one lease."""
+    """How long to wait for a handler after its timeout, 1 ms..2 days. The default is the lease duration."""
     database: str | None
     """The configured database that has the table. The default is the `JobGroup`'s."""
 
@@ -88,7 +88,7 @@ def refuse_half(max_attempts: int | None, dead: DeadLetter | None, table: QueueT
 
 
 def read_fifo(options: Options, table: QueueTable, batch_size: int | None) -> bool:
-    """Return the option `fifo`. Refuse it where the order of a group couldn't be kept."""
+    """Return the `fifo` option. Raises `DeclarationError` if it conflicts with the table or with `batch_size`."""
     if not options.flag("fifo"):
         return False
     where = f"{options.where}: fifo=True runs one row of a group at a time"

@@ -65,13 +65,13 @@ class QueueTable:
         attempt_from: Literal[0, 1] = 1,
     ) -> None:
         self.site: Site = site_of(caller())
-        """Where it is declared."""
+        """The source location of this declaration."""
         self.table: Table[Any] = table_of(
             table, what=f"QueueTable ({self.site})", shared_table_hint=", and tell the rows apart by the role group"
         )
         self.model: type | None = table if isinstance(table, type) else None
         """The mapped class, if one was given."""
-        self.name = f"{self.table.fullname}"  # a plain str, whatever type SQLAlchemy has for it
+        self.name = f"{self.table.fullname}"  # convert SQLAlchemy's str subclass
         """The table's name, with its schema if it is declared with one."""
         what = f"QueueTable of {self.name!r} ({self.site})"
         if self.table.name.lower().startswith(_OWN):

@@ -109,7 +109,7 @@ def _refuse_ambiguous(column: Column[Any], described: object, table: Table[Any],
 
 
 def _keys(described: object, table: Table[Any]) -> Iterator[list[str]]:
-    """Yield the columns of each key that is declared, the primary key first. Without a primary key there is none."""
+    """Yield the column names of the primary key and of each unique key. Yield nothing without a primary key."""
     mapper: Any = None if described is table else sa.inspect(described)
     primary = list(table.primary_key.columns) or ([] if mapper is None else mapper.primary_key)
     if not primary:

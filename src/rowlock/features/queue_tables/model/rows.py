@@ -84,7 +84,7 @@ def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[s
 
 
 def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
-    """Return a codec that leaves the payload as it is stored. It is for tables that other programs write."""
+    """Return a codec that passes the payload through as `str` or `bytes`, without parsing it."""
     column = f"{table.name}.{table.roles['payload'].name}"
 
     def read(raw: object) -> str | bytes:
@@ -142,7 +142,7 @@ def _instance(mapper: Any, values: Mapping[str, object]) -> object:
     from sqlalchemy.orm import make_transient_to_detached
     from sqlalchemy.orm.attributes import set_committed_value
 
-    row: object = mapper.class_manager.new_instance()  # like a query, without the class's __init__
+    row: object = mapper.class_manager.new_instance()  # skip __init__, as an ORM query does
     for key, value in values.items():
         set_committed_value(row, key, value)
     make_transient_to_detached(row)

@@ -21,10 +21,10 @@ def decide_row(
     gives_up: bool,
     on_decode_error: Literal["dead_letter", "retry"],
 ) -> Settlement:
-    """Return the settlement for a row of a queue table, by the rules of jobs where they fit.
+    """Return the settlement for a queue table's row. The rules are those for jobs, with two exceptions.
 
-    If the subscription never `gives_up` a row, `Dead` is a failed attempt. If a payload can't be decoded, the
-    subscription says where the row goes. It is never deleted.
+    If `gives_up` is False, `Dead` only counts as a failed attempt. A row with an undecodable payload is retried or
+    dead-lettered according to `on_decode_error`, and never deleted.
     """
     if isinstance(end, Blocked):
         if on_decode_error == "dead_letter" or (gives_up and attempt >= max_attempts):

@@ -18,7 +18,7 @@ class StatusWords(TypedDict, total=False):
 
     waiting: ColumnValue
     running: ColumnValue
-    """Never written with `RowLock`. It may equal `waiting`."""
+    """The status of a running row, which may equal `waiting`. `RowLock` never writes this status."""
     done: ColumnValue
     dead: ColumnValue
 

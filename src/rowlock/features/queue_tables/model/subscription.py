@@ -54,7 +54,7 @@ class Subscription(Generic[H]):
     handler: H
     """The plain function, for unit tests."""
     name: str
-    """The table, or table/group: in logs, metrics and health, and for `--queue`."""
+    """The subscription's name in logs, metrics, health reports and `--queue`: `table` or `table/group`."""
     module: str
     file: str
     line: int
@@ -84,7 +84,7 @@ class Subscription(Generic[H]):
     if not TYPE_CHECKING:  # absent from the static type, so that a type checker refuses the call, too
 
         def __call__(self, *_args: object, **_kwargs: object) -> None:
-            """Refuse every call."""
+            """Raise `DirectCall`, because a subscription can't be called like a function."""
             raise DirectCall(
                 f"subscription {self.name!r} is not a function; insert a row into its table, or call .handler(…) in a "
                 f"unit test"
@@ -149,7 +149,7 @@ class Subscription(Generic[H]):
         connection: AsyncSession | async_scoped_session[Any] | AsyncConnection,
         **columns: Any,
     ) -> Any:
-        """`insert` from a coroutine."""
+        """`insert` for async code, with the same arguments, result and errors."""
         what = f"subscription {self.name!r}: ainsert"
         return new_id(self.table, await execute(connection, self._row(value, columns, what), is_async=True, what=what))
 

@@ -18,7 +18,7 @@ ColumnValue: TypeAlias = str | int | UUID | Enum
 
 
 def value_of(value: object, column: Column[Any], *, what: str) -> object:
-    """Return a group or a status as the column takes it: a member for an enumeration, else the plain value.
+    """Convert a group or status value to the column's type: an enum member or a plain value.
 
     Raises `DeclarationError` if the column can't have this value.
     """

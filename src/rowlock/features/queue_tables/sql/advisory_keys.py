@@ -22,14 +22,14 @@ def try_key(conn: Connection, db: SqlContext, key: str) -> bool:
 
 
 def free_last(conn: Connection, db: SqlContext, count: int = 1) -> None:
-    """Release the keys that were taken last."""
+    """Release the `count` most recently acquired advisory locks."""
     for _ in range(count):
         if not table_dialect(db).free_key(conn, conn.info[KEYS].pop()):
             conn.info[UNSURE] = True
 
 
 def let_go(conn: Connection, db: SqlContext) -> bool:
-    """Release all keys of the session. Return False if the server doesn't confirm one."""
+    """Release all of the session's advisory locks. Return False if the server didn't confirm every release."""
     names: list[Any] = conn.info.pop(KEYS, [])
     sure = UNSURE not in conn.info
     for name in reversed(names):
@@ -40,7 +40,7 @@ def let_go(conn: Connection, db: SqlContext) -> bool:
 
 
 KEYS = "rowlock_keys"
-"""The entry in a connection's `info` for the names of its session's locks."""
+"""The `Connection.info` key for the list of advisory locks that the session holds."""
 
 
 UNSURE = "rowlock_unsure"

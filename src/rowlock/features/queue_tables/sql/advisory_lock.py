@@ -29,7 +29,7 @@ from rowlock.store.types import Claimed, Rescued, SettleResult
 
 
 class AdvisoryLockedRows(LockedTable):
-    """Advisory locks on keys that are rendered from rows. A claim counts the attempt."""
+    """A queue table whose rows are claimed with advisory locks. Each claim increments `attempt`."""
 
     counted = 1
 
@@ -90,7 +90,7 @@ class AdvisoryLockedRows(LockedTable):
         return True
 
     def settle(self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement]) -> list[SettleResult]:
-        """Write the attempts' outcomes. This connection holds the keys, but rows may be gone or locked by others."""
+        """Write settlements. Despite the advisory locks, another transaction may have deleted or locked the rows."""
         queue = self.queue
         ids = [settlement.id for settlement in settlements]
         statement = sa.select(queue.id).where(candidates.still(db, queue, ids, queue.open))
@@ -112,7 +112,7 @@ class AdvisoryLockedRows(LockedTable):
     def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, one by one.
 
-        Each needs its key first, because a row in its last attempt looks exhausted, too.
+        Take each row's advisory lock first, because a row that is running its last attempt also has no attempts left.
         """
         queue = self.queue
         conditions = queue.used_up(db)

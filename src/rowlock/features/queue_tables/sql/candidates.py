@@ -1,4 +1,4 @@
-"""Find due rows of a user's table, and lock those that are claimed and no others."""
+"""Find the due rows of a queue table, and lock only the rows being claimed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ MAX_CANDIDATES = 8_192
 
 
 class Candidate(NamedTuple):
-    """A due row, read without a lock, with its values for each of `TableQueue.lanes` (None if one is NULL)."""
+    """A due row that isn't locked yet: its id and its mutual exclusion keys (see `TableQueue.lanes`)."""
 
     id: Any
     lanes: tuple[Values | None, ...]
@@ -40,7 +40,7 @@ class Unreadable(NamedTuple):
     """A row with a value that its column's type can't read. Only this row fails."""
 
     rl_id: Any
-    """Only the id is known, so the row excludes no others."""
+    """The row's id, which is the only value that could be read."""
     rl_priority: Any = None
     rl_run_at: Any = None
     rl_attempt: Any = None
@@ -140,9 +140,9 @@ def _lock(
 
 
 def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, *, more: int) -> Iterator[Candidate]:
-    """Yield due rows in claim order without locking them. Of rows that exclude each other, yield the first.
+    """Yield due rows in claim order without locking them, at most one row per mutual exclusion key.
 
-    Each read excludes the lane values already seen, so many rows with one locked key can't hide other rows.
+    Each query excludes the keys already seen, so many rows with one locked key can't hide other rows.
     """
     seen = skip.copy(len(queue.lanes))
     for span in queue.walk.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
@@ -185,7 +185,7 @@ def due(db: SqlContext, queue: TableQueue) -> list[ColumnElement[bool]]:
 
 def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool]]:
     yield from _skip_suspects(queue, skip)
-    exactly = table_dialect(db).exactly  # a running "a" must not exclude "A" (C6)
+    exactly = table_dialect(db).exactly  # compare case-sensitively: "a" and "A" are different keys (C6)
     if skip.ids:
         ids = list(skip.ids)
         kind: Any = sa.BigInteger() if _are_numbers(queue, ids) else queue.id.type
@@ -214,15 +214,15 @@ def is_suspect(row: Any) -> bool:
 
 
 def still(db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]) -> Any:
-    """Return the condition "one of these rows, and `conditions` hold", written so that the key's index is used."""
+    """Return `id IN (ids) AND conditions`, written so that the database uses the id's index."""
     others = db.dialect.aging.beside((queue.id,), conditions) if conditions else ()
     return sa.and_(by_ids(db, queue, ids), *others)
 
 
 def by_ids(db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> ColumnElement[bool]:
-    """Return the condition "one of these rows", written so that the key's index is used for any number of ids.
+    """Return the condition `id IN (ids)`, written so that the database uses the id's index.
 
-    The last id is repeated until there are 1, 2, 4, 8… of them. So there are few different statements to prepare.
+    The list is padded to a power of two, which limits the number of distinct prepared statements.
     """
     filled = _repeated(ids)
     if _are_numbers(queue, ids):
@@ -248,7 +248,7 @@ def _are_numbers(queue: TableQueue, ids: Sequence[Any]) -> bool:
 
 
 def _repeated(ids: Sequence[Any]) -> list[Any]:
-    """Repeat the last id until there are 1, 2, 4, 8… of them."""
+    """Pad the list to a power-of-two length by repeating the last id."""
     filled: list[Any] = list(ids)
     while len(filled) & (len(filled) - 1):
         filled.append(filled[-1])
@@ -281,7 +281,7 @@ def _readable(conn: Connection, statement: sa.Select[Any]) -> list[Any] | None:
 
 
 def attempt_of(queue: TableQueue, row: Any) -> int:
-    """Return the number of the execution that begins. It is 1 if the table doesn't count attempts."""
+    """Return the number of the row's next attempt, or 1 if the table doesn't count attempts."""
     value = row.rl_attempt
     if isinstance(value, bool) or not isinstance(value, int):
         return 1
@@ -289,7 +289,10 @@ def attempt_of(queue: TableQueue, row: Any) -> int:
 
 
 def now_of(conn: Connection, db: SqlContext, rows: Sequence[Any]) -> datetime:
-    """Return the time at which these rows were locked. The time read with them is valid, as SKIP LOCKED never waits."""
+    """Return the database time that was selected with these rows, or else query the current time.
+
+    The selected time is still accurate, because SKIP LOCKED never waits.
+    """
     read = (getattr(row, "rl_now", None) for row in rows)
     found = db.dialect.from_db(next((value for value in read if value is not None), None))
     return database_now(conn, db) if found is None else found

@@ -1,4 +1,4 @@
-"""Frequent statements, compiled once: SQLAlchemy took longer to build one than the database to run it.
+"""A cache of compiled statements. SQLAlchemy can take longer to build a statement than the database to run it.
 
 This works only if no column in the statement has a type that converts its values.
 """

@@ -17,7 +17,7 @@ SHORTEST_STEP_S = 1e-6
 """The smallest step of a test clock."""
 FAILURES = frozenset({"failed", "timed_out", "blocked"})
 DELAYED = FAILURES | {"snooze", "interrupted"}
-"""A handler's `Retry` isn't delayed: it spends an attempt each time, so it can't go on forever."""
+"""The outcomes that delay a row. `Retry` isn't included, because the attempt limit already bounds it."""
 log = logging.getLogger("rowlock")
 
 
@@ -56,7 +56,7 @@ class MemoryDelays:
             return set(self._until)
 
     def settled(self, settlement: Settlement) -> None:
-        """Delay a row that is tried again, if its table can't. A failed one waits for at least one poll."""
+        """Keep a retry's delay in memory if the table can't store it. A failed row waits at least one poll interval."""
         if settlement.state is not State.PENDING:
             return
         if self._stands and self._for_ever:

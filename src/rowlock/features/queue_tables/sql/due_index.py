@@ -18,7 +18,7 @@ from rowlock.features.queue_tables.sql.time_precision import now_for
 from rowlock.store.db import SqlContext
 
 MAX_LEVELS = 24
-"""A table with more priorities is read in claim order."""
+"""The maximum number of distinct priorities to probe separately. Above this, claims use one ordered scan."""
 SLOW_S = 0.02
 """After a claim slower than this, the next claims probe the index per priority to skip rows that aren't due."""
 FOR_S = 60.0
@@ -26,12 +26,12 @@ FRESH_S = 0.1
 
 
 class Span(NamedTuple):
-    """A part of the claim order: the condition for its rows, and their order."""
+    """An index range to claim from, as WHERE conditions and ORDER BY columns."""
 
     where: tuple[ColumnElement[bool], ...]
     order: tuple[ColumnElement[Any], ...]
     by: str | None = None
-    """The index that has this order."""
+    """The name of the index that supports `order`."""
 
 
 class DueIndex:
@@ -58,15 +58,15 @@ class DueIndex:
         """The columns of an index that finds due rows. Empty if there is none, and None until it is first needed."""
         self._index: str | None = None
         self._levels: tuple[Any, ...] = ()
-        """The priorities seen in the last poll. A new one costs another query."""
+        """The priorities seen in the last poll. Discovering a new priority costs another query."""
         self._seen: tuple[float, list[Span]] = (float("-inf"), [])
         self._walks_until = float("-inf")
         self._elsewhere_from = float("-inf")
-        """Until then, skip the index ranges for other timestamp formats, because scanning them was slow."""
+        """The monotonic time until which polls skip timestamps in non-standard formats, after a slow scan."""
         self._asked = 0
 
     def due(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
-        """Return the spans that have due rows, best first, with one query. Return None if no index supports it."""
+        """Return the index ranges that contain due rows, in claim order. Return None without a suitable index."""
         priority, run_at = self._priority, self._run_at
         if run_at is None:
             return None
@@ -109,7 +109,7 @@ class DueIndex:
                 return found
 
     def _due_ranges(self, db: SqlContext, run_at: Column[Any]) -> list[ColumnElement[bool]]:
-        """Return the parts of the index that can have times in the past, NULL first."""
+        """Return conditions for the index ranges in which `run_at` can be due, starting with NULL."""
         parts: list[ColumnElement[bool]] = [run_at.is_(None)] if run_at.nullable else []
         parts.append(run_at <= now_for(db, run_at))
         if db.clock.bound is not None or monotonic() >= self._elsewhere_from:
@@ -117,7 +117,10 @@ class DueIndex:
         return parts
 
     def for_claim(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span]:
-        """Return the spans to claim from: the whole order, unless that is slow or `due` has just found better ones."""
+        """Return the index ranges to claim from.
+
+        Use one full range, unless that was slow or a poll just found ranges.
+        """
         (at, found), self._seen = self._seen, (float("-inf"), [])
         if found and monotonic() - at < FRESH_S:
             return found
@@ -135,7 +138,7 @@ class DueIndex:
         return now >= self._walks_until and not (spans and now - seen_at < FRESH_S)
 
     def took(self, seconds: float) -> None:
-        """Report how long a claim's read took. After a slow one, claims use `due` for a minute."""
+        """Record the duration of a claim's query. After a slow query, claims probe each priority for a minute."""
         if seconds > SLOW_S:
             self._walks_until = monotonic() + FOR_S
 

@@ -35,7 +35,7 @@ class _Own(NamedTuple):
 
 
 class LeasedRows:
-    """Leases, written by short statements on any connection."""
+    """A queue table whose rows are claimed with leases, so that no connection is held while a handler runs."""
 
     def __init__(self, queue: TableQueue) -> None:
         self.queue = queue
@@ -102,7 +102,7 @@ class LeasedRows:
 
         held, refused = ended(conn, db, self.queue, settlements, write)
         verdicts = self._verdicts(conn, db, settlements, held, refused, repeated=repeated)
-        if conn.info.get(JOINED) != WHOLE:  # otherwise, the commit is still to come, and may fail
+        if conn.info.get(JOINED) != WHOLE:  # a handler's transaction hasn't committed yet, and may still fail
             self.forget(
                 s.token for s, verdict in zip(settlements, verdicts, strict=True) if verdict is not SettleResult.BUSY
             )
@@ -111,7 +111,7 @@ class LeasedRows:
     def settle_one(
         self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
     ) -> SettleResult:
-        """Write one settlement, and wait for its row. The clock is read after the wait."""
+        """Write one settlement, waiting for the row lock. The lease's expiry is checked after the wait."""
         return self.settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
 
     def forget(self, tokens: Iterable[str]) -> None:
@@ -137,7 +137,7 @@ class LeasedRows:
         return Renewal(renewed, {id_ for id_, _ in rest} - busy, busy)
 
     def renew_one(self, conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
-        """Extend one lease, and wait for its row. Return False if the lease is lost."""
+        """Extend one lease, waiting for the row lock if necessary. Return False if the lease is lost."""
         return hold.id in self.renew(conn, db, [hold], wait=True).renewed
 
     def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
@@ -204,7 +204,7 @@ class LeasedRows:
         return own.attempt is None or attempt == own.attempt
 
     def _next(self, row: Any) -> int | None:
-        """Return the attempt that a claimed row has while it is held, or None if that is unknown."""
+        """Return the value of the row's `attempt` column after the claim, or None if unknown."""
         if self._attempt is None or not isinstance(row.rl_attempt, int | None):
             return None
         return (self.queue.description.attempt_from if row.rl_attempt is None else row.rl_attempt) + 1
@@ -231,9 +231,9 @@ class LeasedRows:
         return [results.get(settlement.id, SettleResult.LOST) for settlement in settlements]
 
     def _own_effects(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
-        """Return the ids that an earlier try has settled.
+        """Return the ids that an earlier try of this write has already settled.
 
-        Their rows are gone or done, or they wait with this token still in them.
+        Such a row is deleted, finished, or pending again with this claim's token.
         """
         if not pairs:
             return set()
@@ -251,7 +251,7 @@ class LeasedRows:
 
 
 def _as_token(column: Column[Any], nonce: str) -> Any:
-    """Return the token as the column's type takes it."""
+    """Convert the token to the column's type."""
     if isinstance(column.type, sa.Uuid):
         return uuid.UUID(nonce) if column.type.as_uuid else str(uuid.UUID(nonce))
     return nonce

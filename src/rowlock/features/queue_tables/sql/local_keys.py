@@ -1,6 +1,6 @@
-"""In-memory advisory locks for SQLite, kept by the only process that serves the file's keyed tables.
+"""In-memory advisory locks for SQLite, where only one process consumes the tables that use them.
 
-As on the servers, a key is the same one for all queue tables of the database.
+As on the other databases, all queue tables of a database share one key namespace.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class KeysInWork:
         self._held = held
         self._tokens: dict[str, str] = {}
         self._new: set[str] = set()
-        """Tokens of the last claim. Its records may not have been handed over yet."""
+        """The tokens of the latest claim, whose rows may not be registered as running yet."""
 
     def forget_ended(self) -> None:
         """Free the keys of records that have ended. Call this before each claim."""
@@ -40,7 +40,7 @@ class KeysInWork:
         self._tokens = {key: token for key, token in self._tokens.items() if token in self._held}
 
     def take(self, key: str, token: str) -> None:
-        """Take a key that is free, for a record that was claimed."""
+        """Mark a free key as locked by the claim with this token."""
         self._new.add(token)
         self._tokens[key] = token
 
@@ -49,6 +49,6 @@ class KeysInWork:
         return key is None or self._keys.is_free(key)
 
     def has(self, key: str) -> bool:
-        """Whether one of these records has this key."""
+        """Whether a claimed or running row of this table holds this key."""
         token = self._tokens.get(key)
         return token is not None and (token in self._held or token in self._new)

@@ -30,7 +30,7 @@ from rowlock.store.sockets import is_cut, shut
 from rowlock.store.types import Claimed, Rescued, SettleResult
 
 NUMBER = "rowlock_session"
-"""The entry in a connection's `info` for the server's id of its session."""
+"""The `Connection.info` key for the server's session id."""
 TRIES = 5
 """Max tries of a settlement after deadlocks."""
 log = logging.getLogger("rowlock")
@@ -47,15 +47,15 @@ class LockSession(HandlerTransaction):
         self.number: Any = None
         """The server's id of the session. With it, other connections can check that the session still exists."""
         self.records: Mapping[Any, Claimed] = {}
-        """The records that it holds, by id."""
+        """The records that this session has locked, by id."""
         self.source: str | None = None
         """The source name in `start_log`, or None if starts aren't logged."""
         self.before: Mapping[Any, int] = {}
         """The number of earlier unfinished starts of each record."""
         self.committed = self.broken = False
-        """A broken session can't be used again, and its records may be free already."""
+        """`broken` means that the session can't be reused, and may already have lost its locks."""
         self.was_shown = False
-        """Whether a handler had the connection. It may have kept a reference, so others get a new connection."""
+        """Whether a handler received this `Connection`. If so, it isn't reused, as the handler may keep a reference."""
         self._gate = threading.Lock()
         self._users = 0
         self._given_up = False
@@ -78,7 +78,7 @@ class LockSession(HandlerTransaction):
             self._prepare_session()
         with self._joined():
             records = self.form.claim(self.sync, self.db, limit, skip)
-        if records and self.db.pooler:  # each transaction has another session on the server
+        if records and self.db.pooler:  # behind a pooler, each transaction may use a different session
             self.number = self._asked()
         self.records = {record.id: record for record in records}
         return records
@@ -168,7 +168,7 @@ class LockSession(HandlerTransaction):
             self.sync.invalidate()
 
     def bury_exhausted(self, limit: int) -> list[Rescued]:
-        """Move records without attempts left to the dead letter. The session holds nothing before or after."""
+        """Move at most `limit` records without attempts left to the dead letter, leaving no locks held."""
         self._require_same()
         with self._joined():
             return self.form.bury_exhausted(self.sync, self.db, limit)
@@ -274,7 +274,7 @@ class LockSession(HandlerTransaction):
 
     @property
     def is_left(self) -> bool:
-        """Whether the session was given up while it was used. The last user then has to close it."""
+        """Whether the session was marked as unusable and its last user has finished, so it must be closed."""
         with self._gate:
             return self._given_up and not self._users
 
@@ -290,7 +290,7 @@ class LockSession(HandlerTransaction):
     # --- internals ----------------------------------------------------------------------------------------------
 
     def _require_same(self) -> None:
-        """Raise if SQLAlchemy has reconnected, because the new session holds nothing."""
+        """Raise `DatabaseUnavailable` if the connection was closed or replaced, because its locks are then lost."""
         sync = self.sync
         if sync.closed or sync.invalidated or sync.connection.driver_connection is not self._raw:
             self.broken = True
@@ -317,7 +317,7 @@ class LockSession(HandlerTransaction):
         if self.source is None:
             return
         if self.form.counted:
-            # Nothing is noted for a record that is done after its first attempt.
+            # A record that finishes on its first attempt has no log entry to update.
             to_write = [
                 each for each in settlements if each.state is State.PENDING or self.records[each.id].attempt > 1
             ]

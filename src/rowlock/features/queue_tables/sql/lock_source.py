@@ -13,7 +13,7 @@ from rowlock.store.types import Claimed, Rescued
 
 
 class LockSource(RecordSource, Protocol):
-    """A table whose records are held by one connection's locks, which also has to settle them."""
+    """A table whose records are locked and settled on the same connection."""
 
     @property
     def counted(self) -> int:

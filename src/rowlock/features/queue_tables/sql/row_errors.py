@@ -1,6 +1,6 @@
-"""Changes that a user's table refuses: by a constraint, a trigger, or a value out of bounds.
+"""Handle writes that a queue table rejects because of a constraint, a trigger or an out-of-range value.
 
-A refusal delays its own row and no other.
+Only the rejected row is delayed.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from rowlock.store.types import Claimed
 
 T = TypeVar("T")
 LONG_S = 3_600.0
-"""How long a row is skipped if the dead letter refuses it, too."""
+"""The seconds for which a row is skipped after its move to the dead letter failed."""
 log = logging.getLogger("rowlock")
 
 
 def is_refusal(db: SqlContext, error: DBAPIError) -> bool:
-    """Return whether the table refused a change though the database works, so that trying again won't help."""
+    """Return whether the error is permanent, that is, not an outage, a deadlock or a lock timeout."""
     dialect = db.dialect
     return not (is_outage(db, error) or dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error))
 
@@ -61,7 +61,7 @@ def ended(
 
     All are written at once. If one is refused, each is written by itself, so that it doesn't undo the others.
     """
-    if conn.info.get(JOINED) == WHOLE:  # it commits with the handler's work, or not at all
+    if conn.info.get(JOINED) == WHOLE:  # the settlements must commit atomically with the handler's writes
         return write(settlements), set()
     try:
         with unit(conn, db):

@@ -1,4 +1,4 @@
-"""Queue tables whose rows are held by row locks, and what these have in common with advisory locks."""
+"""Claim rows with row locks. The base class `LockedTable` is shared with advisory locks."""
 
 from __future__ import annotations
 
@@ -57,12 +57,12 @@ class LockedTable:
         self.queue.delays.add(id_, seconds)
 
     def crashes(self, conn: Connection, db: SqlContext, records: Sequence[Claimed]) -> dict[Any, int]:
-        """Return nothing, because a claim by row lock writes nothing. `start_log` counts starts instead."""
+        """Return an empty dict. With row locks, `start_log.record_starts` detects crashes instead."""
         return {}
 
 
 class RowLockedRows(LockedTable):
-    """Row locks of the claim's open transaction. Nothing is written before the settlement."""
+    """A queue table whose rows stay locked in the claim's transaction. Nothing is written until the settlement."""
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
         """Lock at most `limit` due rows. If there are any, leave the transaction open."""
@@ -92,7 +92,7 @@ class RowLockedRows(LockedTable):
 
     @staticmethod
     def _guard(conn: Connection, db: SqlContext, key: str) -> bool:
-        if db.pooler:  # the next transaction is in another session, which couldn't release it
+        if db.pooler:  # use a transaction-level lock, because the pooler may switch sessions
             return table_dialect(db).try_guard(conn, table_dialect(db).key_name(conn, key))
         return try_key(conn, db, key)
 

@@ -86,11 +86,11 @@ def _later(conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind) -> 
         return {}
     unit = queue.unit(conn, db, run_at)
     if kind.at is not None:
-        # A time that has passed means now. Otherwise, the row would overtake others (E6).
+        # Clamp a past time to now, so that the row doesn't overtake other rows (E6).
         if kind.at > database_now(conn, db):
             return {run_at: accepted(run_at, rounded_up(kind.at, unit))}
         return {run_at: queue.in_ms(db, run_at, 0)}
-    # A column for whole seconds cuts off fractions, and the row would run too early.
+    # Add slack, because a low-precision column truncates the time and the row would run too early.
     slack_ms = (unit - MICROSECOND) // MILLISECOND if kind.delay_ms else 0
     return {run_at: db.dialect.aging.changed(run_at, queue.in_ms(db, run_at, (kind.delay_ms or 0) + slack_ms))}
 
@@ -110,12 +110,12 @@ def status_change(queue: TableQueue, state: str) -> dict[Column[Any], Any]:
 
 
 def claim_changes(queue: TableQueue) -> dict[Column[Any], Any]:
-    """Return the assignments of a claim. Row locks don't use them."""
+    """Return the column updates that mark a row as claimed. Claims by row lock don't write these updates."""
     return attempt_change(queue, 1) | status_change(queue, "running")
 
 
 def bury(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> None:
-    """Move rows to the dead-letter group or table, as new rows. If there is none, mark them as dead."""
+    """Move rows to the dead-letter group or table with their attempts reset. Without either, mark them as dead."""
     dead = queue.subscription.dead_letter
     # Clear the lease and reset the attempts, for the dead-letter consumer or a manual retry.
     values = {"lease": None, "token": None, "attempt": queue.description.attempt_from}
@@ -150,7 +150,7 @@ def _copy(
 
 
 def stored_columns(conn: Connection, table: Table) -> list[str]:
-    """Return the columns of the live table, except computed ones. Its description may leave out some."""
+    """Return the table's non-computed column names from the database, because the `Table` may omit columns."""
     live = sa.inspect(conn).get_columns(table.name, schema=conn.schema_for_object(table))
     return [column["name"] for column in live if not column.get("computed")]
 

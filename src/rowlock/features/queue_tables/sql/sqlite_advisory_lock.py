@@ -26,7 +26,7 @@ APART_S = 0.25
 
 
 class ProcessLockedRows:
-    """Keys in this process's memory. A claim counts the attempt, and nothing has to be renewed."""
+    """A queue table with in-memory advisory locks. A claim increments `attempt`, and there is no lease to renew."""
 
     def __init__(self, queue: TableQueue, keys: KeysInWork) -> None:
         self.queue = queue
@@ -62,7 +62,7 @@ class ProcessLockedRows:
         return records
 
     def _limit_suspects(self, conn: Connection, rows: list[Any], skip: Skip) -> tuple[list[Any], Collection[Any]]:
-        """Return the rows that may run now, and which rows are suspects. The others are left alone for a moment."""
+        """Return the rows that may run now, and the ids of crash suspects. Briefly delay suspects over the limit."""
         queue = self.queue
         if queue.subscription.max_attempts is None or skip.suspects is None:
             return rows, ()

@@ -1,6 +1,6 @@
 """A subscription's table: its columns, and the conditions and values for its statements.
 
-Each role switches on one behaviour. If the table has no column for it, the statements leave it out.
+Each column role, such as `priority` or `run_at`, enables one behaviour. Statements omit roles without a column.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ class TableQueue:
 
     @cached_property
     def columns(self) -> tuple[ColumnElement[Any], ...]:
-        """The columns that a claim reads: id, lanes, roles, and the payload or the whole row."""
+        """The columns that a claim selects: id, mutual exclusion keys, metadata, and the payload or the whole row."""
         selected = [
             column.label(f"rl_lane_{n}") for n, column in enumerate(column for lane in self.lanes for column in lane)
         ]
@@ -263,7 +263,7 @@ class TableQueue:
         return {id_ for id_, _ in list(self._in_work.values())}
 
     def to_skip(self, tokens: Collection[str]) -> Skip:
-        """Return the rows that the next claim must skip: delayed ones, running ones, and those in the same lanes."""
+        """Return the rows that the next claim must skip: delayed, running, or sharing a key with a running row."""
         skip = Skip(self.delays.ids(), [set[Values]() for _ in self.lanes])
         for token in [token for token in list(self._in_work) if token not in tokens]:
             del self._in_work[token]
@@ -281,7 +281,7 @@ class TableQueue:
 
 
 def _none_or(column: Column[Any], condition: ColumnElement[bool]) -> ColumnElement[bool]:
-    """Accept NULL, too. A column that can't be NULL is compared alone, which suits an index better."""
+    """Return `column IS NULL OR condition`. For a NOT NULL column, return just `condition`, which indexes better."""
     return sa.or_(column.is_(None), condition) if column.nullable else condition
 
 
@@ -290,7 +290,7 @@ def _meant(conn: Connection, column: Column[Any], stored: Any) -> Any:
     kind = column.type
     if stored is None or not isinstance(kind, TypeDecorator) or isinstance(beneath(column), sa.JSON):
         return stored
-    if isinstance(stored, bytes) and isinstance(beneath(column), sa.String):  # from SQLite
+    if isinstance(stored, bytes) and isinstance(beneath(column), sa.String):  # SQLite payloads are read as bytes
         stored = stored.decode()
     read = kind.dialect_impl(conn.dialect).result_processor(conn.dialect, None)
     value: Any = stored if read is None else read(stored)

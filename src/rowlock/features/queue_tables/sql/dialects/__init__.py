@@ -18,5 +18,5 @@ _BY_NAME: dict[str, TableDialect] = {
 
 
 def table_dialect(db: SqlContext) -> TableDialect:
-    """Return the hooks for a database. Don't cache them: only the first connection tells MariaDB from MySQL."""
+    """Return the database's `TableDialect`. Don't cache the result: MariaDB is only detected on first connect."""
     return _BY_NAME[db.dialect.name]

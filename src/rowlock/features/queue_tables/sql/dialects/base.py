@@ -18,7 +18,7 @@ class TableDialect:
     """How one kind of database reads a user's table, takes advisory locks and identifies sessions."""
 
     def place_of_keys(self, db: SqlContext) -> Path | None:
-        """Return the lock file for in-process advisory locks, or None if the database has its own."""
+        """Return the lock file for in-process advisory locks, or None if the database has native advisory locks."""
         return None
 
     def cluster(self, conn: Connection) -> str | None:
@@ -26,7 +26,7 @@ class TableDialect:
         return None
 
     locks_what_it_reads: ClassVar[bool] = False
-    """SKIP LOCKED keeps every examined row locked, so rows are found without locks, and then locked by key."""
+    """Whether SKIP LOCKED locks every scanned row. If so, claims read without locks first, then lock by id."""
 
     def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
         """Return a payload column as stored, without the conversion of the column's type."""
@@ -44,7 +44,7 @@ class TableDialect:
     """Whether ORDER BY must also list leading index columns that are filtered with IS NULL, to use the index."""
 
     def by_index(self, statement: sa.Select[Any], table: sa.Table[Any], index: str | None) -> sa.Select[Any]:
-        """Make the statement use this index, for an optimizer that would take another one."""
+        """Add a hint to use `index`, if this database's optimizer needs hints."""
         return statement
 
     def key_name(self, conn: Connection, key: str) -> Any:
@@ -60,7 +60,7 @@ class TableDialect:
         raise NotImplementedError
 
     def try_guard(self, conn: Connection, name: Any) -> bool:
-        """Take the lock for this transaction if it is free. `free_guards` must follow the transaction's end."""
+        """Try to take an advisory lock for this transaction. Call `free_guards` after the transaction ends."""
         return self.try_key(conn, name)
 
     def free_guards(self, conn: Connection, names: Sequence[Any]) -> None:
@@ -73,11 +73,11 @@ class TableDialect:
         return 0
 
     def sessions_among(self, conn: Connection, ids: Collection[Any]) -> set[Any]:
-        """Return those of the sessions that still exist."""
+        """Return the ids in `ids` whose server sessions still exist."""
         return set(ids)
 
     def end_session(self, conn: Connection, id_: Any) -> None:
-        """End a session that has lost its client. Its statement would keep its locks until it is done."""
+        """Kill a server session whose client disconnected, so that a running statement doesn't keep its locks."""
 
     def note_starts(self, conn: Connection, db: SqlContext, rows: Sequence[dict[str, Any]]) -> dict[str, int]:
         """Increment the start counts in `rowlock_row_start`. Return the previous counts by `place`, the primary key."""

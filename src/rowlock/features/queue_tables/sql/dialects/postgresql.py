@@ -45,7 +45,7 @@ class PostgreSQLTables(TableDialect):
         return conn.execute(statement, {"name": name}).scalar_one()
 
     def free_guards(self, conn: Connection, names: Sequence[Any]) -> None:
-        """Do nothing: the transaction's end has released them."""
+        """Do nothing, because PostgreSQL releases transaction-level advisory locks itself."""
 
     def session_id(self, conn: Connection) -> Any:
         # Include the start time, because PIDs are reused.
