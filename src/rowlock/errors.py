@@ -159,7 +159,7 @@ class StartRefused(RowlockError):
 
 
 class JobFailed(RowlockError):
-    """There is no result, because the job is dead, blocked or cancelled. The message says what is known of it."""
+    """The job has no result because it is dead, blocked or cancelled. The message has the details."""
 
     def __init__(self, id: int, state: str, message: str, *, category: object, error_class: object) -> None:
         super().__init__(message)
@@ -221,4 +221,4 @@ class KitError(RowlockError):
 
 
 class KitValueError(KitError, ValueError, TypeError):
-    """A test gives the kit a value that has a wrong type or is out of bounds."""
+    """An argument passed to the test kit has a wrong type or is out of bounds."""

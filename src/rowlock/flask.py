@@ -73,7 +73,7 @@ class Rowlock(App):
             )
         if app not in self._per_app.by_app:
             self._per_app.add(app, self._databases_of(app))
-        if current.get() is None:  # a job that calls the factory must not redirect its worker
+        if current.get() is None:  # a job that calls the app factory must not switch its worker to the new app
             self._per_app.default = app
         app.extensions["rowlock"] = self
 
@@ -131,7 +131,7 @@ def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
     session.join_transaction_mode = "create_savepoint"
     try:
         yield
-    except (Retry, Snooze):  # the worker rolls back, and after a database error, a commit would hide the outcome
+    except (Retry, Snooze):  # don't commit: the worker rolls back anyway, and a failing commit would hide the outcome
         raise
     except Outcome as outcome:
         if session.is_active or not isinstance(outcome, Dead):  # a failed flush has left nothing to commit

@@ -67,7 +67,7 @@ class _Spans:
         self._tracer = trace.get_tracer("rowlock", tracer_provider=provider)
         self._one_trace = one_trace
         self._open: dict[tuple[object, ...], tuple[Span, int | None]] = {}
-        """By database, queue, job and attempt: the span, and when the handler ended."""
+        """Each open span and its handler's end time, keyed by database, queue, job and attempt."""
 
     def create(self, job: str, headers: dict[str, str]) -> None:
         with self._tracer.start_as_current_span(

@@ -43,14 +43,15 @@ def instrument(app: App, *, every_attempt: bool = False) -> None:
                     error.add_note(f"{_NOTE}{sentry_sdk.capture_exception(error)}")
                 raise
 
-    # Outermost, so that what other middleware sets in the scope stays in the attempt, too.
+    # Run as the outermost middleware, so that other middleware also uses the attempt's Sentry scope.
     app._hooks.middleware.insert(0, sentry_scope)
     app._hooks.modules.append(site_of(caller()).module)
     app.before_enqueue(_add_trace)
     app.on("dead")(_report)
     app.on("blocked")(_report)
     if _drop_log_line not in global_event_processors:
-        # First: after seeing the log line, Sentry's deduplication would drop our event for the same exception.
+        # Run before Sentry's deduplication, which would otherwise keep the log event and drop our event for the same
+        # error.
         global_event_processors.insert(0, _drop_log_line)
 
 
@@ -83,7 +84,7 @@ def _is_final(app: App, ctx: Context, error: Exception) -> bool:
 
 
 def _add_trace(_job: str, headers: dict[str, str]) -> None:
-    # Under names of their own, because OpenTelemetry uses "baggage", too.
+    # Use Sentry-specific header names, because OpenTelemetry also uses "baggage".
     for name, value in ("sentry-trace", sentry_sdk.get_traceparent()), ("sentry-baggage", sentry_sdk.get_baggage()):
         if value:
             headers.setdefault(name, value)

@@ -11,4 +11,4 @@ class Attachment(NamedTuple):
     feature: str
     """The feature's name."""
     value: Any
-    """Only the feature reads it. It must be picklable, because a handler can run in another process."""
+    """The data, which only the feature reads. It must be picklable, because a handler can run in another process."""

@@ -13,8 +13,8 @@ _LONGEST = timedelta(hours=24)
 _MICROSECOND = timedelta(microseconds=1)
 _JITTER_SHARE = 0.1
 
-# The cap is at most 86,400,000 times the base, which is less than 2**27. From this exponent on the cap holds, so larger
-# powers are never computed. (2**1024 doesn't fit a float, and 2**(10**6) takes a megabyte.)
+# The cap is at most 86,400,000 times the base, so 27 doublings always reach the cap. Limiting the exponent avoids float
+# overflow and huge integers.
 _ENOUGH_DOUBLINGS = 27
 
 

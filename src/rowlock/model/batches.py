@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 HEADER = "rowlock-batch"
-"""The header of a job that was enqueued with a batch: the batch's id."""
+"""The name of the header that stores a job's batch id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -15,16 +15,16 @@ class Batch:
 
     id: int
     database: str = "default"
-    """The name of its database. All jobs of a batch are in one."""
+    """The name of the database that stores all jobs of the batch."""
     member: int | None = field(default=None, compare=False, repr=False)
-    """In `ctx.batch`: the id of the running job. Every batch that it belongs to waits for the jobs that it adds."""
+    """The running job's id, set in `ctx.batch`. Every batch that contains this job also waits for the jobs it adds."""
 
 
 @dataclass(frozen=True)
 class BatchEnded:
-    """The argument of a batch's callback: how many of the batch's jobs ended in which way.
+    """The argument of a batch's callback: the number of jobs in each final state.
 
-    `purged` ones were dead or blocked, and somebody has deleted them.
+    `purged` counts dead or blocked jobs that were deleted.
     """
 
     id: int

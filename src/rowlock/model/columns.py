@@ -60,14 +60,14 @@ def column_of(given: object, table: Table[Any], name: object, *, what: str) -> C
 
 
 def _column(thing: object, table: Table[Any]) -> Column[Any] | None:
-    """Return the table's own column that a column or a model's attribute stands for."""
+    """Resolve a column or a model's attribute to the table's column."""
     # Don't ask the mapper for its attributes. It would look for every class that its relationships name, and a module
     # that declares a queue may be imported before they exist.
     prop: Any = getattr(thing, "prop", None)
     element: Any = getattr(thing, "__clause_element__", None)
     clause: Any = thing
     if prop is not None:
-        clause = next(iter(getattr(prop, "columns", ())), None)  # a relationship has none
+        clause = next(iter(getattr(prop, "columns", ())), None)  # a relationship has no columns
     elif element is not None:
         clause = element()
     if not isinstance(clause, Column):
@@ -80,7 +80,7 @@ def _column(thing: object, table: Table[Any]) -> Column[Any] | None:
 
 
 def holds_instants(column: Column[Any]) -> bool:
-    """Return whether the column stores datetimes. A TypeDecorator is assumed to."""
+    """Return whether the column stores datetimes. Any TypeDecorator counts as a datetime type."""
     return isinstance(column.type, sa.DateTime | TypeDecorator)
 
 

@@ -34,7 +34,7 @@ class StopReason(StrEnum):
 
 
 class Transaction(Protocol):
-    """The transaction of an attempt. Its methods raise `TransactionMisuse`, which names `what` the handler used."""
+    """The transaction of an attempt. `what` names the `ctx` attribute in `TransactionMisuse` errors."""
 
     def connection(self, what: str) -> Connection:
         """Return the connection for a sync handler."""
@@ -123,7 +123,7 @@ class Context:
         If the stored headers aren't a JSON object of strings, for example because somebody wrote them by hand, this is
         empty. Headers are about the job and not part of its arguments, so they don't fail the attempt.
         """
-        # Stored text is parsed only when somebody asks, because most handlers never do.
+        # Parse the stored JSON lazily, because most handlers never read the headers.
         if not isinstance(self._headers, MappingProxyType):
             self._headers = headers_of(self._headers)
         return cast("Mapping[str, str]", self._headers)
@@ -198,11 +198,11 @@ class Context:
 
     @property
     def aconnection(self) -> AsyncConnection:
-        """The same as `connection`, for an async handler."""
+        """The connection of the attempt's transaction, for an async handler. See `connection`."""
         return self._own("ctx.aconnection").async_connection("ctx.aconnection")
 
     def asession(self) -> AsyncSession:
-        """Return the same as `session`, for an async handler."""
+        """Return the ORM session of the attempt's transaction, for an async handler. See `session`."""
         return self._own("ctx.asession()").async_session("ctx.asession()")
 
     def __repr__(self) -> str:
@@ -211,7 +211,7 @@ class Context:
     def _stop(self, reason: StopReason | None = None) -> None:
         """Ask the handler to stop. Without a `reason`, a shutdown has begun, and the handler may still finish.
 
-        The first reason stays, unless the attempt has lost its job: from then on, nothing else matters.
+        The first reason is kept. Only `StopReason.LOST` overrides it.
         """
         # Set the reason first, so that another thread that sees `stopping` finds it.
         if self._stop_reason is None or reason is StopReason.LOST:
@@ -243,7 +243,7 @@ class ProcessContext(Context):
     __slots__ = ("answer",)
 
     answer: object
-    """What the handler returned, once it has. Tracing reads it here, because the settlement is in another process."""
+    """The handler's return value. Tracing reads it here, because the job is settled in another process."""
 
     @property
     def state(self) -> NoReturn:  # type: ignore[override]

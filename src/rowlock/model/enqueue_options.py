@@ -27,7 +27,7 @@ from rowlock.model.validation import (
     shown,
 )
 
-# A `run_at` in the past means now. Earlier instants are stored as this one: MySQL's dates begin in the year 1000.
+# An earlier `run_at` is clamped to this time, because MySQL can't store years before 1000. Any past time means now.
 EARLIEST = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -54,13 +54,19 @@ class EnqueueOptions(TypedDict, total=False):
     """How long until the job is due: a timedelta, seconds or "5m", up to 10 years. Negative means now. Give `run_at`
     or `delay`, not both."""
     timeout: Duration | None
-    """The timeout of each attempt, with the bounds of a job's. A transactional job's own can only be shortened."""
+    """The timeout of each attempt, with the same bounds as in `@app.job`.
+
+    For a transactional job, it can't exceed the declared timeout.
+    """
     priority: int | None
-    """0..32,767, smaller runs first. The default is the declared one."""
+    """The priority, 0..32,767. Smaller runs first. The default is the job's declared priority."""
     queue: str | None
-    """1..128 bytes. The default is the declared one."""
+    """The queue's name, 1..128 bytes. The default is the job's declared queue."""
     lock: str | None
-    """Of all jobs with this lock, one runs at a time. 1..1,024 bytes of UTF-8. The default is the declared one."""
+    """The lock's name, 1..1,024 bytes of UTF-8.
+
+    Jobs with the same lock run one at a time. The default is the job's declared lock.
+    """
     headers: Mapping[str, str] | None
     """A small dict of strings, for example a trace context: at most 32 entries and 8 KiB."""
     batch: Batch | None
@@ -68,9 +74,9 @@ class EnqueueOptions(TypedDict, total=False):
 
 
 class EnqueueRequest(msgspec.Struct, gc=False):
-    """A job to write, with everything checked. `run_at` is UTC. Either `run_at` or `delay_ms` is None, or both."""
+    """A validated job that is ready to insert. At most one of `run_at` (in UTC) and `delay_ms` is set."""
 
-    # gc=False, because the garbage collector walked the whole heap once for every ten thousand of these.
+    # gc=False, because bulk enqueues triggered a full garbage collection every 10,000 requests.
 
     payload: str
     fingerprint: str
@@ -85,7 +91,7 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     limit: str | None = None
     """The limit's name, with its `per` value if it has one."""
     timeout_ms: int | None = None
-    """None for the job's own timeout."""
+    """The timeout override, or None to use the job's declared timeout."""
 
 
 _OPTIONS = frozenset(get_type_hints(EnqueueOptions))
@@ -147,7 +153,7 @@ def instant(value: object, *, what: str) -> datetime:
         )
     try:
         return max(value.astimezone(UTC), EARLIEST)
-    except OverflowError:  # beyond the first or the last day that UTC has in Python
+    except OverflowError:  # the UTC time is outside the range of `datetime`
         if value.year == 1:
             return EARLIEST
         raise EnqueueValueError(
@@ -156,7 +162,7 @@ def instant(value: object, *, what: str) -> datetime:
 
 
 def _delay_ms(value: object, *, what: str) -> int:
-    """A negative delay means now, as a `run_at` in the past does: `delay=start - now` can be either."""
+    """Return the delay in milliseconds. A negative delay, such as a late `start - now`, means now."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, int | float) and -math.inf < seconds < 0:
         return 0
@@ -179,7 +185,7 @@ def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
 def headers_text(value: object, batch: Batch | None) -> str | None:
     """Return checked headers as they are stored. Raises EnqueueValueError."""
     headers = check_headers(value, what="headers", error_class=EnqueueValueError)
-    headers.pop(HEADER, None)  # a handler may pass on all of its own record's headers
+    headers.pop(HEADER, None)  # drop the batch id, because a handler may forward all of `ctx.headers`
     if batch is not None:
         headers[HEADER] = str(batch.id)
     return json.dumps(headers, ensure_ascii=False, separators=(",", ":")) if headers else None

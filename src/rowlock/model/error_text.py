@@ -86,7 +86,7 @@ def full_summary(error: BaseException) -> str:
 
 @_guarded
 def full_text(error: BaseException) -> str:
-    """Return the traceback with all texts. If it is too long, return its end."""
+    """Return the traceback including exception messages. A long traceback is truncated at the start."""
     parts = traceback.format_exception(error)
     text = _storable("".join(part if len(part) <= PART_LIMIT else f"{part[:PART_LIMIT]}…\n" for part in parts))
     return text.encode()[-KEPT_BYTES:].decode("utf-8", "ignore")
@@ -125,7 +125,7 @@ def place(error: BaseException) -> str | None:
 
 
 def _down(error: BaseException) -> Iterator[BaseException]:
-    """Yield the error, then the first exception in it as long as there are groups."""
+    """Yield the error and, for an exception group, its first member, recursively."""
     yield error
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseExceptionGroup[BaseException]", error).exceptions[0]

@@ -43,7 +43,7 @@ from rowlock.model.signature import decorator_hint, signature_of
 from rowlock.model.source_location import Site
 from rowlock.model.validation import KEY_BYTES, check_text, did_you_mean, shown
 
-if TYPE_CHECKING:  # this layer does no I/O, and knows connections by type only
+if TYPE_CHECKING:  # this layer does no I/O, and needs these imports only for annotations
     from sqlalchemy.engine import Connection
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
     from sqlalchemy.orm import Session, scoped_session
@@ -91,7 +91,7 @@ class Results(Protocol):
 
 
 class Enqueuer(Protocol):
-    """The part of the application that a job uses: it enqueues, and has the results."""
+    """The part of the application that a job uses to enqueue calls and read results."""
 
     @property
     def _results(self) -> Results:
@@ -297,7 +297,7 @@ class ConfiguredJob(Generic[P]):
 
     def _read(self, options: Mapping[str, Any]) -> dict[str, Any]:
         job = self._job
-        max_timeout = job.timeout  # the lease of a transactional job is derived from it
+        max_timeout = job.timeout  # a transactional job's lease is derived from its declared timeout
         if "timeout" in options and not job.transactional:
             max_timeout = timedelta(milliseconds=self._app().settings.job.timeout_max_ms)
         fields = read_options(options, max_timeout=max_timeout)
@@ -409,7 +409,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     def __repr__(self) -> str:
         return f"<Job {self.name!r} ({PurePath(self.file).name}:{self.line})>"
 
-    if not TYPE_CHECKING:  # not in the static type, so that a type checker refuses these calls, too
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these calls too
 
         def __call__(self, *_args: object, **_kwargs: object) -> None:
             """Raise DirectCall, whatever the arguments."""
@@ -431,7 +431,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
 
     @property
     def max_attempts(self) -> int:
-        """How often the job runs at most, as stated on the job, else its group, else the application."""
+        """The maximum number of attempts, from the job, else its group, else the application."""
         return self._attempt_limits.max_attempts or self._unstated("max_attempts", 5)
 
     @property

@@ -25,13 +25,13 @@ from rowlock.model.validation import (
 
 LEASE_MIN = timedelta(milliseconds=100)
 LEASE_MAX = timedelta(days=2)
-"""Twice the longest timeout. An application allows twice its `job.timeout_max_ms`."""
+"""The upper bound of any lease. An application's own limit is twice its `job.timeout_max_ms`."""
 MAX_ATTEMPTS = 100
 TIMEOUT_MAX = timedelta(days=1)
-"""The highest that `job.timeout_max_ms` can be."""
+"""The upper bound of the setting `job.timeout_max_ms`."""
 DEDUPE_MAX = timedelta(days=3_650)
 Earlier = Callable[..., Any] | tuple[Any, Callable[[Any], Any]]
-"""An entry of `accepts`."""
+"""An entry of the `accepts` option: a converter for an earlier signature of the job."""
 
 
 class DeclareOptions(TypedDict, total=False):
@@ -41,49 +41,55 @@ class DeclareOptions(TypedDict, total=False):
     """
 
     max_attempts: int
-    """1..100. The first execution counts."""
+    """The maximum number of attempts, including the first: 1..100."""
     timeout: Duration
-    """1 ms..1 h, counted from the handler's start. The setting `job.timeout_max_ms` allows up to a day."""
+    """The timeout of each attempt, from the handler's start: 1 ms..1 h. `job.timeout_max_ms` allows up to a day."""
     retry_on: type[BaseException] | Sequence[type[BaseException]] | None
     """Retry only after these exceptions; any other makes the job dead at once. Timeouts and crashes are retried."""
     aliases: Sequence[str]
     """Earlier names of the job. Calls that were stored under them still belong to it."""
     accepts: Sequence[Earlier]
-    """Converters for waiting jobs of earlier signatures. Each is a function with the earlier parameters, or a pair of
-    the only parameter's earlier type and a function. It returns the job's `prepare(…)`, or its first argument."""
+    """Converters for jobs that were enqueued with an earlier signature.
+
+    A converter is a function with the earlier parameters. For a single parameter, it can also be a pair `(earlier_type,
+    function)`. The function returns `job.prepare(…)`, or the job's first argument.
+    """
     database: str
     """The configured database that keeps the jobs. If not given, the group's."""
     queue: str
-    """1..128 bytes; "default" if not given."""
+    """The queue's name, 1..128 bytes; "default" if not given."""
     priority: int
-    """0..32,767, smaller runs first; 100 if not given."""
+    """The priority, 0..32,767. Smaller runs first; 100 if not given."""
     backoff: Backoff | Duration | None
     """The wait after a failed attempt. A duration is a fixed pause. If not given, the settings decide."""
     lease: Duration | None
-    """100 ms..twice `job.timeout_max_ms`. If not given, the settings decide."""
+    """The lease duration, from 100 ms to twice `job.timeout_max_ms`. The default comes from the settings."""
     overrun: Duration | None
-    """1 ms..twice `job.timeout_max_ms`: the wait for a handler after its deadline. If not given, one lease."""
+    """The handler's grace period after its timeout, from 1 ms to twice `job.timeout_max_ms`. By default one lease."""
     dedupe_for: Duration
     """How long after its creation a succeeded job still prevents duplicates: 0..3,650 d, 0 if not given."""
     transactional: bool
     """Run the handler in a transaction that commits together with the settlement, or not at all."""
     lock: str | None
-    """Of all jobs with the same lock, one runs at a time: "customer:{customer}", filled from the arguments."""
+    """A lock name such as "customer:{customer}", filled from the arguments.
+
+    Jobs with the same lock run one at a time.
+    """
     limit: str | None
     """The name of an `app.limit(…)`, which says how many jobs run at once or start in a window of time."""
     executor: Literal["thread", "process"] | None
-    """Where a sync handler runs. "process" can kill it at its deadline, with all that it has started."""
+    """Where a sync handler runs. With "process", a timeout kills the handler and its subprocesses."""
 
 
 class AttemptLimits(NamedTuple):
-    """`max_attempts` and `timeout` as a job, a group or an application states them. None where it doesn't."""
+    """The `max_attempts` and `timeout` of a job, a group or an application. None means not set."""
 
     max_attempts: int | None = None
     timeout: timedelta | None = None
 
     @classmethod
     def read(cls, options: Mapping[str, object], where: str) -> AttemptLimits:
-        """Check the two options. An explicit None is refused, because it would read as "no limit"."""
+        """Validate `max_attempts` and `timeout`. An explicit None is rejected, because it looks like "no limit"."""
         attempts, timeout = options.get("max_attempts", ...), options.get("timeout", ...)
         return cls(
             None if attempts is ... else check_int(attempts, what=f"{where}: max_attempts", low=1, high=MAX_ATTEMPTS),

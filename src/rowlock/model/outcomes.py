@@ -40,7 +40,7 @@ class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
     __str__ = __repr__
 
     def __reduce__(self) -> tuple[object, ...]:
-        # Copying must not call `__init__`, which takes other arguments than an exception keeps.
+        # Copy without calling `__init__`, whose parameters differ from the exception's `args`.
         return _copied, (type(self), self.args, vars(self))
 
 
@@ -51,7 +51,7 @@ def _copied(cls: type[Outcome], args: tuple[object, ...], values: Mapping[str, o
 
 
 class Ack(Outcome):
-    """Done. The same as returning nothing."""
+    """Mark the job as succeeded. This is the same as returning None."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -66,7 +66,7 @@ class AckWith(Ack):
 
 
 class Drop(Outcome):
-    """Done, because there was nothing to do. Metrics count it separately from `Ack`."""
+    """Finish the job because there was nothing to do. Metrics count this outcome separately from `Ack`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -137,9 +137,10 @@ def _instant(value: datetime) -> datetime:
 
 
 def ignore_result(value: object, _max_bytes: int) -> object:
-    """Return the outcome of a handler whose result nobody keeps: None, which is success, for an ordinary value.
+    """Discard an ordinary return value of a job without `keep_result`, and return None (success) instead.
 
-    Two mistakes are passed on, and fail the attempt: a coroutine or generator that never ran, and `return Retry`.
+    Outcomes are returned unchanged. So are two mistakes, which then fail the attempt: a coroutine or generator that
+    never ran, and `return Retry` without parentheses.
     """
     if value is None or issubclass(type(value), (Outcome, CoroutineType, GeneratorType, AsyncGeneratorType)):
         return value

@@ -20,7 +20,7 @@ class Progress:
     total: int | None = None
     note: str | None = None
     updated_at: datetime | None = None
-    """When it was written, in UTC."""
+    """When the progress was stored, in UTC."""
 
     def __str__(self) -> str:
         total = "" if self.total is None else f" of {self.total}"

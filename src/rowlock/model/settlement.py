@@ -53,7 +53,7 @@ class Returned:
 
 @dataclass(frozen=True, slots=True)
 class Raised:
-    """The handler, a hook or a decoder raised this."""
+    """An attempt ended with an exception from the handler, a hook or a decoder."""
 
     error: BaseException
 
@@ -106,19 +106,22 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     If it is pending and has neither `delay_ms` nor `at`, the job keeps its `run_at`.
     """
 
-    # One is made for every record, and a Struct costs a tenth of a frozen dataclass.
+    # A Struct, because every record needs a settlement, and a frozen dataclass is ten times slower to create.
 
     id: int
     token: str
     state: State
     outcome: str
-    """For events and metrics: succeeded drop retry snooze dead failed timed_out blocked cancelled interrupted."""
+    """The outcome's label for events and metrics.
+
+    One of succeeded, drop, retry, snooze, dead, failed, timed_out, blocked, cancelled and interrupted.
+    """
     delay_ms: int | None = None
-    """The job is due after this time, counted from the database's now."""
+    """The delay until the job is due again, counted from the database's current time."""
     at: datetime | None = None
     """The job is due at this instant, or now if it has passed."""
     refund: bool = False
-    """The attempt wasn't spent, so it isn't counted."""
+    """Whether this attempt is excluded from the job's attempt count."""
     handed_back: bool = False
     """A shutdown or an outage requeued the job. From the 10th time on, the store counts the attempt."""
     category: ErrorCategory | None = None
@@ -128,7 +131,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     text: str | None = None
     """The traceback, if it is kept."""
     attachment: Attachment | None = None
-    """What the handler returned, if its job keeps that."""
+    """The handler's result, if the job has `keep_result`."""
 
 
 def success(id: int, token: str) -> Settlement:
@@ -202,12 +205,12 @@ def is_retried(error: BaseException, retry_on: tuple[type[BaseException], ...] |
 
 
 def is_outcome(value: object) -> bool:
-    """Return whether this is an outcome. It asks the type, because a proxy's `__class__` can raise."""
+    """Return whether the value is an outcome. This uses `type()`, because a proxy's `__class__` can raise."""
     return issubclass(type(value), Outcome)
 
 
 def not_an_outcome(value: object) -> OutcomeError:
-    """Return the error of an attempt whose handler returned neither nothing nor an outcome."""
+    """Return the error for a handler that returned something other than None or an outcome."""
     return OutcomeError(
         f"a handler returned a {class_path(type(value))}; return nothing, or an outcome: Ack, Retry, Snooze, Dead, Drop"
     )

@@ -33,7 +33,7 @@ def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str
 
 
 def signature_of(handler: Callable[..., Any]) -> inspect.Signature:
-    """Return what a caller can pass: the wrapped function's signature, with what its wrappers visibly change."""
+    """Return the wrapped function's signature, adjusted for changes that its wrappers' signatures show."""
     wrapped = getattr(handler, "__wrapped__", None)
     if wrapped is None or getattr(handler, "__signature__", None) is not None:
         return inspect.signature(handler)
@@ -47,7 +47,10 @@ def signature_of(handler: Callable[..., Any]) -> inspect.Signature:
 
 
 def _with_keywords_of(wrapper: inspect.Signature, inner: inspect.Signature) -> inspect.Signature:
-    """Add the keyword-only parameters of a wrapper. What it can't take by position becomes keyword-only, too."""
+    """Add a wrapper's keyword-only parameters.
+
+    Parameters that the wrapper can't take by position also become keyword-only.
+    """
     keywords = {name: each for name, each in wrapper.parameters.items() if each.kind is each.KEYWORD_ONLY}
     by_name = all(each.kind >= each.KEYWORD_ONLY for each in wrapper.parameters.values())
     parameters: list[inspect.Parameter] = []
@@ -61,7 +64,7 @@ def _with_keywords_of(wrapper: inspect.Signature, inner: inspect.Signature) -> i
 
 
 def require_callable_as(handler: Callable[..., Any], signature: Callable[..., Any], *, job: str) -> None:
-    """Raise `DeclarationError` if the handler visibly can't take the parameters of `signature`."""
+    """Raise `DeclarationError` if inspection shows that the handler can't take the parameters of `signature`."""
     if not isinstance(signature, types.FunctionType) or signature.__name__ == "<lambda>":
         raise DeclarationError(f"{job}: signature takes a function, such as `def arguments(order: int): ...`")
     if not isinstance(handler, types.FunctionType):
@@ -88,7 +91,7 @@ def is_annotated_as(cls: type, annotation: Any) -> bool:
 
 
 def names_around(handler: object, local_names: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the names that an annotation may use besides its module's, so that types may live in a function.
+    """Return the extra namespace for resolving annotations, so that types can be defined inside a function.
 
     These are the local names at the declaration, and those of the enclosing functions that the handler uses.
     """
@@ -98,7 +101,7 @@ def names_around(handler: object, local_names: Mapping[str, Any]) -> dict[str, A
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
             try:
                 found[name] = cell.cell_contents
-            except ValueError:  # not assigned yet
+            except ValueError:  # the closure variable isn't assigned yet
                 continue
     return found
 
@@ -185,7 +188,7 @@ def is_outcome_type(annotation: Any) -> bool:
 
 
 def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> Any:
-    """Return what a handler returns beside outcomes: a type, None for nothing, or Any without an annotation."""
+    """Return the handler's return type, excluding outcomes. None means no result, and Any means no annotation."""
     function = require_function(handler, job=job)
     annotation = inspect.signature(function).return_annotation
     if annotation is inspect.Signature.empty:

@@ -13,7 +13,7 @@ class Site(NamedTuple):
     """A source location."""
 
     module: str
-    """The name under which other programs import it."""
+    """The module's import name."""
     file: str
     line: int
 
@@ -22,7 +22,7 @@ class Site(NamedTuple):
 
 
 def caller() -> FrameType:
-    """Return the frame that called the function which calls this."""
+    """Return the stack frame of the caller's caller."""
     return sys._getframe(2)  # noqa: SLF001  # inspect's function may return None
 
 

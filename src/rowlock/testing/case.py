@@ -137,17 +137,17 @@ class TestApp:
 
     @property
     def jobs(self) -> StoredJobs:
-        """Operations on the test's jobs, as `app.jobs` has them."""
+        """The `app.jobs` API for the test's databases."""
         return StoredJobs(self._program)
 
     @property
     def schedules(self) -> Schedules:
-        """The test's schedules, as `app.schedules` has them."""
+        """The `app.schedules` API for the test's databases."""
         return Schedules(self._program)
 
     @property
     def limits(self) -> Limits:
-        """The test's limits, as `app.limits` has them."""
+        """The `app.limits` API for the test's databases."""
         return Limits(self._program)
 
     def engine(self, name: str | None = None) -> Engine:
@@ -222,7 +222,7 @@ class TestApp:
     async def adrain(self, limit: int = MAX_LIMIT, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
         """`drain` for async code."""
         self._may_drain(limit)
-        # Its own task, so that the caller doesn't see the context variables that handlers set.
+        # Use a separate task, so that the caller doesn't see the context variables that handlers set.
         return await asyncio.create_task(
             self._drain(limit, job, schedules), name="rowlock drain", context=routing.worker_context()
         )
@@ -424,6 +424,6 @@ class TestApp:
         else:
             raise KitError(f"{name}() would block the running event loop; use `await t.a{name}()`")
         if self._runner is None:
-            # asyncio.run would replace the thread's own loop, which may be somebody else's.
+            # asyncio.run would replace the thread's current event loop, which other code may be using.
             self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
         return self._runner.run(work(), context=routing.worker_context())

@@ -10,7 +10,7 @@ from rowlock.model.durations import Duration
 from rowlock.model.validation import check_span
 
 LONGEST = timedelta(days=36_525)
-"""One step is at most a hundred years."""
+"""The maximum that one call can advance the clock: 100 years."""
 
 
 class Parts(TypedDict, total=False):

@@ -34,7 +34,7 @@ class Attempt:
         self.line = line
         self.dead = False
         self.connections: set[Connection] = set()
-        """The sync connections that it has used, except that of a transactional job."""
+        """The sync connections that the handler has used, except a transactional job's own connection."""
 
 
 _attempt: ContextVar[Attempt | None] = ContextVar("rowlock_crashes", default=None)
@@ -64,7 +64,7 @@ class Crashes:
 
     @contextmanager
     def middleware(self, ctx: Context) -> Generator[None]:
-        """Inject the crash. This is the outermost middleware, so what the others commit counts, too."""
+        """Inject the crash. This is the outermost middleware, so other middleware's commits are crash points too."""
         if ctx.job != self._name:
             yield
             return
@@ -100,9 +100,9 @@ class Crashes:
                 step, value = handling.throw, error
 
     def _pass(self, what: str, *, again: bool = True) -> None:
-        """Raise `Crash` if the handler dies here, and with `again` also if it is dead already."""
+        """Raise `Crash` if this is the chosen crash point. With `again`, also raise after an earlier crash."""
         attempt = _attempt.get()
-        if attempt is None:  # somebody else's statement
+        if attempt is None:  # the statement doesn't come from the handler under test
             return
         if not attempt.dead:
             self.passed += 1
@@ -127,7 +127,7 @@ class Crashes:
             try:
                 self._pass("before COMMIT")
             except Crash:
-                _roll_back(conn)  # SQLAlchemy doesn't: it assumes that a failed commit has ended the transaction
+                _roll_back(conn)  # SQLAlchemy doesn't roll back after a failed commit
                 raise
 
         event.listen(Engine, "before_cursor_execute", statement)

@@ -84,7 +84,7 @@ class CaseDatabase(Database):
 
     @property
     def _pools_async_blocks(self) -> bool:
-        return False  # the test's loop can outlive the case
+        return False  # the event loop can outlive the `TestApp`
 
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         with translated(self):
@@ -117,9 +117,10 @@ class ConnectionDatabase(Database):
         if connection.dialect.detect_autocommit_setting(raw) and not begun:
             raise KitError("the connection is in autocommit mode, so it has no transaction to roll back")
         if self.dialect.one_writer and not begun:
-            # The driver begins only before a row is written, and a savepoint before that is a transaction of its own.
+            # Begin explicitly. The SQLite driver only begins at the first write, so an earlier savepoint would become a
+            # separate transaction.
             connection.exec_driver_sql("BEGIN")
-        # A pooled connection remembers the tables that it saw, and those of an earlier test are rolled back.
+        # Clear the connection's cached installation, because an earlier test's tables may have been rolled back.
         connection.info.pop("rowlock_installation", None)
         self._case = connection.begin_nested()
         try:
@@ -130,12 +131,12 @@ class ConnectionDatabase(Database):
 
     @property
     def holds_by_session(self) -> bool:
-        """False: the test has only one session, so it keeps its locks in memory."""
+        """Always False. The test has only one database session, so locks are kept in memory."""
         return False
 
     @property
     def writes_alone(self) -> bool:
-        """True: a renewal inside a handler's savepoint would be undone with it."""
+        """Always True, because a lease renewal would be rolled back together with the handler's savepoint."""
         return True
 
     def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
@@ -192,7 +193,7 @@ class ConnectionDatabase(Database):
         )
 
     def engine(self) -> NoReturn:
-        """Raise `KitError`."""
+        """Raise `KitError`, because a test with `connection=` must use that connection."""
         raise KitError(f"database {self.name!r} of this case is one connection; it has no engine")
 
     def close(self) -> None:
@@ -266,6 +267,6 @@ def _commit_without_waiting(dbapi_connection: Any, _record: Any) -> None:
 def _empty(conn: Connection, _db: Database) -> None:
     """Delete the rows that earlier tests have left."""
     for table in reversed(schema.metadata.sorted_tables):
-        # SELECT first: a DELETE that finds nothing can lock a whole index, in which another case inserts.
+        # SELECT first, because a DELETE on an empty table can lock the whole index and block another test's inserts.
         if table is not schema.meta and conn.execute(select(1).select_from(table).limit(1)).first() is not None:
             conn.execute(table.delete())

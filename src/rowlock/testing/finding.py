@@ -45,7 +45,7 @@ class EnqueuedJob:
         return next(iter(self.arguments.values()), None)
 
     def value_of(self, name: str) -> Any:
-        """Return an argument, or a field of the first one."""
+        """Return the named argument, or the named field of the first argument."""
         return _get(self.input, name) if self._job._parameters.is_field(name) else self.arguments.get(name)
 
     def shown_input(self) -> str:
@@ -62,7 +62,7 @@ class Wanted:
     """The filters of an assertion. None matches anything."""
 
     where: Mapping[str, Any]
-    """Arguments, or fields of the first one."""
+    """The expected values, by argument name or by field name of the first argument."""
     key: str | None
     queue: str | None
     state: str | None

@@ -1,4 +1,4 @@
-"""For tests that call a handler directly, and for tests that make Rowlock itself fail."""
+"""Test helpers for calling a handler directly, and for injecting faults into Rowlock."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from rowlock.testing.snapshot import snapshot
 
 MAX_SHOWN = 10
 ROUNDS = 100
-"""A job that is delayed this often counts as one that never ends."""
+"""Max delays of one job before `assert_idempotent` concludes that the job never finishes."""
 
 
 def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], object]) -> None:
@@ -57,7 +57,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
             found = _run(t, job, id_, crashes, observe)
             if found != expected:
                 points.append(f"  {crashes.where}: {_told(found)}")
-        assert t.failures is not None  # mark them as read: failures after a crash are expected
+        assert t.failures is not None  # mark the failures as read, because a crash is expected to cause some
     if points:
         more = [f"  … and {len(points) - MAX_SHOWN} more"] if len(points) > MAX_SHOWN else []
         raise AssertionError(
@@ -69,7 +69,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
 
 
 def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:
-    """Return the open case of the job's application, or open one."""
+    """Return the open `TestApp` of the job's application, or open a new `TestApp`."""
     app = job._app()  # noqa: SLF001 - shared with the test kit
     assert isinstance(app, App)
     case = routing.current(app)
@@ -82,7 +82,7 @@ def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:
 def _run(
     t: TestApp, job: Job[Any, Any], id: int, crashes: Crashes, observe: Callable[[], object]
 ) -> tuple[State, object]:
-    """Run the job to its end. Return its state, and what can be observed."""
+    """Run the job until it finishes. Return its state and the observed effects."""
     own = job._handler  # noqa: SLF001 - restored below
     job._handler = crashes.handler()  # noqa: SLF001
     t.app._hooks.middleware.insert(0, crashes.middleware)

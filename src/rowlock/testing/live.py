@@ -1,4 +1,4 @@
-"""A real worker in a test case: on its own thread, by the real clock, until its work is done."""
+"""Run a real worker in a test, on its own thread and with the real clock, until no work is left."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GRACE_MS = 1_000
 
 
 def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
-    """Return the case on the same databases, but by the real clock. `ending` closes their connections."""
+    """Return a copy of the test case that uses the real clock. `ending` closes the copy's connections."""
     databases: dict[str, Database] = {}
     for name, db in case.databases.items():
         if isinstance(db, ConnectionDatabase):

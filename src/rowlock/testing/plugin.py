@@ -22,12 +22,12 @@ _missing = pytest.StashKey[dict[str, str]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the setting."""
+    """Register the pytest setting `rowlock_app`."""
     parser.addini("rowlock_app", 'the application that rowlock_test tests, for example "newsroom.main:app"', default="")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Add the marker."""
+    """Register the pytest marker `rowlock`."""
     config.addinivalue_line("markers", MARKER)
 
 

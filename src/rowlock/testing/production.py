@@ -22,11 +22,12 @@ def kept_away(own: Databases, in_cases: Callable[[], Iterable[Database]]) -> Gen
     Rowlock itself uses the databases of the test. This is for handlers and tests that use the engine directly.
     """
     guards: list[tuple[Engine, Callable[..., None]]] = []
-    with suppress(RowlockError):  # the secrets of production can be missing here
+    with suppress(RowlockError):  # production secrets may be missing in tests
         for db in own.all().values():
             guards += [(engine, _guard(db, in_cases)) for engine in given_engines(db.target)]
     for engine, refuse in guards:
-        event.listen(engine, "do_connect", refuse)  # so that nothing waits for a server that isn't there
+        # Fail before connecting, because an unreachable server would hang the test.
+        event.listen(engine, "do_connect", refuse)
         event.listen(engine, "engine_connect", refuse)  # the pool can have connections already
     try:
         yield

@@ -40,7 +40,7 @@ class CaseProgram:
     _imports: Sequence[str] = ()
 
     def validate(self, *, queues: Collection[str] | None = None) -> None:
-        """Do nothing: a test case can have parts of a program that would not start."""
+        """Skip the startup checks, because a test may use an incomplete application."""
 
 
 def program_of(case: routing.OpenCase, at_work: AtWork) -> CaseProgram:

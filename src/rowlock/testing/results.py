@@ -1,4 +1,4 @@
-"""Waiting for a result in a test case, which has no worker: the wait itself runs what is due."""
+"""Waiting for results in tests. There is no worker, so waiting runs the due jobs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from rowlock.worker.application import AppView
 
 
 class Drains(Protocol):
-    """A test case."""
+    """The part of `TestApp` that runs due jobs."""
 
     def drain(self) -> int:
         """Run due jobs, and return the number of attempts."""
@@ -27,7 +27,7 @@ class Drains(Protocol):
 
 
 class CaseResults(Results):
-    """The results of the current test case. `idle_case` returns it, or None while a drain or a worker runs its jobs."""
+    """Reads job results in a test. `idle_case` returns the test case, or None while a drain or a worker runs."""
 
     def __init__(self, program: AppView, idle_case: Callable[[], Drains | None]) -> None:
         super().__init__(program)

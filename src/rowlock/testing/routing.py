@@ -30,7 +30,7 @@ class OpenCase:
     app: App
     databases: Mapping[str, Database]
     owner: object = None
-    """The `TestApp`."""
+    """The `TestApp` that opened this test case."""
     if_idle: Callable[[], Drains | None] = lambda: None
     """Returns the `TestApp`, unless a drain or a worker is running its jobs."""
 
@@ -41,7 +41,7 @@ _routers: weakref.WeakKeyDictionary[App, Router] = weakref.WeakKeyDictionary()
 
 
 class Router(Mapping[str, Database]):
-    """The databases of the current test case. It lasts from an application's first open case to its last."""
+    """A proxy for the current test case's databases. It is installed while the application has an open test case."""
 
     def __init__(self, app: App) -> None:
         self._names = names_of(app)
@@ -126,7 +126,7 @@ def enter(case: OpenCase) -> None:
 
 def leave(case: OpenCase) -> None:
     """Close a test case."""
-    # Not `ContextVar.reset`: a fixture may end in another context than it began in.
+    # Avoid `ContextVar.reset`, because a fixture's setup and teardown may run in different contexts.
     _entered.set(tuple(other for other in _entered.get() if other is not case))
     with _lock:
         router = _routers[case.app]

@@ -55,7 +55,7 @@ def unfinished(conn: Connection, db: Database, subscription: Subscription[Any]) 
 
 
 def subscription_of(subscriptions: Sequence[Subscription[Any]], context: Context) -> Subscription[Any] | None:
-    """Return the subscription whose handler got this context, or None if it was a job's."""
+    """Return the subscription that this context belongs to, or None for a job's context."""
     if context.job != context.queue:  # for a row, both are the subscription's name
         return None
     return next((each for each in subscriptions if each.name == context.job), None)

@@ -57,7 +57,7 @@ def server_of(kind: str) -> URL:
     raise NoServerError(found)
 
 
-@lru_cache  # a server that doesn't answer costs seconds
+@lru_cache  # cached, because probing an unreachable server takes seconds
 def _find(kind: str, named: str | None) -> URL | str:
     """Return the server's URL, or an error message that lists what was tried."""
     if named:
@@ -104,5 +104,5 @@ def _refusal(url: URL, *, real_mysql: bool = False) -> str | None:
             version = str(conn.scalar(text("SELECT version()")))
     except (SQLAlchemyError, OSError, ValueError, MissingDriver) as error:
         return str(getattr(error, "orig", error)).strip().partition("\n")[0]
-    # Both listen at the same addresses, and a test that passes on MariaDB proves nothing about MySQL.
+    # MySQL and MariaDB use the same default addresses, and a test that passes on MariaDB proves nothing about MySQL.
     return "it is a MariaDB server" if real_mysql and "MariaDB" in version else None

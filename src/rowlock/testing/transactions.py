@@ -33,7 +33,7 @@ class CaseTransaction(HandlerTransaction):
 
     @property
     def keeps_writers_out(self) -> bool:
-        """False: all of the test uses one connection."""
+        """Always False, because the whole test uses one connection."""
         return False
 
     def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
@@ -46,7 +46,7 @@ class CaseTransaction(HandlerTransaction):
         self._savepoint.commit()
 
     def abandon(self) -> None:
-        """Undo what the handler did."""
+        """Roll back the handler's changes."""
         self._ours = self._ended = True
         if self._savepoint.is_active:
             self._savepoint.rollback()
@@ -102,7 +102,7 @@ class GivenTransaction:
         return self._given if isinstance(self._given, Session) else Session(self.connection(what))
 
     def async_connection(self, what: str) -> AsyncConnection:
-        """Return the connection, for an async handler. That of an AsyncSession can't be read without waiting."""
+        """Return the connection for an async handler. An AsyncSession can't provide one without an `await`."""
         if not isinstance(self._given, AsyncConnection):
             raise self._wrong(what, "an AsyncConnection")
         return self._given

@@ -44,13 +44,13 @@ class AtWork:
         self._running: dict[str, _Running] = {}
         self._lock = threading.RLock()
         self.failed: list[tuple[BaseException, Context]] = []
-        """What handlers raised."""
+        """The exceptions that handlers raised, each with its context."""
 
     def begin(self, context: Context) -> None:
         """Add the current attempt. Called on its thread or task, just before its handler."""
         attempt = cast("Attempt", current.get())
         for part in attempt.parts:
-            part.renewed(math.inf)  # only the test's clock ends its lease
+            part.renewed(math.inf)  # only the test clock can expire the lease
         self._running[attempt.token] = _Running(attempt, context, self._clock.now())
 
     def end(self, _context: Context) -> None:
@@ -76,16 +76,16 @@ class AtWork:
                     _time_out(attempt)
 
     def _renew(self, running: _Running, target: datetime) -> list[Attempt]:
-        """Renew an attempt's leases if they are due by then. Return its records that have lost theirs.
+        """Renew the attempt's leases that are due at the new time. Return the records whose lease is lost.
 
-        One renewal stands for all that would have happened on the way, and lasts as long as the last of them. Unlike in
-        a worker, it doesn't end with the overrun: nobody else works on the test's records.
+        One renewal simulates all renewals in the skipped time. Unlike in a worker, renewal continues past the grace
+        period (`overrun`), because no other worker uses the test's records.
         """
         attempt, db = running.attempt, running.attempt.owner.db
         settler = cast("Slots", attempt.owner).settler
         if not isinstance(settler, Settler) or not isinstance(settler.source, JobLeases | LeasedRows):
             return []  # nothing is leased
-        # If a handler keeps all other writers out, nothing can be renewed while it runs. Its lease covers its time.
+        # A handler that blocks all other writers also blocks lease renewal. Its lease covers its timeout instead.
         writes_alone = db.writes_alone and attempt.spec.transactional
         due_ms = attempt.record.lease_ms / (1 if writes_alone else 3)
         if target - running.renewed < timedelta(milliseconds=due_ms):
@@ -115,7 +115,7 @@ def _poll_cancel(attempt: Attempt) -> None:
 
 
 def _time_out(attempt: Attempt) -> None:
-    """Do what a worker's timer does at the deadline, from any thread."""
+    """Time out the attempt, as a worker's deadline timer would. Thread-safe."""
     attempt.expire()  # mark the timeout now, in case the handler ends before the loop runs the callback
     resources = attempt.owner.resources
     if threading.get_ident() == resources.thread:

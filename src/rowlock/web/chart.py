@@ -1,4 +1,4 @@
-"""The history on the overview, drawn by the server: a bar for each quarter of an hour."""
+"""The overview's history chart, rendered on the server with one bar per 15 minutes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ LEAST = 3.0
 
 
 class Bar(NamedTuple):
-    """A quarter of an hour, and the heights of its two parts in percent."""
+    """One 15-minute bar of the chart, with the heights of its succeeded and failed parts in percent."""
 
     quarter: Quarter
     succeeded: float
@@ -20,7 +20,7 @@ class Bar(NamedTuple):
 
 
 def bars(quarters: Sequence[Quarter]) -> list[Bar]:
-    """Return a bar for each quarter. The highest has 100 percent."""
+    """Return one bar per 15-minute interval, scaled so that the tallest is 100 percent."""
     peak = max(each.succeeded + each.failed for each in quarters) or 1
     drawn: list[Bar] = []
     for each in quarters:

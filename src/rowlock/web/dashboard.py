@@ -149,7 +149,7 @@ class _Dashboard:
         guard, page = self._authorize, Page(self._views, request)
         if not isinstance(guard, PasswordGuard):
             raise HTTPException(404, "This dashboard has no login of its own.")
-        then = "/" + request.query_params.get("then", "").lstrip("/\\")  # never another host
+        then = "/" + request.query_params.get("then", "").lstrip("/\\")  # prevents an open redirect
         if request.method != "POST":
             return page.draw("login.html", then=then, wrong=None)
         form = await _form_of(request)
@@ -186,7 +186,7 @@ class _Dashboard:
         if "hx-request" in request.headers:
             return Response(status_code=204, headers={"X-Status": str(status)})
         response = Page(self._views, request).draw("error.html", status, said=said)
-        if isinstance(error, HTTPException) and error.headers:  # `authorize` may send people to a login of its own
+        if isinstance(error, HTTPException) and error.headers:  # `authorize` may redirect to its own login page
             response.headers.update(error.headers)
         return response
 

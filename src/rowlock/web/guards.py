@@ -52,7 +52,7 @@ class PasswordGuard:
         return hashlib.scrypt(self._password, salt=b"rowlock dashboard", n=2**14, r=8, p=1)
 
     def __call__(self, request: Request) -> Access | None:
-        """Return the access of somebody who has logged in."""
+        """Return the logged-in user's permissions, or None without a valid login."""
         said, _, signature = request.cookies.get(LOGIN, "").rpartition(".")
         if not hmac.compare_digest(signature.encode(), self._signature(said)):
             return None
@@ -95,7 +95,7 @@ class TokenGuard:
         return self._access if self.accepts(request.cookies.get(self.cookie, "")) else None
 
     def accepts(self, token: str) -> bool:
-        """Return whether this is the token."""
+        """Return whether the given value matches the access token."""
         return hmac.compare_digest(token.encode(), self.token.encode())
 
 
@@ -118,7 +118,7 @@ def check_sender(request: Request, token: str) -> None:
     Raises HTTPException.
     """
     site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
-    # Old browsers send no Sec-Fetch-Site, and no browser does over plain HTTP.
+    # Fall back to Origin, because Sec-Fetch-Site is missing in old browsers and over plain HTTP.
     if site is None and origin is not None and origin.partition("://")[2] != request.headers.get("host"):
         raise HTTPException(403, "This form was sent from another host. A proxy has to pass the Host header on.")
     own = request.cookies.get(TOKEN, "")

@@ -67,12 +67,12 @@ class Page:
     # --- request values -----------------------------------------------------------------------------------
 
     def asked(self, name: str) -> str | None:
-        """Return a value from the form, or else from the URL. Blank ones don't count."""
+        """Return a request parameter from the form, or else from the URL. Blank values count as missing."""
         found = self._form.get(name) or self._request.query_params.getlist(name)
         return (found[0].strip() or None) if found else None
 
     def asked_ids(self) -> list[int]:
-        """Return the ids of the chosen records, if the form is about single ones. Raises HTTPException."""
+        """Return the ids of the jobs that the form selects individually, if any. Raises HTTPException."""
         found = self._form.get("id") or self._request.query_params.getlist("id")
         if self.asked("chosen") and not found:
             raise HTTPException(400, "Choose the jobs first.")

@@ -292,7 +292,7 @@ def preview(page: Page) -> Response:
 
 
 def change(page: Page) -> Response:
-    """Change the jobs that the preview counted and that still match its filter, or single ones."""
+    """Apply an action to the selected jobs, or to the previewed jobs that still match the filter."""
     action, ids, filter = _action(page), page.asked_ids(), _filter(page)
     method = _method(page, action)
     if previewed := page.previewed_ids():

@@ -1,4 +1,4 @@
-"""Hide all that can contain a job's arguments from readers without `payloads`, before a template gets it."""
+"""Redact fields that can contain job arguments, for users without the `payloads` permission."""
 
 from __future__ import annotations
 

@@ -91,7 +91,7 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
 
 
 def headers(record: JobRecord) -> dict[str, str]:
-    """Return the headers of a record by name. Another program may have written something else there."""
+    """Return a job's headers by name, tolerating invalid data that another program has stored."""
     try:
         return dict(json.loads(record.headers or "{}"))
     except (TypeError, ValueError, RecursionError):

@@ -56,7 +56,7 @@ def _names(cls: type, localns: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the names that annotations may use besides their module's globals. The inner scope wins."""
     module = vars(sys.modules[cls.__module__]) if cls.__module__ in sys.modules else {}
     names = {name: value for name, value in vars(cls).items() if name not in module}
-    if cls.__name__ not in module:  # a local class that names itself
+    if cls.__name__ not in module:  # a local class may refer to itself
         names[cls.__name__] = cls
     names.update({p.__name__: p for p in getattr(cls, "__type_params__", ())})
     names.update(localns or {})
@@ -64,18 +64,21 @@ def _names(cls: type, localns: Mapping[str, Any] | None) -> dict[str, Any]:
 
 
 def _bind(tp: Any, found: dict[type, dict[Any, Any]]) -> None:
-    """Collect the types of the type variables of a class and its bases, as `tp` sets them."""
+    """Collect the type arguments that `tp` gives to the type variables of its class and bases."""
     cls: Any = get_origin(tp) or tp
     if not isinstance(cls, type) or cls in found:
         return
     found[cls] = dict(zip(getattr(cls, "__parameters__", ()), get_args(tp), strict=False))
     for base in vars(cls).get("__orig_bases__", cls.__bases__):
-        if get_origin(base) not in (Generic, Protocol):  # these only list the variables
+        if get_origin(base) not in (Generic, Protocol):  # Generic and Protocol only declare type variables
             _bind(_substitute(base, found[cls]), found)
 
 
 def _binding_of(name: str, cls: type, bindings: dict[type, dict[Any, Any]]) -> dict[Any, Any]:
-    """Return the binding of the class that declares the field. Two classes may use one variable for two types."""
+    """Return the type arguments of the class that declares the field.
+
+    Two classes may bind the same type variable differently.
+    """
     if issubclass(cls, dict):  # a TypedDict has no bases in its MRO, and its annotations repeat the inherited ones
         declaring = [base for base in bindings if name in inspect.get_annotations(base)][-1:]
     else:
@@ -84,7 +87,7 @@ def _binding_of(name: str, cls: type, bindings: dict[type, dict[Any, Any]]) -> d
 
 
 def _substitute(tp: Any, binding: Mapping[Any, Any]) -> Any:
-    """Return an annotation with its type variables replaced. Those that the binding lacks stay."""
+    """Substitute the type variables in an annotation. Unbound variables stay unchanged."""
     if isinstance(tp, TypeVar):
         return binding.get(tp, tp)
     parameters: tuple[Any, ...] = getattr(tp, "__parameters__", ())

@@ -95,7 +95,7 @@ def _typed_dict(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
     hints: dict[str, Any] = {}
     optional: set[str] = set()
     for name, written in field_hints(tp, place, localns).items():
-        # The class's own list misses qualifiers in string annotations, so they are read from the annotation.
+        # Read Required and NotRequired from the annotation, because TypedDict misses them in string annotations.
         hints[name], required = _without_qualifiers(written)
         if not (name in cls.__required_keys__ if required is None else required):
             optional.add(name)
@@ -153,7 +153,7 @@ def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
             "call model_rebuild() before the job is declared"
         )
     hints = {
-        # pydantic keeps the extras of Annotated separately, and the marker of an Id is among them
+        # Rebuild `Annotated`, because pydantic stores its metadata separately, including the `Id` marker.
         name: Annotated[info.annotation, *info.metadata] if info.metadata else info.annotation
         for name, info in cls.model_fields.items()
     }
@@ -171,7 +171,10 @@ def _pydantic(_tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
 
 
 def _with_enum_values(hint: Any) -> Any:
-    """Allow the values of each enum beside its members. With `use_enum_values`, only a default stays a member."""
+    """Accept an enum's raw values as well as its members.
+
+    With `use_enum_values`, pydantic stores raw values, except for defaults.
+    """
     origin: Any = get_origin(hint)
     args = get_args(hint)
     if origin is None and isinstance(hint, enum.EnumType):
@@ -225,7 +228,7 @@ def _arguments(cls: type, arguments: Iterable[str], place: Place) -> frozenset[s
     """Return the arguments that have a default. Refuse a constructor that doesn't take all of them by name."""
     try:
         signature = inspect.signature(cls)
-    except ValueError:  # the constructor has no readable signature, so decoding will tell
+    except ValueError:  # the constructor has no signature to inspect, so errors only appear when decoding
         return frozenset()
     try:
         signature.bind(**dict.fromkeys(arguments))

@@ -29,7 +29,7 @@ class Layout:
 
 
 class ClassShape:
-    """The codec of one layout. It writes all fields, and needs all that have no default.
+    """The codec of a payload class. Encoding writes all fields, and decoding requires those without a default.
 
     A payload lacks a field if it was written before the field was added.
     """
@@ -73,7 +73,7 @@ class ClassShape:
             misfit.under(f".{name}")
             raise
         except AttributeError:
-            if hasattr(value, name):  # the value is there, and something below it went wrong
+            if hasattr(value, name):  # the field exists, so the error came from a nested value
                 raise
             raise Misfit("has no value; set it").under(f".{name}") from None
         return plain
@@ -85,7 +85,7 @@ class ClassShape:
         if raw.keys() != self._names:
             self._check_names(raw)
             decoders = [each for each in decoders if each[0] in raw]
-        # The same as `_each`, written out, because this runs for every record that a worker takes.
+        # This inlines `_each` for speed, because it runs for every claimed record.
         values: dict[str, Any] = {}
         name = ""
         try:
@@ -99,7 +99,7 @@ class ClassShape:
         except MemoryError:
             raise  # out of memory doesn't mean that the payload is corrupt
         except Exception as exc:  # noqa: BLE001  # a constructor of the user's may raise anything
-            # Only the class: the text of the user's own error may contain the value.
+            # Report only the exception's class, because its message may contain the value.
             raise Misfit(
                 f"the constructor of {self._layout.cls.__qualname__} refused the values with {type(exc).__qualname__}"
             ) from None

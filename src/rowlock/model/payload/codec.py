@@ -66,8 +66,8 @@ class WireType(Generic[T]):
             if self._recursive:
                 refuse_depth(plain)
             if self._runs_code:
-                # Decoding calls the constructors again. If one of them would refuse the values, for example because
-                # somebody has changed them, refuse them now, while the caller can do something about it.
+                # Decode once as a check. If a constructor rejects the values, for example after a mutation, the caller
+                # gets the error now, instead of the worker later.
                 self._decode(plain)
             text = _to_json(plain)
         except Misfit as misfit:
@@ -96,7 +96,7 @@ class WireType(Generic[T]):
         except UnicodeError:
             path, rule = self.name, "the text isn't valid UTF-8"
         except msgspec.MsgspecError as exc:
-            # The message is msgspec's own. It is about the syntax and has at most a byte position.
+            # msgspec's syntax errors are safe to show: they contain a byte position, but no payload data.
             path, rule = self.name, f"the text isn't valid JSON ({exc})"
         except RecursionError:
             path, rule = self.name, "the text is nested much too deeply"

@@ -27,7 +27,7 @@ def fits(stored: Any, wanted: Any) -> bool:
 
 
 def unchanged_fields(stored: Any, wanted: Any) -> int:
-    """Return how many fields of two records have exactly the same type, with those of nested records."""
+    """Count the fields that have exactly the same type in two class schemas, including nested fields."""
     if _kind(stored) == _kind(wanted) == "record":
         shared = stored[1].keys() & wanted[1].keys()
         return sum(unchanged_fields(_unmarked(stored[1][name]), _unmarked(wanted[1][name])) for name in shared)
@@ -71,7 +71,10 @@ def _parts(schema: Any) -> list[Any]:
 
 
 def _reads_untyped(schema: Any) -> bool:
-    """Return False if an untyped value would be misread: a string isn't base64, and an object names no member."""
+    """Return whether an untyped value can be read as this type.
+
+    Untyped strings aren't base64, and untyped objects have no union tag.
+    """
     return _kind(schema) not in ("bytes", "tagged") and all(map(_reads_untyped, _parts(schema)))
 
 
@@ -80,7 +83,7 @@ def _unmarked(field: Any) -> Any:
 
 
 def _resolved(schema: Any, above: tuple[Any, ...]) -> tuple[Any, tuple[Any, ...]]:
-    """Follow the reference of a class that contains itself. `above` are the records around the schema."""
+    """Resolve a recursive class reference. `above` has the schemas of the enclosing classes."""
     if _kind(schema) != "record above":
         return schema, above
     levels = cast("int", schema[1])

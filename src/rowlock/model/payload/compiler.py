@@ -1,4 +1,4 @@
-"""Compile an annotation into a shape, once for each declared type. A type without a shape is refused with its path."""
+"""Compile a type annotation into a codec (`Shape`). An unsupported type raises an error with the field's path."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ class Compiler:
         self._localns = localns
         self._classes: dict[Any, ClassShape] = {}
         self._unfinished: set[Any] = set()
-        self.recursive = False  # a payload class contains itself
-        self.runs_code = False  # decoding runs the user's code
+        self.recursive = False  # whether a payload class contains itself
+        self.runs_code = False  # whether decoding runs user code
         self.loosely_typed: list[tuple[str, str]] = []
         """The code ("untyped" or "union") and the path of each type that `rowlock check --strict` reports."""
 
@@ -146,7 +146,8 @@ class Compiler:
         raise place.error("the keys of a dict must be stored as str or as int; use such a type, or a list of pairs")
 
     def _class(self, tp: Any, cls: Any, place: Place) -> Shape:
-        is_aware = (cls.__module__, cls.__name__) == ("pydantic.types", "AwareDatetime")  # as every datetime here is
+        # All datetimes in payloads are aware anyway.
+        is_aware = (cls.__module__, cls.__name__) == ("pydantic.types", "AwareDatetime")
         scalar = SCALARS.get(datetime if is_aware else cls)
         if scalar is not None:
             return scalar

@@ -24,7 +24,7 @@ from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
 NESTING_LIMIT = 100
 
 _Convert = Callable[[Any], Any]
-_NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable, but a mistake where items are expected
+_NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable types that aren't accepted as sequences
 
 
 def refuse_forbidden(value: object) -> None:
@@ -34,7 +34,7 @@ def refuse_forbidden(value: object) -> None:
 
 
 def optional_shape(inner: Shape) -> Shape:
-    """`X | None`. Nested optionals are flattened."""
+    """Return the codec for `X | None`. Nested optionals are flattened."""
     if inner.kind in ("optional", "json"):
         return inner
     encode_inner, decode_inner = inner.encode, inner.decode
@@ -49,7 +49,10 @@ def optional_shape(inner: Shape) -> Shape:
 
 
 def sequence_shape(kind: type[Any], item: Shape, takes: tuple[type, ...] = (list, tuple)) -> Shape:
-    """`list[X]`, `tuple[X, ...]` and abstract sequences. Instances of `takes` come back as a `kind`."""
+    """Return the codec for `list[X]`, `tuple[X, ...]` or an abstract sequence.
+
+    It encodes instances of `takes`, and decodes to `kind`.
+    """
     encode_item, decode_item = item.encode, item.decode
     name = kind.__name__
 
@@ -71,7 +74,7 @@ def sequence_shape(kind: type[Any], item: Shape, takes: tuple[type, ...] = (list
 
 
 def set_shape(kind: type[Any], item: Shape) -> Shape:
-    """`set[X]` or `frozenset[X]`, as an array. It is sorted, so that equal sets have equal payloads."""
+    """Return the codec for `set[X]` or `frozenset[X]`. Items are sorted, so that equal sets have equal payloads."""
     array = sequence_shape(kind, item, (AbstractSet,))
 
     def decode(raw: Any) -> Any:
@@ -90,7 +93,7 @@ def set_shape(kind: type[Any], item: Shape) -> Shape:
 
 
 def fixed_tuple_shape(items: Sequence[Shape]) -> Shape:
-    """`tuple[X, Y]`."""
+    """Return the codec for a fixed-length tuple, such as `tuple[X, Y]`."""
     size = len(items)
 
     def encode(value: Any) -> Any:
@@ -128,7 +131,10 @@ def each_item(convert: _Convert, values: Iterable[Any]) -> list[Any]:
 
 
 def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
-    """`dict[K, X]` or `Mapping[K, X]`. Keys may be sensitive, so error paths show an entry's index instead."""
+    """Return the codec for `dict[K, X]` or `Mapping[K, X]`.
+
+    Keys may be sensitive, so error paths show an entry's index instead.
+    """
     encode_item, decode_item = item.encode, item.decode
 
     def encode(value: Any) -> Any:
@@ -148,7 +154,7 @@ def dict_shape(item: Shape, key: Shape = SCALARS[str]) -> Shape:
 
 
 def int_key_shape(key: Shape) -> Shape:
-    """An int as the key of a dict, which JSON needs as a string."""
+    """Return the codec for int keys of a dict, which JSON stores as strings."""
 
     def decode(raw: str) -> Any:
         if not re.fullmatch(r"0|-?[1-9][0-9]{0,18}", raw):
@@ -171,13 +177,13 @@ def each_entry(key: _Convert, item: _Convert, values: Mapping[Any, Any]) -> dict
     except Misfit as misfit:
         misfit.under(part % len(done))
         raise
-    if len(done) != len(values):  # keys of a str subclass with a hash of its own
+    if len(done) != len(values):  # distinct keys can collide after conversion, if a str subclass has its own hash
         raise Misfit("has two keys with the same text; make them differ")
     return done
 
 
 def enum_shape(cls: type[enum.Enum], allowed: Sequence[enum.Enum]) -> Shape:
-    """The `allowed` members of an `Enum`: all, or those in a `Literal`. The payload has their str or int values."""
+    """Return the codec for the `allowed` members of an `Enum`. The payload stores their str or int values."""
     # The key has the type, too, because 1 == True == 1.0.
     members: dict[tuple[type, Any], enum.Enum] = {(type(member.value), member.value): member for member in allowed}
 
@@ -199,7 +205,7 @@ def enum_shape(cls: type[enum.Enum], allowed: Sequence[enum.Enum]) -> Shape:
 
 
 def literal_shape(values: Sequence[str | int]) -> Shape:
-    """`Literal[…]` of str and int."""
+    """Return the codec for a `Literal[…]` of strings and integers."""
     known = {(type(value), value) for value in values}
 
     def check(value: Any) -> Any:
@@ -212,7 +218,7 @@ def literal_shape(values: Sequence[str | int]) -> Shape:
 
 
 def id_shape(identity: str, key: Shape) -> Shape:
-    """`Id[Model]`: the payload has the plain key, and the schema names the model."""
+    """Return the codec for `Id[Model]`. The payload stores the plain key, and the schema names the model."""
     return Shape("id", key.encode, key.decode, lambda _outer: ["id", identity, key.kind])
 
 

@@ -12,8 +12,8 @@ from typing import TypeAlias
 
 Schema: TypeAlias = "str | int | list[Schema] | dict[str, Schema]"
 
-# This is hashed, too. Change it only if the stored form of some type changes, because then payloads of an older version
-# can't be read under the same schema any more.
+# This format version is part of every fingerprint. Change it only when a type's stored form changes, so that older
+# payloads get a different fingerprint.
 _FORMAT = b"rowlock-wire-1\n"
 
 

@@ -1,4 +1,4 @@
-"""The shape of a value without a declared type: any JSON value."""
+"""The codec for values without a declared type. It accepts any JSON value."""
 
 # This module checks values of any type, so pyright's "Unknown" is expected here.
 # pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false

@@ -63,7 +63,7 @@ class ModelId:
 
     def __init__(self, model: Any, key: type | None) -> None:
         self.model = model  # a class, or its name until the field's module can resolve it
-        self.key = key  # None: the model decides
+        self.key = key  # the key type, or None to infer it from the model
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ModelId) and (self.model, self.key) == (other.model, other.key)

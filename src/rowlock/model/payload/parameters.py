@@ -33,7 +33,7 @@ from rowlock.model.validation import counted, did_you_mean
 Arguments = dict[str, Any]
 
 UNNAMED = "_input"
-"""The parameter of a job that was declared by a type alone. It stands for the first parameter of the handler."""
+"""The placeholder name for the handler's first parameter, in a job declared with `declare(input=…)`."""
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 _KEYWORD = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
@@ -54,14 +54,14 @@ class Parameters(WireType[Arguments]):
         self.context = _annotated_as(Context, parameters, where)
         """The name of the parameter that gets the Context."""
         self.batch_ended = _annotated_as(BatchEnded, parameters, where)
-        """The name of the parameter that the end of a batch fills."""
+        """The name of the parameter that gets the `BatchEnded` summary."""
         stored = [each for each in parameters if each.name != self.context]
         self.first = stored[0].name if stored else None
         self.defaults = {each.name: each.default for each in stored if each.default is not Parameter.empty}
         self._call_order = [each for each in parameters if each.kind in _POSITIONAL]
         self._positional = [each.name for each in stored if each.kind in _POSITIONAL and each.name != self.batch_ended]
         self._plain = self._positional if len(self._positional) == len(parameters) else None
-        """The names, if the caller can give every parameter by position. Such calls take a shortcut."""
+        """The parameter names, if all parameters can be passed by position. Such calls take a fast path."""
         self.keywords = frozenset(each.name for each in stored if each.kind in _KEYWORD)
         self._var_args = next((each.name for each in stored if each.kind is Parameter.VAR_POSITIONAL), None)
         self._var_kwargs = next((each.name for each in stored if each.kind is Parameter.VAR_KEYWORD), None)
@@ -72,7 +72,7 @@ class Parameters(WireType[Arguments]):
         self.loosely_typed = compiler.loosely_typed
         first = self._shapes[self.first].schema(()) if self.first else None
         self.unnamed_fingerprint = fingerprint(canonical(["record", {UNNAMED: first} if first else {}]))
-        """The fingerprint in a program that declares this job by the type of its first parameter."""
+        """The fingerprint that this job has in a program that declares it with `declare(input=…)`."""
         self.fields: tuple[str, ...] = ()
         """The fields of the first parameter, if it is a payload class."""
         if isinstance(first, list) and first[0] == "record" and isinstance(first[1], dict):
@@ -144,7 +144,7 @@ class Parameters(WireType[Arguments]):
         for name in self.defaults.keys() - values.keys():
             try:
                 values[name] = self._shapes[name].encode(self.defaults[name])
-            except Misfit:  # a sentinel means "no value"
+            except Misfit:  # a default that can't be encoded is a sentinel for "no value"
                 values[name] = None
         if self.first and self.fields:
             first: Arguments = values[self.first] or {}
@@ -248,7 +248,7 @@ class Parameters(WireType[Arguments]):
 
 def _unpacked(parameter: Parameter, where: str, names: Mapping[str, Any]) -> Iterator[Parameter]:
     """Yield the parameter, or for `**kwargs: Unpack[SomeTypedDict]` a keyword-only one for each key (PEP 692)."""
-    is_unpack = str(get_origin(parameter.annotation)).endswith(".Unpack")  # of typing or typing_extensions
+    is_unpack = str(get_origin(parameter.annotation)).endswith(".Unpack")  # matches both typing and typing_extensions
     if parameter.kind is not Parameter.VAR_KEYWORD or not is_unpack:
         yield parameter
         return
@@ -284,7 +284,7 @@ def _shape_of(parameter: Parameter, compiler: Compiler, where: str) -> Shape:
 
 
 def _keywords_shape(item: Shape) -> Shape:
-    """`**kwargs`. Unlike the keys of a dict, keywords are named in messages."""
+    """Return the codec for `**kwargs`. Error messages show keyword names, although they hide dict keys."""
     entries = dict_shape(item)
 
     def encode(kwargs: Arguments) -> Any:

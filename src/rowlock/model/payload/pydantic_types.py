@@ -21,7 +21,7 @@ def is_pydantic_type(cls: type) -> bool:
 
 
 def is_constraint(marker: object) -> bool:
-    """Return whether this extra of an `Annotated` is meant for pydantic."""
+    """Return whether this `Annotated` metadata is a pydantic constraint."""
     return type(marker).__module__.partition(".")[0] in ("pydantic", "annotated_types")
 
 
@@ -40,7 +40,8 @@ def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
     def encode(value: Any) -> Any:
         valid = _validated(adapter, value, f"isn't a valid {name}")
         try:
-            plain = msgspec.json.decode(adapter.dump_json(valid, warnings=False))  # the round trip below is the check
+            # No warnings, because the round trip below validates the value.
+            plain = msgspec.json.decode(adapter.dump_json(valid, warnings=False))
         except ValueError:
             raise Misfit(f"pydantic can't write this {name} as JSON") from None
         if decode(plain) != valid:
@@ -67,7 +68,7 @@ def _validated(adapter: Any, value: Any, rule: str) -> Any:
 
     try:
         return adapter.validate_python(value)
-    except ValidationError as error:  # only the code, because pydantic's message contains the value
+    except ValidationError as error:  # report only the error code, because pydantic's message contains the value
         raise Misfit(f"{rule} ({error.errors()[0]['type']})") from None
 
 

@@ -33,7 +33,7 @@ def _plain(value: Any, base: type, needed: str, convert: Callable[[Any], Any]) -
     if not isinstance(value, base) or isinstance(value, bool):
         raise wrong_kind(needed, value)
     plain = convert(value)
-    if not plain == value:  # not `!=`, which a subclass may not have changed together with `==`
+    if not plain == value:  # avoid `!=`, because a subclass may override only `__eq__`
         raise Misfit(
             f"needs {needed}, but this {type(value).__qualname__} differs from its own {base.__name__} value; pass that"
         )
@@ -147,7 +147,7 @@ def _decode_decimal(raw: Any) -> Decimal:
             value = Decimal(raw)
         except InvalidOperation:
             value = Decimal("NaN")
-        if value.is_finite():  # without a trap in the context, an exponent out of bounds gives NaN
+        if value.is_finite():  # if the decimal context doesn't trap it, an out-of-range exponent gives NaN
             return value
     raise Misfit("the string isn't a decimal number")
 
@@ -215,13 +215,13 @@ def _by_msgspec(tp: Any, needed: str) -> Callable[[Any], Any]:
 
 
 def _as_string(cls: type, name: str) -> tuple[str, Callable[[Any], Any], Callable[[Any], Any]]:
-    """Return the codec of a class whose constructor reads its own `str`."""
+    """Return the codec for a class that round-trips as `cls(str(value))`."""
 
     def encode(value: Any) -> str:
         if not isinstance(value, cls):
             raise wrong_kind(f"a {cls.__name__}", value)
         text = encode_str(str(value))
-        decode(text)  # a subclass may print more, as an IPv4Interface does
+        decode(text)  # check the round trip, because a subclass such as IPv4Interface may format differently
         return text
 
     def decode(raw: Any) -> Any:

@@ -8,10 +8,10 @@ from typing import Any, TypeAlias
 
 from rowlock.model.payload.fingerprint import Schema
 
-# The payload classes around a shape, the outermost first. A recursive class finds itself among them.
+# The enclosing payload classes, outermost first. They are used to detect recursive classes.
 Outer: TypeAlias = "tuple[object, ...]"
 MARK_DEFAULTS = object()
-"""As the first item of an `Outer`, asks for a schema in which fields with defaults are marked."""
+"""A sentinel for the first item of an `Outer` tuple. It makes the schema mark the fields that have defaults."""
 
 _PATH_SHOWN = 12
 _JSON_NAMES: dict[type, str] = {
@@ -22,7 +22,7 @@ _JSON_NAMES: dict[type, str] = {
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """One compiled annotation: how its values become plain JSON and back, and its part of the fingerprint.
+    """The compiled codec of one annotation: its JSON encoder, its decoder, and its schema.
 
     `encode` and `decode` raise `Misfit`. `kind` names the sort of shape.
     """
@@ -34,7 +34,7 @@ class Shape:
 
 
 class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns it into an error with a full path
-    """A value or a piece of a payload doesn't fit. The exception collects its path on the way up.
+    """A value doesn't match its declared type. The exception collects the field's path as it propagates.
 
     `rule` never contains the value, because it may be secret.
     """
@@ -45,12 +45,12 @@ class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns
         self._parts: list[str] = []
 
     def under(self, part: str) -> Misfit:
-        """Add the next outer part of the path."""
+        """Prepend a segment to the error's field path."""
         self._parts.append(part)
         return self
 
     def path(self, root: str) -> str:
-        """Return the whole path. A very deep one is shown without its middle."""
+        """Return the field's full path. A very long path is shortened in the middle."""
         parts = self._parts[::-1]
         if len(parts) > 2 * _PATH_SHOWN:
             parts = [*parts[:_PATH_SHOWN], "…", *parts[-_PATH_SHOWN:]]

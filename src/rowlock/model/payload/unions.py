@@ -61,9 +61,12 @@ def _are_ambiguous(one: Any, other: Any) -> bool:
 
 
 def _first_match(members: Sequence[Member], value: Any, convert: Callable[[Member, Any], Any], wanted: str) -> Any:
-    """Convert with the first member that accepts the value. Its own class goes first, since `float` accepts an int."""
+    """Convert with the first union member that accepts the value.
+
+    The value's exact class is tried first, because `float` also accepts an int.
+    """
     if isinstance(value, Iterator) and any(member.cls is Iterable for member in members):
-        value = list(value)  # a member that refuses an item must not take it from the next one
+        value = list(value)  # copy the iterator, so that a failed union member doesn't consume its items
     closest = None
     for member in sorted(members, key=lambda member: member.cls is not type(value)):
         try:

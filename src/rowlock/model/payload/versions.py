@@ -14,7 +14,7 @@ from rowlock.model.signature import names_around, read_parameters
 
 
 class SchemaMismatch(CorruptPayload):
-    """A payload of another signature has a value that doesn't fit the type that its parameter has now."""
+    """A job enqueued with another signature has an argument that doesn't match the parameter's current type."""
 
 
 class _Upgrade(NamedTuple):
@@ -66,8 +66,8 @@ class Versions:
         if fingerprint not in self._readers and fingerprint in schemas:
             stored = json.loads(schemas[fingerprint])
             fitting = (each for each, parameters in self.declared.items() if parameters.can_read(stored))
-            # A job from before an int of cents became a float of euros fits both, and needs the upgrade. In a
-            # tie, the present signature wins, because it is the first.
+            # Choose the most similar signature. For example, if int cents became float euros, an old payload fits both
+            # signatures but needs the converter. In a tie, the current signature wins, because it comes first.
             self._readers[fingerprint] = max(
                 fitting, key=lambda each: self.declared[each].similarity(stored), default=None
             )

@@ -34,7 +34,7 @@ class Node(NamedTuple):
     value: object
     path: str
     origin: str
-    """The file, or "settings" for an object."""
+    """The path of the settings file, or "settings" if the settings were passed in code."""
     variable: str | None = None
     """The environment variable that the value came from."""
 
@@ -47,7 +47,7 @@ class Node(NamedTuple):
         return Node(value, f"{self.path}.{key}" if self.path else key, self.origin)
 
     def _shown(self) -> str:
-        if self.variable is not None:  # the wrong variable may have a secret
+        if self.variable is not None:  # hide the value, because a mistakenly chosen variable may hold a secret
             return f"the value of the environment variable {self.variable}"
         match self.value:
             case timedelta():
@@ -85,7 +85,7 @@ def read(node: Node, hint: Any) -> Any:
 
 @cache
 def fields_of(section: type[msgspec.Struct]) -> dict[str, Any]:
-    """Return the type of each setting in a section. `X | None` is `X`: None is a default, and can't be given."""
+    """Return the type of each setting in a section. `X | None` becomes `X`, because users can't set None."""
     hints = get_type_hints(section, include_extras=True)
     return {name: get_args(hint)[0] if type(None) in get_args(hint) else hint for name, hint in hints.items()}
 
@@ -152,7 +152,7 @@ def _from_environment(node: Node) -> Node:
 
 def _read_name(table: Node, name: str, hint: Any) -> str:
     node = Node(name, f"a name in {table.path}", table.origin)
-    if "://" in name:  # messages show names
+    if "://" in name:  # reject a URL as a name, because error messages would show its password
         node.refuse('a name such as "default", not a URL')
     return _read_value(node, hint)
 

@@ -33,7 +33,7 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     pool: Annotated[int, Meta(ge=1, le=1_000)] | None = None
     """The maximum number of connections. None: Rowlock decides."""
     schema: _SchemaName | None = None
-    """The schema of Rowlock's tables; on MySQL and MariaDB, a database. None: where a new connection finds them."""
+    """The schema (on MySQL and MariaDB, the database) of Rowlock's tables. None uses the connection's default."""
     auto_migrate: bool = True
     """Whether a start creates and upgrades Rowlock's tables."""
     pooler: Literal["transaction"] | None = None
@@ -41,7 +41,7 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     notify: bool = True
     """Whether workers are notified of enqueues by other processes, if the database supports it."""
     writers: Literal["one"] | None = None
-    """Whether all programs write to one server of a cluster, so that its locks hold everywhere."""
+    """Set to "one" to confirm that all programs write to the same node of a cluster, which locking requires."""
 
 
 class RuntimeSettings(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,7 +79,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings under `job`."""
 
     workers: _Slots = 4
-    """The slots of each queue in one process."""
+    """The concurrency of each queue, per process."""
     queues: Mapping[Annotated[str, Meta(max_length=QUEUE_BYTES)], _Slots] = {}
     """Overrides `workers` for individual queues."""
     poll_ms: Annotated[int, Meta(ge=1, le=60_000)] = 250
@@ -115,7 +115,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RetentionSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """`retention`: windows by table. A window that can't be read is reported later, and doesn't stop the start."""
+    """The retention periods by table. An invalid period is reported later, and doesn't prevent startup."""
 
     overrides: Mapping[Annotated[str, Meta(max_length=255)], str] = {}
 
@@ -136,7 +136,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
     """The settings of a deployment, complete with their defaults."""
 
     origin: str = "settings"
-    """The file that they come from, or "settings" for an object."""
+    """The path of the settings file, or "settings" if the settings were passed in code."""
     paths: frozenset[str] = frozenset()
     """The dotted paths of all settings that were set explicitly."""
 
@@ -182,7 +182,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
         return self.job.queues.get(queue, self.job.workers)
 
     def given(self, path: str) -> bool:
-        """Return whether the settings have this `path`, for example `job.queues.billing`. If not, a default holds."""
+        """Return whether the setting at `path`, such as `job.queues.billing`, was set explicitly."""
         return path in self.paths
 
     @staticmethod

@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from rowlock.errors import SettingsError
 
-# Up to the last @: an unencoded password may have any character in it, and hiding too much does no harm.
+# Match up to the last @, because an unencoded password can contain any character. Masking too much is harmless.
 _PASSWORD = re.compile(r"^([^:/?#]+://[^:/@]*):.*@", re.DOTALL)
 _SECRET_OPTION = re.compile(r"([?&;][^=&;]*(?:pass|pwd|secret|token|key|cred)[^=&;]*)=[^&;]*", re.IGNORECASE)
 
