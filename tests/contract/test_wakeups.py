@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -187,7 +186,7 @@ async def test_a_worker_listens_again_after_others_have_fallen_silent(
     here, there = program(), program()
     async with there.resting_worker():
         before = listening(engine)
-        there.app.databases["default"].trusted_from = time.monotonic()
+        there.app.databases["default"].expire_connections()
         here.note.enqueue(1)
         await there.until_ran(1)
         await wait_until_async(lambda: len(after := listening(engine)) == 1 and after != before)

@@ -48,6 +48,9 @@ class ScriptedDatabase:
         )
         self.clock = SimpleNamespace(host_now=lambda: NOW, bound=None)
 
+    def expire_connections(self) -> None:
+        """There are no connections."""
+
     async def arun(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         await asyncio.sleep(0)
         self.calls.append((function.__name__, args))

@@ -398,7 +398,7 @@ async def test_a_drain_requeues_unstarted_jobs_without_spending_attempts() -> No
 
     lane = Lane(jobs)
     lane.start(lane.record(in_loop))  # its task has not taken its first step
-    lane.floor.draining = True
+    lane.floor.begin_shutdown()
     lane.start(lane.record(in_loop))
     await lane.ended()
     assert ran == []
@@ -441,7 +441,7 @@ async def test_at_the_end_of_the_shutdown_running_attempts_are_requeued() -> Non
     every = (ends_when_cancelled, raises_when_cancelled, completes_when_cancelled, looks_at_the_context)
     attempts = lane.start(*(lane.record(job) for job in every))
     await wait_until_async(lambda: all(attempt.begun is not None for attempt in attempts))
-    lane.floor.draining = True
+    lane.floor.begin_shutdown()
     lane.slots.drain()
     assert attempts[0].context().stopping, "they see that the worker stops"
     assert attempts[0].context().stop_reason is None

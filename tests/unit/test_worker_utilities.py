@@ -190,7 +190,7 @@ async def test_crashes_over_a_minute_apart_stop_nothing(
 def test_health_says_when_a_loop_is_late_or_fails() -> None:
     """contract: H1"""
     health = Health()
-    health.status = "ok"
+    health.report_started()
     beat = health.beat("claim:default")
     beat.ok(1.0)
     assert health.loops()[0] == "ok"
@@ -272,7 +272,9 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
     """contract: S7"""
     jobs, clock = JobGroup(), [1_000.0]
     jobs.declare("elsewhere", max_attempts=1, timeout=1)
-    answers = dict.fromkeys(("announce", "strangers", "runnable_blocked", "left_over", "paused"), lambda *_: [])
+    answers = dict.fromkeys(
+        ("announce", "delete_abandoned", "strangers", "runnable_blocked", "left_over", "paused"), lambda *_: []
+    )
     db = ScriptedDatabase(**answers)
     monkeypatch.setattr("rowlock.worker.maintenance.announcer.monotonic", lambda: clock[0])
     roster = JobRegistry(App("sqlite:///unused.db", include=[jobs]), db)  # type: ignore[arg-type]
@@ -285,6 +287,6 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
             clock[0] += passed
             await announcer.work()
         assert len(db.called("announce")) == 3, unknown_ms
-        [(pairs,), *_] = db.called("announce")
-        assert [pair.job for pair in pairs] == ["elsewhere"]
+        [(versions,), *_] = db.called("announce")
+        assert [version.job for version in versions] == ["elsewhere"]
         assert len(db.called("runnable_blocked")) == 1  # listed at the start (O3)

@@ -8,12 +8,12 @@ from rowlock.store.database import Database
 from rowlock.store.jobs.known_jobs import left_behind
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import start_refusals
-from rowlock.worker.registry import KnownPairs
+from rowlock.worker.registry import KnownVersions
 
 
 def standing_still(program: AppView, db: Database) -> list[str]:
     """Return a message for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
     db.run(payload_schemas.load)
-    known = KnownPairs(program, db)
+    known = KnownVersions(program, db)
     left = db.run(left_behind, known, own_jobs(known))
     return [*left.values(), *db.run(start_refusals, program)]

@@ -40,7 +40,7 @@ from rowlock.store.operation import Operation
 from rowlock.store.payload_schemas import with_schemas
 from rowlock.store.types import JobVersion
 from rowlock.worker.application import AppView
-from rowlock.worker.registry import KnownPairs
+from rowlock.worker.registry import KnownVersions
 
 
 class StoredJobs:
@@ -331,7 +331,7 @@ class StoredJobs:
     def _known(self, db: Database) -> tuple[Mapping[JobVersion, Known], int]:
         """Return the job names and signatures that this program knows, and `job.unknown_ms`."""
         program = self._program
-        return KnownPairs(program, db), program.settings.job.unknown_ms
+        return KnownVersions(program, db), program.settings.job.unknown_ms
 
     def _change(
         self,
@@ -363,7 +363,7 @@ class StoredJobs:
         if action is Action.PURGE:
             changing = Purge(db)
         else:
-            changing = (Replay if action is Action.REPLAY else Release)(db, KnownPairs(self._program, db))
+            changing = (Replay if action is Action.REPLAY else Release)(db, KnownVersions(self._program, db))
         if id is None:
             operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by)
         else:

@@ -30,7 +30,7 @@ def save_if_current(conn: Connection, db: SqlContext, attached: Sequence[Attache
     with db.transaction(conn):
         ids = db.dialect.in_ids([each.job_id for each in attached])
         rows = fetch(conn, text(f"SELECT id, token FROM rowlock_job WHERE id {ids}"))
-        current = {(id, token) for id, token in rows}
+        current = {(row.id, row.token) for row in rows}
         in_order = sorted(attached, key=lambda each: each.job_id)  # so that two workers can't deadlock
         save(conn, db, [each for each in in_order if (each.job_id, each.token) in current])
 

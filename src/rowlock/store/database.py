@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -69,6 +68,10 @@ class Database(SqlContext):
         self.notify = notify
         self._lock = ProcessLock()
         self._forget()
+
+    def reserve_for_handlers(self, slots: int) -> None:
+        """Plan for one connection per slot that runs transactional handlers."""
+        self.for_handlers = slots
 
     def __repr__(self) -> str:
         return f"Database({self.name!r}, {masked(str(self.url))!r})"
@@ -180,7 +183,7 @@ class Database(SqlContext):
                 conn.invalidate()
                 if self.dialect.errors.is_read_only(error):
                     # Connections to a server that was demoted can stay read-only forever (K2).
-                    self.trusted_from = time.monotonic()
+                    self.expire_connections()
             raise
         except BaseException:
             conn.invalidate()
@@ -191,7 +194,7 @@ class Database(SqlContext):
 
         If one connection hangs, the others probably do too. Timing out on each would delay recovery.
         """
-        self.trusted_from = time.monotonic()
+        self.expire_connections()
         await engines.drop(conn)
 
     # --- transactions for application code ------------------------------------------------------------------

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Generator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime
+from time import monotonic
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import text
@@ -62,6 +63,34 @@ class SqlContext:
         self.notify = False
         """The setting `database.<name>.notify`."""
         self.notify_throttle = NotifyThrottle()
+
+    def use_server_dialect(self, dialect: Dialect) -> None:
+        """Replace the dialect that the URL suggested with that of the connected server."""
+        self.dialect = dialect
+
+    def confirm_build(self) -> None:
+        """Record that the tables are compatible, so that later connections skip the check."""
+        self.build_checked = True
+
+    def expire_connections(self) -> None:
+        """Discard all existing connections at their next checkout."""
+        self.trusted_from = monotonic()
+
+    def pause_schema_saves(self, seconds: float) -> None:
+        """Keep enqueues from storing payload schemas for this long."""
+        self.save_schemas_after = monotonic() + seconds
+
+    def pause_limited_claims(self, seconds: float) -> None:
+        """Keep claims from waiting for the limit lock for this long."""
+        self.skip_limit_lock_until = monotonic() + seconds
+
+    def pause_wait_list_polls(self, queue: str, seconds: float) -> None:
+        """Keep this queue's polls from reading wait lists for this long."""
+        self.skip_wait_lists_until[queue] = monotonic() + seconds
+
+    def resume_wait_list_polls(self, queue: str) -> None:
+        """Let this queue's next poll read wait lists."""
+        self.skip_wait_lists_until.pop(queue, None)
 
     @property
     def has_signals(self) -> bool:

@@ -72,7 +72,7 @@ class _OwnEngine(Engine):
             except BaseException:
                 conn.close()
                 raise
-            self._db.build_checked = True
+            self._db.confirm_build()
         return conn
 
     def raw_connection(self) -> PoolProxiedConnection:
@@ -226,7 +226,7 @@ def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) 
             # Set autocommit on the DBAPI connection. With an execution option, SQLAlchemy would restore the engine's
             # isolation level at every checkin (C7).
             engine.dialect.set_isolation_level(dbapi_connection, "AUTOCOMMIT")
-        db.dialect = DIALECTS[_server_kind(engine, db, dbapi_connection)]
+        db.use_server_dialect(DIALECTS[_server_kind(engine, db, dbapi_connection)])
         if for_handlers:
             db.dialect.connector.on_handler_connect(dbapi_connection, db)
             dbapi_connection.commit()

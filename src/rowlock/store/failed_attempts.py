@@ -89,7 +89,7 @@ def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[Fail
     """Return the last attempts of a job that didn't succeed, newest first."""
     c = schema.attempt.c
     rows = conn.execute(select(*_SHOWN).where(c.job_id == id).order_by(c.id.desc()).limit(limit))
-    return [FailedAttempt(*row) for row in rows]
+    return [FailedAttempt(**row) for row in rows.mappings()]
 
 
 def places_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:

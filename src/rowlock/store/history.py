@@ -57,6 +57,7 @@ def history(conn: Connection, db: SqlContext, quarters: int) -> list[Quarter]:
     """Return the last `quarters` buckets, oldest first, including empty ones."""
     last, c = quarter_of(database_now(conn, db)), schema.history.c
     times = [last - n * QUARTER for n in reversed(range(quarters))]
-    sums = select(c.at, func.sum(c.succeeded), func.sum(c.failed)).where(c.at >= times[0]).group_by(c.at)
-    found = {at: Quarter(at, int(succeeded), int(failed)) for at, succeeded, failed in conn.execute(sums)}
+    succeeded, failed = func.sum(c.succeeded).label("succeeded"), func.sum(c.failed).label("failed")
+    sums = select(c.at, succeeded, failed).where(c.at >= times[0]).group_by(c.at)
+    found = {row.at: Quarter(row.at, int(row.succeeded), int(row.failed)) for row in conn.execute(sums)}
     return [found.get(at, Quarter(at, 0, 0)) for at in times]

@@ -80,7 +80,7 @@ def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connect
     except (RowlockError, SQLAlchemyError) as error:
         if caller is None and (not isinstance(error, DBAPIError) or db.dialect.errors.is_lock_timeout(error)):
             raise  # the insert would wait as long again, and then fail in the same way
-        db.save_schemas_after = monotonic() + RETRY_S
+        db.pause_schema_saves(RETRY_S)
         log.warning(
             "database %r: can't write to rowlock_payload_schema (%s). Jobs are still enqueued, but until a worker or a "
             "later enqueue stores their schema, they run only under the same signature", db.name, type(error).__name__,

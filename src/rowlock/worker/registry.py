@@ -90,8 +90,8 @@ class JobRegistry:
                     self.specs[name, fingerprint] = JobHandler(
                         job, fingerprint, lease, job.backoff or backoff, overrun_s, settings.payload_max
                     )
-        known = pairs_of(app, db)
-        self.pairs = set(known)
+        known = versions_of(app, db)
+        self.versions = set(known)
         """All jobs that this application knows, including those whose handlers are in another program."""
         used = {job.limit for job in known.values()}
         self.limits = [limit for name, limit in sorted(app.declared_limits.items()) if name in used]
@@ -104,17 +104,19 @@ class JobRegistry:
 
     def learn(self, found: Iterable[JobVersion]) -> set[JobVersion]:
         """Register the job versions whose stored schema is compatible with a handler. Return the new ones."""
-        new = {pair for pair in found if self.can_run(pair)} - self.pairs
-        for pair in new:
-            job = self.names[pair.job]
-            spec = self.specs[pair] = copy(self.specs[pair.job, job._parameters.fingerprint])
-            spec.decode = _decoder(job, pair.fingerprint)
-        self.pairs = self.pairs | new
+        new = {version for version in found if self.can_run(version)} - self.versions
+        for version in new:
+            job = self.names[version.job]
+            spec = self.specs[version] = copy(self.specs[version.job, job._parameters.fingerprint])
+            spec.decode = _decoder(job, version.fingerprint)
+        self.versions = self.versions | new
         return new
 
-    def can_run(self, pair: JobVersion) -> bool:
+    def can_run(self, version: JobVersion) -> bool:
         """Return whether a handler here can decode this job version's payloads."""
-        return pair.job in self.names and self.names[pair.job]._knows(pair.fingerprint, self.db.payload_schemas)
+        return version.job in self.names and self.names[version.job]._knows(
+            version.fingerprint, self.db.payload_schemas
+        )
 
     def spec_of(self, record: Claimed) -> HandlerSpec:
         """Return the job's handler. Raises `Refused` for an unknown version, or invalid attempts or timeout."""
@@ -173,7 +175,7 @@ def jobs_of(app: AppView, db: Database) -> list[Job[Any, Any]]:
     ]
 
 
-def pairs_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
+def versions_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
     """Return all jobs of `db` that the application knows, including those whose handlers are in another program."""
     return {
         JobVersion(name, fingerprint): job
@@ -184,7 +186,7 @@ def pairs_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
     }
 
 
-class KnownPairs(Mapping[JobVersion, Known]):
+class KnownVersions(Mapping[JobVersion, Known]):
     """The declared job versions, for replay, release and explain.
 
     After `payload_schemas.load`, a lookup also finds compatible signatures.
@@ -195,21 +197,21 @@ class KnownPairs(Mapping[JobVersion, Known]):
         self._timeout_max_ms = app.settings.job.timeout_max_ms
         self._lease = timedelta(milliseconds=app.settings.job.lease_ms)
         self._jobs = {name: job for name, job in app.declared_jobs.items() if job.database == db.name}
-        self._pairs = pairs_of(app, db)
+        self._versions = versions_of(app, db)
 
-    def __getitem__(self, pair: JobVersion) -> Known:
-        job = self._jobs[pair.job]
-        if not job._knows(pair.fingerprint, self._db.payload_schemas):
-            raise KeyError(pair)
+    def __getitem__(self, version: JobVersion) -> Known:
+        job = self._jobs[version.job]
+        if not job._knows(version.fingerprint, self._db.payload_schemas):
+            raise KeyError(version)
         covers = self._db.writes_alone and job.has_handler and job.transactional
         lease_ms = round(lease_of(job, self._lease, self._db).total_seconds() * 1000) if covers else None
         return Known(tuple(job.names), lease_ms, runs=job.has_handler, timeout_max_ms=self._timeout_max_ms)
 
     def __iter__(self) -> Iterator[JobVersion]:
-        return iter(self._pairs)
+        return iter(self._versions)
 
     def __len__(self) -> int:
-        return len(self._pairs)
+        return len(self._versions)
 
 
 def _overrun(milliseconds: int | None) -> timedelta | None:

@@ -25,6 +25,7 @@ class WorkerResources:
         jitter: Callable[[], float] = random.random, tally: Tally | None = None,
         on_stuck: Callable[[str], None] = lambda _: None,
         state: Any = None,
+        max_memory_mb: int | None = None,
     ) -> None:  # fmt: skip
         self.loop = loop
         self.pid = os.getpid()
@@ -33,8 +34,8 @@ class WorkerResources:
         self.events = events
         self.health = health
         self.shortage = Shortage(health)
-        threads.on_shortage = self.shortage.report
-        self.max_memory_mb: int | None = None
+        threads.on_shortage(self.shortage.report)
+        self.max_memory_mb = max_memory_mb
         """The memory limit at which a handler process is replaced."""
         self.tally = tally or Tally()
         self.jitter = jitter
@@ -51,3 +52,7 @@ class WorkerResources:
         # Cached, so that events without listeners cost nothing per job.
         self.emits_claimed = events.wanted("claimed")
         self.emits_settled = events.wanted("settled")
+
+    def begin_shutdown(self) -> None:
+        """Stop claiming and starting jobs. This is safe in a signal handler."""
+        self.draining = True

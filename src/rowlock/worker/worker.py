@@ -57,15 +57,12 @@ class Worker:
         }
         """The features' queues that are served, by database."""
         for name, need in needs_of(app, queues).items():
-            app.databases[name].for_handlers = need.slots
+            app.databases[name].reserve_for_handlers(need.slots)
         self.health = Health()
         self.failed_by: str | None = None
         """Why the worker can't go on, or None. If this is set, the process has to stop, with exit code 1."""
-        self.on_stuck: Callable[[], None] = lambda: None
-        self.max_memory_mb: int | None = None
-        """The memory limit at which a handler process is replaced. Set it before `start`."""
-        self.owns_loop = True
-        """False on the application's event loop, whose task factory stays untouched. Set it before `start`."""
+        self._on_stuck: Callable[[], None] = lambda: None
+        self._owns_loop = True
         self._lifespan = Lifespan(app._open_state)
         self._resources: WorkerResources | None = None
         self.pipelines: list[DatabaseWorker] = []
@@ -106,15 +103,20 @@ class Worker:
     def _all_consumers(self) -> list[Consumer]:
         return [each for consumers in self.consumers.values() for each in consumers]
 
-    async def start(self) -> None:
+    async def start(
+        self, *, on_stuck: Callable[[], None] = lambda: None, max_memory_mb: int | None = None, owns_loop: bool = True
+    ) -> None:
         """Start claiming jobs.
 
         The tables must exist. Raises `StartRefused` if another process holds a required exclusive lock.
+
+        `on_stuck` is called when the worker can't continue. A handler process is replaced at `max_memory_mb`.
+        `owns_loop` is False on the application's event loop, whose task factory stays untouched.
         """
+        self._on_stuck, self._owns_loop = on_stuck, owns_loop
         self.acquire_locks()
-        await self._build()
+        await self._build(max_memory_mb=max_memory_mb)
         assert self._resources is not None
-        self._resources.max_memory_mb = self.max_memory_mb
         kept = [kept for pipeline in self.pipelines for kept in pipeline.kept]
         try:
             renewer = LeaseRenewer(self._resources, kept, on_stuck=self._stuck)
@@ -135,16 +137,16 @@ class Worker:
             for feature in features_of(self._app)
             for each in feature.worker_services(self._app, self._resources, outages)
         ]
-        self.health.status = "ok"
+        self.health.report_started()
 
     def close_gate(self) -> None:
         """Stop claiming and starting jobs. This only sets a flag, so it is safe in a signal handler."""
         if self._resources is not None:
-            self._resources.draining = True
+            self._resources.begin_shutdown()
 
     async def finish(self) -> None:
         """Stop claiming, and wait until the running attempts finish or time out. Call `stop` next."""
-        self.health.status = "draining"
+        self.health.report_draining()
         await asyncio.gather(*(pipeline.finish() for pipeline in self.pipelines))
 
     async def stop(self, grace: float) -> bool:
@@ -183,7 +185,7 @@ class Worker:
 
     # --- internals ----------------------------------------------------------------------------------------
 
-    async def _build(self, slots: int | None = None) -> None:
+    async def _build(self, slots: int | None = None, max_memory_mb: int | None = None) -> None:
         """Create the `DatabaseWorker`s. `slots` overrides every queue's concurrency, unless it is None."""
         state = await self._lifespan.start(self._stuck)
         loop, app = asyncio.get_running_loop(), self._app
@@ -209,8 +211,9 @@ class Worker:
             tally=app._meter.begin(),
             on_stuck=self._stuck,
             state=state,
+            max_memory_mb=max_memory_mb,
         )
-        if self.owns_loop:
+        if self._owns_loop:
             stray_tasks.install(loop)
         log_fields.install()
         self.pipelines = [
@@ -231,14 +234,14 @@ class Worker:
         if self.failed_by is None:
             self.failed_by = why
             log.error("the worker can't go on, and shuts down: %s", why)
-            self.on_stuck()
+            self._on_stuck()
 
     async def _stop(self, grace: float) -> bool:
         resources = self._resources
         assert resources is not None
         until = monotonic() + grace
-        resources.draining = True
-        self.health.status = "draining"
+        resources.begin_shutdown()
+        self.health.report_draining()
         try:
             # Records from claims still in flight are requeued immediately.
             claiming = [task for pipeline in self.pipelines for task in pipeline.drain()]
@@ -263,7 +266,7 @@ class Worker:
         finally:
             await self._close(join_s=0.0 if self.running else 1.0)
             self._release_locks()
-            self.health.status = "stopped"
+            self.health.report_stopped()
         return drained
 
     async def _close(self, join_s: float) -> None:
@@ -278,7 +281,7 @@ class Worker:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
         resources.threads.close(join_s)
         self._app._meter.end(resources.tally)
-        if self.owns_loop:
+        if self._owns_loop:
             stray_tasks.uninstall(resources.loop)
         await self._lifespan.stop()
 
@@ -316,7 +319,7 @@ class Worker:
                 if claimed >= limit:
                     break
                 if slots.batch is not None:
-                    slots.batch = min(slots.registry.batch or 1, limit - claimed)
+                    slots.limit_batch(limit - claimed)
                 await producer.claimer.peek()  # a handler may have enqueued records with a lock or a limit
                 claimed += await producer.claimer.claim(1)
                 await slots.until(lambda slots=slots: slots.open <= 0)

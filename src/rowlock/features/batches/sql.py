@@ -297,7 +297,8 @@ def newest(conn: Connection, _db: SqlContext, before: int | None, limit: int) ->
     """Return the newest batches, or those before an id."""
     c = schema.batch.c
     wanted = select(*(c[name] for name in Summary._fields)).order_by(c.id.desc()).limit(limit)
-    return [Summary(*row) for row in conn.execute(wanted if before is None else wanted.where(c.id < before))]
+    rows = conn.execute(wanted if before is None else wanted.where(c.id < before))
+    return [Summary(**row) for row in rows.mappings()]
 
 
 def of_record(conn: Connection, _db: SqlContext, record: int) -> list[int]:

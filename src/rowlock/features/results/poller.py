@@ -35,6 +35,16 @@ class _Waiter:
     pause_s: float
     poll_at: float = float("-inf")
 
+    def poll_now(self) -> None:
+        """Make the next poll due immediately."""
+        self.poll_at = float("-inf")
+
+    def back_off(self, now: float) -> None:
+        """Schedule the next poll, and double the interval."""
+        # Align polls to multiples of the interval, so that waiters share queries.
+        self.poll_at = min((now // self.pause_s + 1) * self.pause_s, self.deadline)
+        self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S)
+
 
 class ResultPoller:
     """The poller shared by all callers that wait for results in a database. Use `db.per_process(ResultPoller)`."""
@@ -78,7 +88,7 @@ class ResultPoller:
             return
         with self._lock:
             for waiter in self.awaited.get(record.id, ()):
-                waiter.poll_at = float("-inf")
+                waiter.poll_now()
             wake = self._wake
         if wake is not None:
             wake.set()
@@ -105,9 +115,7 @@ class ResultPoller:
                     return
                 due = [waiter for waiter in waiters if waiter.poll_at <= now]
                 for waiter in due:
-                    # Align polls to multiples of the interval, so that waiters share queries.
-                    waiter.poll_at = min((now // waiter.pause_s + 1) * waiter.pause_s, waiter.deadline)
-                    waiter.pause_s = min(2 * waiter.pause_s, LONGEST_PAUSE_S)
+                    waiter.back_off(now)
                 next_at = min(waiter.poll_at for waiter in waiters)
             if due:
                 self._poll(due, now)

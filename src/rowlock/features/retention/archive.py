@@ -80,10 +80,10 @@ def _replaced(
     assert subject.time is not None
     keys = tuple(targets[column] for column in subject.keys)
     named = SweptTable(archive.database, archive.table, subject.lifecycle, keys, None, None)
-    there = conn.execute(sa.select(targets[subject.time], *keys).where(named.in_keys(db, list(rows)))).all()
+    there = conn.execute(sa.select(targets[subject.time], *keys).where(named.in_keys(db, list(rows)))).mappings().all()
     left, taken = list[Key](), set[Key]()
-    for at, *parts in there:
-        key = tuple(parts)
+    for row in there:
+        at, key = row[targets[subject.time]], tuple(row[column] for column in keys)
         same = key in rows and _same_instant(rows[key]._mapping[subject.time], at)  # noqa: SLF001 - public
         left.append(key) if same else taken.add(key)
     if left:

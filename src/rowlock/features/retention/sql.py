@@ -59,13 +59,15 @@ def find_due(
     due = _due(db, subject, branch, database_now(conn, db))
     if after is not None:
         due += _behind(db, subject, after)
+    labels = [column.label(f"rl_key{n}") for n, column in enumerate(subject.keys)]
     rows = conn.execute(
-        sa.select(db.dialect.aging.place(time).label("rl_place"), *subject.keys)
+        sa.select(db.dialect.aging.place(time).label("rl_place"), *labels)
         .where(*due)
         .order_by(time, *subject.keys)
         .limit(limit)
     ).all()
-    return Page([tuple(row[1:]) for row in rows], [row[0] for row in rows], len(rows) == limit)
+    keys = [tuple(getattr(row, label.name) for label in labels) for row in rows]
+    return Page(keys, [row.rl_place for row in rows], len(rows) == limit)
 
 
 def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:

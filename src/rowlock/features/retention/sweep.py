@@ -63,6 +63,26 @@ class Walk:
         self.swept = 0
         self.skipped = 0
 
+    def advance(self, after: Place, *, swept: int, skipped: int) -> None:
+        """Move past a batch, and count its rows."""
+        self.swept += swept
+        self.skipped += skipped
+        self.after = after
+
+    def end(self) -> None:
+        """Read no more pages in this sweep."""
+        self.ended = True
+
+    def count_failure(self, error: BaseException) -> None:
+        """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive ones."""
+        self.refused += not isinstance(error, IntegrityError)
+        if self.refused > MAX_REFUSED:
+            raise TableFailed from error
+
+    def reset_failures(self) -> None:
+        """Restart the count of consecutive failures, because a row was deleted."""
+        self.refused = 0
+
 
 class Sweep:
     """One retention sweep of a database. `databases` is used to find archives. `until` is a monotonic deadline."""
@@ -127,7 +147,7 @@ class Sweep:
         except Exception as error:
             if isinstance(error, DBAPIError) and self._ends_the_sweep(error):
                 raise
-            walk.ended = True
+            walk.end()
             cause = error.__cause__ if isinstance(error, TableFailed) else None
             self._note(walk, f"failed with {_named(cause or error)}, and is left until the next sweep")
 
@@ -138,10 +158,9 @@ class Sweep:
                 return
             keys = page.keys[start : start + BATCH]
             gone = await self._batch(walk, keys)
-            walk.swept += gone
-            walk.skipped += len(keys) - gone
-            walk.after = page.place(start + len(keys))
-        walk.ended = not page.full
+            walk.advance(page.place(start + len(keys)), swept=gone, skipped=len(keys) - gone)
+        if not page.full:
+            walk.end()
 
     async def _batch(self, walk: Walk, keys: Sequence[Key]) -> int:
         if walk.subject.guards:
@@ -187,7 +206,8 @@ class Sweep:
                     return 0
                 break
             else:
-                walk.refused = 0 if gone else walk.refused
+                if gone:
+                    walk.reset_failures()
                 return gone
         if not self._has_time():
             return 0
@@ -197,9 +217,7 @@ class Sweep:
     def _keep(self, walk: Walk, error: BaseException | None) -> None:
         """Report a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         assert error is not None
-        walk.refused += not isinstance(error, IntegrityError)
-        if walk.refused > MAX_REFUSED:
-            raise TableFailed from error
+        walk.count_failure(error)
         self._note(walk, f"keeps a due row, because its deletion or copy failed with {_named(error)}")
 
     async def _take_all(self, walk: Walk, keys: Sequence[Key]) -> int:

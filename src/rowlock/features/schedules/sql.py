@@ -84,12 +84,16 @@ class Made(NamedTuple):
 _COLUMNS = tuple(schema.schedule.c[name] for name in Cursor._fields)
 
 
+def _cursor_of(row: Any) -> Cursor:
+    return Cursor(**{name: getattr(row, name) for name in Cursor._fields})
+
+
 def read(conn: Connection, db: Database) -> CursorSnapshot:
     """Return all cursors. It takes one statement, however many schedules there are."""
     bound = bool(db.now_params())
     now: list[ColumnElement[Any]] = [] if bound else [literal_column(db.dialect.scan_now(db)).label("rowlock_now")]
     rows: list[Any] = fetch(conn, select(*_COLUMNS, *now))
-    cursors = {row.name: Cursor(*row[: len(_COLUMNS)]) for row in rows}
+    cursors = {row.name: _cursor_of(row) for row in rows}
     at = db.clock.host_now() if bound else db.dialect.from_db(rows[0].rowlock_now) if rows else database_now(conn, db)
     assert at is not None
     return CursorSnapshot(at, cursors)
@@ -189,7 +193,7 @@ def materialise(
 def _lock(conn: Connection, db: Database, job: AnyJob, snapshot: CursorSnapshot) -> list[Cursor]:
     """Lock the job's cursors, and return them. Return none if somebody has one of them locked."""
     statement = select(*_COLUMNS).where(_named(db, job.names)).order_by(schema.schedule.c.name)
-    found = [Cursor(*row) for row in conn.execute(statement.with_for_update(skip_locked=True))]
+    found = [_cursor_of(row) for row in conn.execute(statement.with_for_update(skip_locked=True))]
     return found if {cursor.name for cursor in found} >= {cursor.name for cursor in snapshot.of(job)} else []
 
 
@@ -307,7 +311,7 @@ def _forget(conn: Connection, db: Database, name: str, by: str | None) -> None:
 
 def _locked(conn: Connection, db: Database, names: Sequence[str]) -> list[Cursor]:
     statement = select(*_COLUMNS).where(_named(db, names)).order_by(schema.schedule.c.name)
-    found = [Cursor(*row) for row in conn.execute(statement.with_for_update())]
+    found = [_cursor_of(row) for row in conn.execute(statement.with_for_update())]
     if not found:
         raise NotFound(
             f"no schedule {names[0]!r} has a cursor in database {db.name!r}; `rowlock schedules list` shows them"

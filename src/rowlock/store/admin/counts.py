@@ -80,8 +80,8 @@ def _pending(conn: Connection, db: SqlContext) -> list[Count]:
 
 
 def _exact(conn: Connection, db: SqlContext, state: State) -> list[Count]:
-    rows = fetch(conn, text(f"SELECT queue, COUNT(*) FROM {table_of(db, state)} GROUP BY queue"))
-    return [Count(queue, state, int(count), 0) for queue, count in rows]
+    rows = fetch(conn, text(f"SELECT queue, COUNT(*) AS n FROM {table_of(db, state)} GROUP BY queue"))
+    return [Count(row.queue, state, int(row.n), 0) for row in rows]
 
 
 def _few(conn: Connection, db: SqlContext, state: State) -> bool:
@@ -105,9 +105,9 @@ def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
         chosen = db.dialect.in_ids(ids[start : start + db.dialect.max_batch])
         still = db.dialect.is_still(state)
         rows = fetch(
-            conn, text(f"SELECT queue, COUNT(*) FROM rowlock_job WHERE id {chosen} AND {still} GROUP BY queue")
+            conn, text(f"SELECT queue, COUNT(*) AS n FROM rowlock_job WHERE id {chosen} AND {still} GROUP BY queue")
         )
-        found.update({queue: int(count) for queue, count in rows})
+        found.update({row.queue: int(row.n) for row in rows})
     total = size * found.total() / len(ids)
     if found.total() < _FEW:  # the sample is too small; use the newest jobs' queue distribution
         found = _of_newest(conn, db, state)
@@ -122,8 +122,8 @@ def _end(conn: Connection, db: SqlContext, state: State, order: str) -> list[int
 
 def _of_newest(conn: Connection, db: SqlContext, state: State) -> Counter[str]:
     newest = f"SELECT queue FROM {table_of(db, state)} ORDER BY created_at DESC, id DESC LIMIT {_NEWEST}"
-    rows = conn.exec_driver_sql(f"SELECT queue, COUNT(*) FROM ({newest}) AS newest GROUP BY queue")
-    return Counter({queue: int(count) for queue, count in rows})
+    rows = conn.exec_driver_sql(f"SELECT queue, COUNT(*) AS n FROM ({newest}) AS newest GROUP BY queue")
+    return Counter({row.queue: int(row.n) for row in rows})
 
 
 def table_of(db: SqlContext, state: State) -> str:

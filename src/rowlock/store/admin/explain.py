@@ -119,9 +119,9 @@ def _pending(
         facts: dict[str, object] = {"attempt": record.attempt, "max_attempts": record.max_attempts}
         summary = f"its {record.attempt} attempts of {record.max_attempts} are used up"
         return _Answer(Reason.EXHAUSTED, [summary, "a worker will soon mark it as dead"], facts)
-    pair = JobVersion(record.job, record.fingerprint)
-    announced = last_announced(conn, db, pair)
-    here, lively = pair in program, announced is not None and now - announced <= LIVELY
+    version = JobVersion(record.job, record.fingerprint)
+    announced = last_announced(conn, db, version)
+    here, lively = version in program, announced is not None and now - announced <= LIVELY
     unknown = [] if here else _unknown(record, program, announced and now - announced, unknown_ms)
     if record.run_at > now:
         summary = f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}"

@@ -40,7 +40,7 @@ KnownVersions = Mapping[JobVersion, Known]
 
 def own_jobs(program: KnownVersions) -> set[str]:
     """Return the names of the jobs that this application runs."""
-    return {pair.job for pair, known in program.items() if known.runs}
+    return {version.job for version, known in program.items() if known.runs}
 
 
 class Release(Change):

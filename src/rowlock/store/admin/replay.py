@@ -46,7 +46,7 @@ class Replay(_OfDeadLetters):
 
     def __init__(self, db: Database, program: KnownVersions) -> None:
         super().__init__(db)
-        self._names = {pair.job: known.names for pair, known in program.items()}
+        self._names = {version.job: known.names for version, known in program.items()}
         self._program = program
 
     @override
@@ -61,13 +61,14 @@ class Replay(_OfDeadLetters):
     def unknown(self, conn: Connection, ids: Sequence[int]) -> int:
         c = schema.job.c
         rows = fetch(
-            conn, select(c.job, c.fingerprint, func.count()).where(c.id.in_(ids)).group_by(c.job, c.fingerprint)
+            conn,
+            select(c.job, c.fingerprint, func.count().label("n")).where(c.id.in_(ids)).group_by(c.job, c.fingerprint),
         )
         counts: Counter[JobVersion] = Counter()
-        for job, fingerprint, count in rows:  # on SQLite, different stored values can decode to the same pair
-            if (pair := JobVersion(job, fingerprint)) not in self._program:
-                counts[pair] += count
-        return sum(counts[pair] for pair in may_wait_for_ever(conn, self.db, counts, own_jobs(self._program)))
+        for row in rows:  # on SQLite, different stored values can decode to the same version
+            if (version := JobVersion(row.job, row.fingerprint)) not in self._program:
+                counts[version] += row.n
+        return sum(counts[version] for version in may_wait_for_ever(conn, self.db, counts, own_jobs(self._program)))
 
 
 class Purge(_OfDeadLetters):

@@ -1,6 +1,6 @@
 """Track which job versions running workers declare, and block jobs that none can run.
 
-A version, or pair, is a job name and a signature fingerprint. A worker claims only versions that it knows, so old code
+A version is a job name and a signature fingerprint. A worker claims only versions that it knows, so old code
 leaves newer jobs alone during a deploy. A job is blocked once it has been due for `unknown_ms`, and no worker has
 announced its version in that time.
 """
@@ -30,11 +30,13 @@ if TYPE_CHECKING:
 MAX_COUNTED = 1_000
 
 
-def announce(conn: Connection, db: SqlContext, pairs: Collection[JobVersion]) -> None:
+def announce(conn: Connection, db: SqlContext, versions: Collection[JobVersion]) -> None:
     """Record that this process can run these job versions. Call this at startup and every minute."""
-    if not pairs:
+    if not versions:
         return
-    rows = [{"pair": _key(pair), "job": pair.job, "fingerprint": pair.fingerprint} for pair in sorted(pairs)]
+    rows = [
+        {"pair": _key(version), "job": version.job, "fingerprint": version.fingerprint} for version in sorted(versions)
+    ]
     with db.transaction(conn):
         db.dialect.upsert_programs(conn, db, rows)
 
@@ -51,7 +53,7 @@ def block_unknown(
         return []
     since = database_now(conn, db) - timedelta(milliseconds=unknown_ms)
     announced = _announced(conn, since, inclusive=unknown_ms > 0)
-    names = {pair.job for pair in known} | {pair.job for pair in announced}
+    names = {version.job for version in known} | {version.job for version in announced}
     blocked: list[Rescued] = []
     for version, sample_id in found.items():
         if version not in announced:
@@ -78,7 +80,7 @@ def may_wait_for_ever(
     because a deploy will replace that worker.
     """
     running = _announced(conn, database_now(conn, db) - LIVELY, inclusive=True) if unknown else set[JobVersion]()
-    return {pair for pair in unknown if pair.job in own or pair not in running}
+    return {version for version in unknown if version.job in own or version not in running}
 
 
 def left_behind(
@@ -97,7 +99,7 @@ def left_behind(
         if version in waiting:
             jobs, values = db.dialect.jobs_of_version(version, sample_id)
             some = f"SELECT 1 {jobs} ORDER BY run_at LIMIT {MAX_COUNTED}"
-            counts[version.job] += fetch(conn, text(f"SELECT count(*) FROM ({some}) AS counted"), values)[0][0]
+            counts[version.job] += fetch(conn, text(f"SELECT count(*) AS n FROM ({some}) AS counted"), values)[0].n
     return {job: _sentence(job, count, own=job in own) for job, count in counts.items()}
 
 
@@ -116,9 +118,9 @@ def _sentence(job: str, count: int, *, own: bool) -> str:
     )
 
 
-def last_announced(conn: Connection, db: SqlContext, pair: JobVersion) -> datetime | None:
+def last_announced(conn: Connection, db: SqlContext, version: JobVersion) -> datetime | None:
     """Return when a worker last announced this job version, or None if none has in the last 30 days."""
-    row = conn.execute(select(schema.known_job.c.announced_at).where(schema.known_job.c.pair == _key(pair))).first()
+    row = conn.execute(select(schema.known_job.c.announced_at).where(schema.known_job.c.pair == _key(version))).first()
     return None if row is None else row.announced_at
 
 
@@ -128,11 +130,11 @@ def runnable_blocked(conn: Connection, db: SqlContext, jobs: Collection[str]) ->
     categories = (ErrorCategory.UNKNOWN_JOB.value, ErrorCategory.SCHEMA_MISMATCH.value)
     rows = fetch(
         conn,
-        select(c.job, c.fingerprint, func.count())
+        select(c.job, c.fingerprint, func.count().label("n"))
         .where(c.state == State.BLOCKED.value, c.error_category.in_(categories), c.job.in_(jobs))
         .group_by(c.job, c.fingerprint),
     )
-    return [(JobVersion(job, fingerprint), count) for job, fingerprint, count in rows]
+    return [(JobVersion(row.job, row.fingerprint), row.n) for row in rows]
 
 
 def _announced(conn: Connection, since: datetime, *, inclusive: bool) -> set[JobVersion]:
@@ -172,5 +174,5 @@ def _not_known(conn: Connection, db: SqlContext, known: Collection[JobVersion]) 
     return {version: id_ for version, id_ in db.dialect.pending_versions(conn).items() if version not in known}
 
 
-def _key(pair: JobVersion) -> str:
-    return hashlib.sha256(pair.job.encode() + b"\0" + pair.fingerprint.encode()).hexdigest()
+def _key(version: JobVersion) -> str:
+    return hashlib.sha256(version.job.encode() + b"\0" + version.fingerprint.encode()).hexdigest()

@@ -51,7 +51,7 @@ class JobLeases:
             return seen
         parked = limited.peek(conn, db, self.source)
         if not parked.limited:
-            db.skip_wait_lists_until[self.source.queue] = monotonic() + WAIT_LIST_POLL_S
+            db.pause_wait_list_polls(self.source.queue, WAIT_LIST_POLL_S)
         waits = [each.wait for each in (seen, parked) if each.wait is not None]
         return Peek(seen.due or parked.due, min(waits, default=None), parked.due)
 
@@ -65,7 +65,7 @@ class JobLeases:
         """Claim at most `limit` due records, and at most `skip.suspects` whose last attempt never ended."""
         if not skip.limited:
             return claim(conn, db, self.source, limit, skip.suspects)
-        db.skip_wait_lists_until.pop(self.source.queue, None)
+        db.resume_wait_list_polls(self.source.queue)
         records, suspects = limited.claim(conn, db, self.source, limit, skip.suspects), skip.suspects
         if suspects and any(record.suspect for record in records):
             suspects = 0

@@ -66,7 +66,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
     except DBAPIError as error:
         timeout = db.dialect.errors.is_lock_timeout(error)
         if timeout:  # the holder has stalled; don't delay unlimited jobs on every claim
-            db.skip_limit_lock_until = monotonic() + SKIP_LOCK_S
+            db.pause_limited_claims(SKIP_LOCK_S)
         if db.in_transaction(conn) or not (timeout or db.dialect.errors.is_conflict(error)):
             raise
         return []

@@ -68,7 +68,7 @@ Values = tuple[Any, ...]
 """The values of some columns of a row."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Skip:
     """The rows that a claim must skip: by id, or by their values in each lane (the columns that group rows)."""
 

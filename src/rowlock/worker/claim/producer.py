@@ -168,7 +168,7 @@ class LeaseClaimer:
         sent, skip = monotonic(), self._skip()
         records: list[Claimed] = []
         isolation = self._slots.resources.isolation
-        skip.suspects = int(isolation.reserve())
+        skip = Skip(skip.ids, skip.lanes, suspects=int(isolation.reserve()), limited=skip.limited)
         try:
             records = await self._send(source, limit, skip)
         finally:
@@ -217,7 +217,7 @@ class JobClaimer(LeaseClaimer):
         # Don't combine settlements with this claim. The claim may block on the lock for limits or, on SQLite, on a
         # handler's transaction.
         self._settler.expect_claim(self._slots, expected=False)
-        skip.limited = self.met_limited
+        skip = Skip(skip.ids, skip.lanes, skip.suspects, limited=self.met_limited)
         records = await super()._send(source, limit, skip)
         self.limited |= any(record.limited for record in records)
         return records

@@ -122,6 +122,10 @@ class Slots:
         """The running attempts, by record id. Prevents starting a record twice in this process."""
         self._changed: asyncio.Future[None] | None = None
 
+    def limit_batch(self, records: int) -> None:
+        """Put at most this many records into a batch, and never more than the declared size."""
+        self.batch = min(self.registry.batch or 1, records)
+
     def on_free_slot(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever a slot becomes free."""
         self._on_free_slot = callback
@@ -201,8 +205,7 @@ class Slots:
                 return False
         self.here[attempt.id] = attempt
         waited = max(0.0, min(record.waited, unseen_s))
-        series.claimed += 1
-        series.latency.observe(waited)
+        series.count_claimed(waited)
         if self.resources.emits_claimed:
             self._emit("claimed", attempt, seconds=waited, state="running")
         try:
@@ -282,13 +285,13 @@ class Slots:
         outcome, state = settlement.outcome, settlement.state
         if verdict is SettleResult.CANCELLED:
             outcome, state = "cancelled", State.CANCELLED
-        attempt.series.settled[outcome] += 1
+        attempt.series.count_settled(outcome)
         for hook in self.hooks.after_settlement:
             hook(attempt.record)
         if self.resources.emits_settled:
             self._emit("settled", attempt, outcome, state=state)
         if state is State.BLOCKED:
-            attempt.series.blocked[str(settlement.category)] += 1
+            attempt.series.count_blocked(str(settlement.category))
         if state is State.DEAD or state is State.BLOCKED:
             record = attempt.record
             about = (record.id, record.job, record.queue, record.attempt, settlement.category)
@@ -340,7 +343,7 @@ class Slots:
             "attempt's result is discarded",
             record.id, record.job, record.attempt, why,
         )  # fmt: skip
-        attempt.series.lost += 1
+        attempt.series.count_lost()
         if self.resources.events.wanted("lost"):
             self._emit("lost", attempt)
 

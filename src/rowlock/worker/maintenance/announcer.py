@@ -61,7 +61,7 @@ class Announcer(Service):
         fault_points.hit("announcer")
         db, registry = self.db, self._registry
         if monotonic() - self._announced_at >= self._announce_s:
-            await self.ask(db.arun(announce, registry.pairs))
+            await self.ask(db.arun(announce, registry.versions))
             if registry.limits:  # store the limits every time, because an older deployment may have overwritten them
                 others = await self.ask(db.arun(declare, registry.limits))
                 if others and self._listed:
@@ -71,17 +71,17 @@ class Announcer(Service):
                     )  # fmt: skip
             await self._warn_of_removed_limits()
             self._announced_at = monotonic() - 0.001  # the timer may fire slightly early
-            await self.ask(db.arun_if_due(delete_abandoned, registry.pairs))
+            await self.ask(db.arun_if_due(delete_abandoned, registry.versions))
         if not self._listed:
             await self._first_round()
             self._listed = True
-        found = await self.ask(db.aread(strangers, registry.pairs, 0))
+        found = await self.ask(db.aread(strangers, registry.versions, 0))
         await self._load_schemas(found)
         learned = await self._learn(found)
-        if unknown := {pair.job for pair in found if pair not in learned}:
+        if unknown := {version.job for version in found if version not in learned}:
             if unknown - self._warned:
-                self._warn(await self.ask(db.aread(left_behind, registry.pairs, registry.names)))
-            blocked = await self.ask(db.arun_if_due(block_unknown, registry.pairs, self._unknown_ms))
+                self._warn(await self.ask(db.aread(left_behind, registry.versions, registry.names)))
+            blocked = await self.ask(db.arun_if_due(block_unknown, registry.versions, self._unknown_ms))
             if blocked:
                 log.warning(
                     "database %r: blocked %s, because no running program has known their name and signature for %g s; "
@@ -96,21 +96,21 @@ class Announcer(Service):
         blocked = await self.ask(db.aread(runnable_blocked, registry.names))
         # Producers that use `declare(input=…)` enqueue this version, so register it right away.
         unnamed = {JobVersion(name, job._parameters.unnamed_fingerprint) for name, job in registry.names.items()}
-        await self._load_schemas({*registry.pairs, *unnamed, *(pair for pair, _ in blocked)})
+        await self._load_schemas({*registry.versions, *unnamed, *(version for version, _ in blocked)})
         own = {job._parameters.fingerprint: job._parameters.schema for job in registry.jobs}
         if not own.keys() <= db.payload_schemas.keys():  # schedules rely on this
             await self.ask(db.arun(payload_schemas.save, own))
             db.payload_schemas.update(own)
         await self._learn(unnamed)
-        self._say_runnable(sum(count for pair, count in blocked if registry.can_run(pair)))
+        self._say_runnable(sum(count for version, count in blocked if registry.can_run(version)))
 
-    async def _load_schemas(self, pairs: Iterable[JobVersion]) -> None:
-        wanted = {pair.fingerprint for pair in pairs if pair.job in self._registry.names}
+    async def _load_schemas(self, versions: Iterable[JobVersion]) -> None:
+        wanted = {version.fingerprint for version in versions if version.job in self._registry.names}
         if not wanted <= self.db.payload_schemas.keys():
             await self.ask(self.db.aread(payload_schemas.load, wanted))
 
-    async def _learn(self, pairs: Iterable[JobVersion]) -> set[JobVersion]:
-        if learned := self._registry.learn(pairs):
+    async def _learn(self, versions: Iterable[JobVersion]) -> set[JobVersion]:
+        if learned := self._registry.learn(versions):
             self._on_learned()
             await self.ask(self.db.arun(announce, learned))
         return learned

@@ -113,13 +113,13 @@ class Events:
                     self.emit(Event(name, *about, outcome, state=record.state, database=database))
 
             if rescued:
-                series.rescued += 1
+                series.count_rescued()
                 emit("rescued", None)
             if record.state is State.BLOCKED:
-                series.blocked[str(record.category)] += 1
+                series.count_blocked(str(record.category))
             elif record.state is not State.PENDING:
                 outcome = "exhausted" if record.state is State.DEAD else str(record.state)
-                series.settled[outcome] += 1
+                series.count_settled(outcome)
                 emit("settled", outcome)
             if record.state in (State.DEAD, State.BLOCKED):
                 about = (record.id, record.job, record.queue, record.attempt, record.category)

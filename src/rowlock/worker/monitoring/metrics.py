@@ -101,6 +101,32 @@ class Series:
         self.latency = Histogram()
         self.seconds = Histogram()
 
+    def count_enqueued(self, created: int, duplicates: int) -> None:
+        """Count new jobs and duplicates."""
+        self.enqueued += created
+        self.duplicates += duplicates
+
+    def count_claimed(self, waited_s: float) -> None:
+        """Count a claimed job, and how long it waited."""
+        self.claimed += 1
+        self.latency.observe(waited_s)
+
+    def count_settled(self, outcome: str) -> None:
+        """Count a settled attempt."""
+        self.settled[outcome] += 1
+
+    def count_blocked(self, category: str) -> None:
+        """Count a blocked job."""
+        self.blocked[category] += 1
+
+    def count_lost(self) -> None:
+        """Count an attempt that lost its lease or lock."""
+        self.lost += 1
+
+    def count_rescued(self) -> None:
+        """Count a job that was recovered from a lost worker."""
+        self.rescued += 1
+
     def add(self, other: Series) -> None:
         """Add the counts of another series."""
         for name in ("enqueued", "duplicates", "claimed", "lost", "rescued"):
@@ -160,9 +186,7 @@ class Meter:
         """Count new jobs and duplicates. Thread-safe."""
         with self._lock:
             self._after_fork()
-            series = self._own.series(queue, job)
-            series.enqueued += created
-            series.duplicates += duplicates
+            self._own.series(queue, job).count_enqueued(created, duplicates)
 
     def outage(self, database: str) -> None:
         """Count the start of a database outage. Thread-safe."""

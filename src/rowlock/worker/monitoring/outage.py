@@ -114,7 +114,8 @@ class Outage:
             if over:
                 self.said = False
                 # Discard existing connections, because those opened during a failover may stay read-only.
-                self.db.trusted_from = self.over_since = monotonic()
+                self.db.expire_connections()
+                self.over_since = monotonic()
         if over:
             log.warning("database %r works again", self.db.name)
             self._emit("over")

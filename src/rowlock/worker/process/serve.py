@@ -9,7 +9,7 @@ import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from rowlock.worker import process_name
 from rowlock.worker.application import AppView
@@ -69,10 +69,10 @@ async def run(
     try:
         with live.known(app):
             asked = startup.mode_of(app, mode)
-            live.supervisor = supervised(lambda: app._meter.totals()[0], live.retire, _grace_s(app))
+            live.connect_supervisor(app)
             dead = () if live.supervisor is None else live.supervisor.dead
             if (asgi := startup.asgi_of(app, asked)) is not None:
-                live.http = http.Http(asgi, app.settings.http, live.stop, shared=live.supervisor is not None)
+                live.prepare_http(app, asgi)
             with live.health_served(app):
                 worker = await live.unless_stopped(startup.prepare(app, queues=queues, wait=wait, dead=dead))
                 if worker is not None:
@@ -129,15 +129,12 @@ async def embedded(
     idle = app.settings.runtime.mode == "api" or any(other.http for other in _live.get(app, ()))
     with live.known(app):
         worker = await startup.prepare(app, queues=queues)
-        worker.owns_loop = owns_loop
         if idle:
             yield worker
             return
         try:
-            await live.start(worker)
-            live.on_stop = lambda: worker.stop(_grace_s(app))
-            if live.stopped.is_set():
-                live.stop()
+            await live.start(worker, owns_loop=owns_loop)
+            live.on_stop(lambda: worker.stop(_grace_s(app)))
             yield worker
         finally:
             await worker.stop(_grace_s(app))
@@ -234,8 +231,22 @@ class _Live:
         self.supervisor: Supervised | None = None
         self.endpoint: Endpoint | None = None
         self._reporter: Reporter | None = None
-        self.on_stop: Callable[[], Awaitable[object]] | None = None
+        self._on_stop: Callable[[], Awaitable[object]] | None = None
         self.stopping: asyncio.Future[object] | None = None
+
+    def connect_supervisor(self, app: AppView) -> None:
+        """Connect to the supervisor, if one started this process."""
+        self.supervisor = supervised(lambda: app._meter.totals()[0], self.retire, _grace_s(app))
+
+    def prepare_http(self, app: AppView, asgi: Any) -> None:
+        """Create the server for an ASGI application. It doesn't listen yet."""
+        self.http = http.Http(asgi, app.settings.http, self.stop, shared=self.supervisor is not None)
+
+    def on_stop(self, callback: Callable[[], Awaitable[object]]) -> None:
+        """Run `callback` when a stop is requested, or now if one already was."""
+        self._on_stop = callback
+        if self.stopped.is_set():
+            self.stop()
 
     @contextmanager
     def known(self, app: AppView) -> Generator[None]:
@@ -246,12 +257,10 @@ class _Live:
         finally:
             _live[app].remove(self)
 
-    async def start(self, worker: Worker) -> None:
+    async def start(self, worker: Worker, *, owns_loop: bool = True) -> None:
         self.worker = worker
-        worker.on_stuck = self.stop
-        if self.supervisor is not None:
-            worker.max_memory_mb = self.supervisor.max_memory_mb
-        await worker.start()
+        max_memory_mb = None if self.supervisor is None else self.supervisor.max_memory_mb
+        await worker.start(on_stuck=self.stop, max_memory_mb=max_memory_mb, owns_loop=owns_loop)
 
     @contextmanager
     def health_served(self, app: AppView) -> Generator[None]:
@@ -277,7 +286,7 @@ class _Live:
 
     def report_ready(self, what: str) -> None:
         if self._reporter is not None:
-            self._reporter.is_ready = True
+            self._reporter.finish_startup()
         if self.supervisor is not None:
             self.supervisor.report_ready(what, is_alone=self.worker is not None and self.worker.is_exclusive)
             return
@@ -298,8 +307,8 @@ class _Live:
         self.stopped.set()
         if self.http is not None:
             self.http.close()
-        if self.on_stop is not None and self.stopping is None:
-            self.stopping = asyncio.ensure_future(self.on_stop())
+        if self._on_stop is not None and self.stopping is None:
+            self.stopping = asyncio.ensure_future(self._on_stop())
 
     async def unless_stopped(self, what: Awaitable[T]) -> T | None:
         """Await `what` and return its result. If the worker is stopped first, cancel `what` and return None."""

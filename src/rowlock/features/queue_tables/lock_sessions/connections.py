@@ -55,8 +55,7 @@ class LockConnections:
         self.health = handling.health
         self.in_use: set[Session] = set()
         """The sessions that currently hold locks. The session monitor's thread also reads this set."""
-        self.on_outage: Callable[[Session], None] = lambda _: None
-        """Called with a session whose connection was lost in a database outage."""
+        self._on_outage: Callable[[Session], None] = lambda _: None
         self._on_written: Callable[[], None] = lambda: None
         self._resources = resources
         self._handlers = handling.handlers
@@ -66,6 +65,10 @@ class LockConnections:
         self._by_token: dict[str, Session] = {}
         self._idle: list[Session] = []
         self._ending: set[asyncio.Task[object]] = set()
+
+    def on_outage(self, callback: Callable[[Session], None]) -> None:
+        """Call `callback` whenever a connection was lost together with the database."""
+        self._on_outage = callback
 
     def on_written(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever settlements were written."""
@@ -92,8 +95,7 @@ class LockConnections:
 
     def hold(self, session: Session, records: Sequence[Claimed]) -> None:
         """Register the records that the connection has locked."""
-        session.records = records
-        session.open = {record.token for record in records}
+        session.hold(records)
         self._by_token |= dict.fromkeys(session.open, session)
         self.in_use.add(session)
 
@@ -103,7 +105,7 @@ class LockConnections:
             async with asyncio.timeout(self._claiming.patience_s):
                 return await session.run(function)
         except TimeoutError:
-            self.db.trusted_from = monotonic()
+            self.db.expire_connections()
             raise
 
     async def room(self) -> None:
@@ -150,7 +152,8 @@ class LockConnections:
         """Finish an attempt without writing, because its lock was lost or its handler's transaction settled it."""
         session = self._by_token.get(attempt.token)
         if session is not None and attempt.token in session.open:
-            session.lost = session.lost or attempt.lost
+            if attempt.lost:
+                session.record_loss()
             self._fixed(session, attempt)
 
     def _fixed(self, session: Session, attempt: Attempt) -> None:
@@ -185,7 +188,7 @@ class LockConnections:
                 if failure is not None and not answers:
                     self._claiming.failed(failure)
                 if lost and self.unrest_s:
-                    self.on_outage(session)
+                    self._on_outage(session)
             elif self._resources.draining or held.was_shown:
                 await session.close()
             else:
@@ -232,9 +235,7 @@ class LockConnections:
 
         Return False if the server is unreachable.
         """
-        number, session.held.number = session.held.number, None
-        if session.held.is_cut:  # the server has already ended the session
-            number = None
+        number = session.held.pop_session_id()
         await session.drop()
         if number is not None and not self.db.pooler:
             try:

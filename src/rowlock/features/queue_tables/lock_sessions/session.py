@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from rowlock.store.sessions.handler_pool import Handlers
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.attempt import Attempt
+    from rowlock.worker.crash_isolation import CrashIsolation
 
 T = TypeVar("T")
 
@@ -41,9 +42,23 @@ class Session:
         self.since = monotonic()
         """When the connection was checked out, and so last known to work."""
 
+    def hold(self, records: Sequence[Claimed]) -> None:
+        """Register the locked records. None has an outcome yet."""
+        self.records = records
+        self.open = {record.token for record in records}
+
+    def record_loss(self) -> None:
+        """Record that one of the attempts has lost its lock."""
+        self.lost = True
+
+    def isolate(self, isolation: CrashIsolation) -> bool:
+        """Reserve the worker's slot for a crash suspect. Return False if it is taken."""
+        self.apart = isolation.reserve()
+        return self.apart
+
     def renew(self) -> Session:
         """Return a new `Session` on the same connection."""
-        self.held.before, self.held.source = {}, None
+        self.held.forget_starts()
         return Session(self._threads, self.held)
 
     async def run(self, function: Callable[[], T]) -> T:
@@ -107,7 +122,7 @@ async def aworking(held: LockSession, handlers: Handlers, patience_s: float) -> 
                     async with handlers.within(patience_s):
                         await conn.run_sync(lambda _: context.__exit__(None, None, None))
                 except TimeoutError:  # keep the handler's outcome, and discard the connection
-                    held.broken = True
+                    held.prevent_reuse()
     finally:
         if held.is_left:
             await _discard(held)

@@ -44,7 +44,7 @@ class Suspects:
         self._noted = noted
         self._owed: set[Any] = set()
         """The ids of rows lost to an outage, which `start_log` still counts as crashes."""
-        connections.on_outage = self.owe
+        connections.on_outage(self.owe)
 
     async def take(self, session: Session) -> list[Claimed]:
         """Claim rows and log their starts. A row suspected of crashing a worker is always returned alone."""
@@ -62,8 +62,7 @@ class Suspects:
             if used_up and not unrest_s:
                 await self._give_up(session, records)
                 continue
-            if not singly and not used_up and self._slots.resources.isolation.reserve():
-                session.apart = True
+            if not singly and not used_up and session.isolate(self._slots.resources.isolation):
                 return records
             await connections.run(session, held.undo)
             if used_up:  # give other workers time to report an outage as the cause
@@ -75,16 +74,17 @@ class Suspects:
         held, db, source = session.held, self._slots.db, self._slots.queue
         ids = [record.id for record in records]
         if held.form.counted:  # a first attempt needs no query
-            held.source = source
+            held.track_starts(source, held.before)
             if all(each.attempt <= 1 for each in records):
                 return {}
             return await self._connections.run(session, held.crashes)
-        held.source, held.before = source, dict.fromkeys(ids, 0)
+        held.track_starts(source, dict.fromkeys(ids, 0))
         before = await self._health.ask(db.arun(start_log.record_starts, source, ids))
         # This process is alive, so its own unfinished starts weren't crashes.
         here = self._slots.here
-        held.before = {id_: max(0, n - (id_ in here or id_ in self._owed)) for id_, n in before.items()}
-        return held.before
+        crashes = {id_: max(0, n - (id_ in here or id_ in self._owed)) for id_, n in before.items()}
+        held.track_starts(source, crashes)
+        return crashes
 
     async def _give_up(self, session: Session, records: list[Claimed]) -> None:
         """Mark records as dead after all their attempts were interrupted, most likely by crashes."""

@@ -60,6 +60,23 @@ class LockSession(HandlerTransaction):
         self._users = 0
         self._given_up = False
 
+    def track_starts(self, source: str, before: Mapping[Any, int]) -> None:
+        """Make settlements update `start_log`. `before` counts each record's earlier unfinished starts."""
+        self.source, self.before = source, before
+
+    def forget_starts(self) -> None:
+        """Stop tracking the previous claim's starts."""
+        self.source, self.before = None, {}
+
+    def prevent_reuse(self) -> None:
+        """Have the connection closed instead of reused, because its state is unknown."""
+        self.broken = True
+
+    def pop_session_id(self) -> Any:
+        """Return and forget the server's id of the session. None if the server has ended it already."""
+        number, self.number = self.number, None
+        return None if self.is_cut else number
+
     def greet(self) -> None:
         """Read the server's session id, once per connection."""
         self._raw = self.sync.connection.driver_connection

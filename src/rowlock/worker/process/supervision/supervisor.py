@@ -106,6 +106,21 @@ class Process:
         self.pid = self._process.pid
         self.name = process_name.name_of(self.pid, id)
 
+    def apply_message(self, line: str) -> None:
+        """Update the state from a line that the process has sent."""
+        if line.startswith(REPLACE):
+            self.is_retired = True  # the process keeps working until its replacement is ready
+            if self.is_alone:
+                self.retire()
+        elif line == IMPORTED:
+            self.has_imported = True
+        elif line == ALONE:
+            self.is_alone = True
+        elif line.startswith(READY):
+            self.is_ready = True
+        elif line.startswith(REPORT):
+            self.report, self.reported_at = Report.of_line(line.removeprefix(REPORT)), monotonic()
+
     def fileno(self) -> int:
         """Return the socket's file descriptor, for `select`."""
         return self._socket.fileno()
@@ -301,19 +316,12 @@ class Supervisor:
                 process.abort()
 
     def _on_line(self, process: Process, line: str) -> None:
+        process.apply_message(line)
         if line.startswith(REPLACE):
             log.info("worker process %d is replaced: %s", process.pid, line.removeprefix(REPLACE))
-            process.is_retired = True  # the process keeps working until its replacement is ready
-            if process.is_alone:
-                process.retire()
-        elif line == IMPORTED:
-            process.has_imported = True
-        elif line == ALONE:
-            process.is_alone = True
         elif line.startswith(READY):
             self._on_ready(process, line.removeprefix(READY))
         elif line.startswith(REPORT):
-            process.report, process.reported_at = Report.of_line(line.removeprefix(REPORT)), monotonic()
             self._reported_at = process.reported_at
         elif line.startswith(LISTEN) and self._endpoint is None:
             self._serve_health(*json.loads(line.removeprefix(LISTEN)))
@@ -338,7 +346,6 @@ class Supervisor:
             return found or {"": NO_PROCESS.after(now - self._reported_at)}, self._past
 
     def _on_ready(self, process: Process, what: str) -> None:
-        process.is_ready = True
         if self._endpoint is not None and not any(each.reads_backlog for each in self._processes):
             process.let_read_backlog()
         self._dead = [name for name in self._dead if name not in process.dead]
