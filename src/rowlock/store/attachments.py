@@ -1,4 +1,4 @@
-"""Pass attachments to the features that store them."""
+"""Pass attachments (a job's result or progress) to the features that store them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rowlock.store.feature import Attached, StoreFeature
 
 
 def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None:
-    """Save attachments whose tokens this transaction has checked."""
+    """Save results or progress reports. The caller must have verified their claim tokens in this transaction."""
     by_feature: dict[str, list[Attached]] = {}
     for each in attached:
         by_feature.setdefault(each.attachment.feature, []).append(each)
@@ -22,10 +22,10 @@ def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None
 
 
 def save_if_current(conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:
-    """Save attachments, except those whose jobs have another token by now.
+    """Save attachments, except for jobs whose claim token has changed.
 
-    This doesn't lock the jobs, because that could delay lease renewal. A claim can therefore overtake the write. So the
-    feature stores the token, and compares it when it reads.
+    Jobs aren't locked, because that could delay lease renewal. A new claim can therefore race with this write, so the
+    feature stores the token and checks it when reading.
     """
     with db.transaction(conn):
         ids = db.dialect.in_ids([each.job_id for each in attached])

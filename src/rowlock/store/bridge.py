@@ -98,7 +98,7 @@ class _DriverThread(threading.Thread):
 
     def _submit(self, function: Callable[[], Any]) -> Future[Any]:
         future: Future[Any] = Future()
-        future.set_running_or_notify_cancel()  # a cancelled wait must not mark it as done
+        future.set_running_or_notify_cancel()  # so that cancelling the wait can't cancel the future
         self._calls.put((function, future))
         return future
 
@@ -107,7 +107,7 @@ class _DriverThread(threading.Thread):
             self.abort()
 
     def abort(self) -> None:
-        """`stop`, and wake a call that waits for the server."""
+        """Stop the thread, and shut down the socket to interrupt a blocked call."""
         if not self.stopped and self.connection is not None:
             shut(self.engine.dialect.get_driver_connection(self.connection))
         self.stop()
@@ -119,7 +119,7 @@ class _DriverThread(threading.Thread):
 
 
 class _Proxy:
-    """An object of the driver whose methods run on the connection's thread."""
+    """A proxy for a driver object, which runs method calls on the connection's thread."""
 
     driver_thread: _DriverThread
     wrapped: Any
@@ -150,13 +150,13 @@ class _Cursor(_Proxy):
 
 
 class _BufferedCursor(_Cursor):
-    """A sync driver's ordinary cursor. It has all rows after `execute`, and async code reads them without `await`."""
+    """A client-side cursor of a sync driver. `execute` buffers all rows, so fetching needs no thread switch."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.wrapped, name) if name.startswith("fetch") else super().__getattr__(name)
 
     def close(self) -> None:
-        if not self.driver_thread.stopped:  # or else the thread may still be using it
+        if not self.driver_thread.stopped:  # an aborted call may still be using the cursor
             self.wrapped.close()
 
 
@@ -180,7 +180,7 @@ class BridgedConnection(_Proxy):
         weakref.finalize(self, thread.stop).atexit = False
 
     def cursor(self, *args: Any, **kwargs: Any) -> _Cursor:
-        """Return a cursor. SQLAlchemy passes arguments only for a server-side one."""
+        """Return a cursor. SQLAlchemy passes arguments only for server-side cursors."""
         if args or kwargs or self.driver_thread.engine.dialect.is_async:
             return _Cursor(self.driver_thread, self._call(self.wrapped.cursor, *args, **kwargs))
         return _BufferedCursor(self.driver_thread, self.wrapped.cursor())

@@ -82,7 +82,7 @@ class Database(SqlContext):
         return self.dialect.row_locks
 
     def per_process(self, create: Callable[[Database], T]) -> T:
-        """Return this process's one `create(self)`. A feature keeps state here that a fork must not inherit."""
+        """Return `create(self)`, cached per process. Features use this for state that a fork must not inherit."""
         with self._lock:
             self._after_fork()
             if create not in self._per_process:
@@ -278,7 +278,7 @@ class Database(SqlContext):
             engine.dispose()
 
     async def aclose(self) -> None:
-        """Close the connections of the running loop, too."""
+        """Close the running event loop's connections, and all sync connections."""
         await self._dispose()
         self.close()
 

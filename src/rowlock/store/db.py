@@ -1,4 +1,4 @@
-"""The part of a database that statements need: its dialect, its clock, and transactions."""
+"""The context that SQL statements need: a database's dialect, clock and transaction helpers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class SqlContext:
-    """A database by name, without connections. `Database` adds those.
+    """A database's name, dialect and settings. The subclass `Database` adds connection pools.
 
     `wait_ms` is the lock timeout of Rowlock's own statements. `pooler` is True behind a transaction pooler such as
     PgBouncer. Raises `UnsupportedDatabase`.
@@ -35,9 +35,9 @@ class SqlContext:
         self.name = name
         self.url = url
         self.features: Sequence[Any] = ()
-        """The `StoreFeature`s whose hooks statements call. Importing that class here would be circular."""
+        """The installed `StoreFeature`s. The type is `Any` to avoid a circular import."""
         self.schema: str | None = None
-        """The schema of Rowlock's tables, set before the first connection. None: where the session finds them."""
+        """The schema of Rowlock's tables, or None for the connection's default. Set it before connecting."""
         self.build_checked = False
         """Whether the tables were checked for the incompatible schema of a pre-release build."""
         self.clock = clock
@@ -49,15 +49,15 @@ class SqlContext:
         self.payload_schemas: dict[str, str] = {}
         """The schemas of payloads that are known to be committed, by fingerprint."""
         self.save_schemas_after = 0.0
-        """Until then (monotonic), enqueues don't try to store a schema, because the last try failed."""
+        """The monotonic time before which enqueues skip storing payload schemas, after a failed write."""
         self.dialect: Dialect = dialect_for(url)
         """Chosen from the URL, then corrected from the server's version string on the first connection."""
         self.version_sets: dict[str, datetime] = {}
         """When each version set was last found in the database, by its id."""
         self.skip_wait_lists_until: dict[str, float] = {}
-        """Polls of these queues don't read wait lists until then (monotonic), because the last one found none."""
+        """For each queue, the monotonic time until which polls skip wait lists, because the last poll found none."""
         self.skip_limit_lock_until = 0.0
-        """Claims don't wait for the limit lock until then (monotonic), because the last wait timed out."""
+        """The monotonic time until which claims skip jobs with a lock or limit, after a lock timeout."""
         self.trusted_from = 0.0
         """The time (monotonic) of the last connection failure. Older connections are discarded at checkout."""
         self.notify = False
@@ -136,7 +136,7 @@ class SqlContext:
             conn.exec_driver_sql(statement)
         try:
             yield
-        except Exception:  # after anything else, `Database` closes the connection
+        except Exception:  # after a cancellation or interrupt, `Database` closes the connection instead
             if not conn.invalidated:
                 rollback(conn)
             raise

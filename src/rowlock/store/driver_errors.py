@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 
-# libpq gives no SQLSTATE for a failed connection, and MySQL's drivers give a bad certificate the number of a network
-# failure. Only the text tells these from an outage.
+# Only the message distinguishes login and TLS errors from an outage. libpq gives no SQLSTATE for a failed connection,
+# and MySQL's drivers report a bad certificate as a network error.
 _BAD_LOGIN = re.compile(
     r"authentication failed|no password supplied|pg_hba\.conf|not permitted to log in|no such (user|database)"
     r"|(role|database) .* does not exist|permission denied for database|authentication method requirement"
@@ -96,8 +96,8 @@ def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseU
         if not isinstance(error, OSError) and db.dialect.errors.is_statement_fault(error):
             look_at = look_at or _LOGIN
     else:
-        # It is from the application's creator or listener, perhaps a token service that is down. Its text can hold
-        # credentials that Rowlock doesn't know.
+        # The application's creator or listener raised the error, perhaps because a token service is down. Hide the
+        # message, which may contain credentials.
         look_at, reason = None, "raised by the engine's creator or listener"
     options = (
         value for name, values in db.url.normalized_query.items() if _SECRET_OPTION.search(name) for value in values
@@ -169,7 +169,7 @@ def _cause(error: BaseException, reason: str = "") -> str:
 
 
 def not_in_order(error: InvalidRequestError, what: str) -> RowlockError:
-    """Return the error for a caller's connection on which SQLAlchemy refuses to send anything."""
+    """Return the error to raise when the caller's transaction has already failed or ended."""
     if isinstance(error, PendingRollbackError):
         return TransactionConflict(
             f"{what}: the caller's transaction had failed before, so nothing more can be done in it; roll "
@@ -204,7 +204,7 @@ def is_outage(db: SqlContext, error: BaseException) -> bool:
 
 
 def broke_off(db: SqlContext, error: BaseException | None, *, disconnected: bool) -> bool:
-    """Return whether the server is to blame for an error of a handler, and not the handler.
+    """Return whether a handler's exception was caused by a database outage.
 
     `disconnected` is whether the handler's own connection is gone. The handler may have wrapped the database's error.
     """

@@ -40,7 +40,7 @@ class PoolerFound(Exception):  # noqa: N818 - control flow, not an error
 
 
 NEEDS_SESSION = "asyncpg"
-"""This driver prepares every statement, which is slow through a pooler. For a URL, Rowlock then takes another."""
+"""The driver that Rowlock avoids behind a pooler when given a URL, because it prepares every statement."""
 LOGGING_NAME = "rowlock"
 # SQLAlchemy logs parameters and rows, which contain payloads. So Rowlock's engines ignore the root log level, and
 # always hide parameters (S6).
@@ -63,7 +63,7 @@ class _OwnEngine(Engine):
         self.checks_build = False
 
     def connect(self) -> Connection:
-        """Return a connection. The first one refuses the tables of an earlier build, before anything is written."""
+        """Return a connection. On first use, raise `NotMigrated` if the tables are from an incompatible build."""
         conn = super().connect()
         if self.checks_build and not self._db.build_checked:
             try:
@@ -84,7 +84,7 @@ class _OwnEngine(Engine):
             if not is_bad_dsn(self._db, error):
                 raise connect_failed(self._db, error) from error
             failure = refused(self._db, error, "the connection string", "it can't be parsed")
-        raise failure  # outside of `except`, so that the driver's message isn't even its context
+        raise failure  # outside `except`, so that `__context__` can't leak the password
 
 
 def sync_engine(db: SqlContext, target: Target, max_connections: int | None, *, for_handlers: bool = False) -> Engine:
@@ -126,7 +126,7 @@ def _engine(
     options = sizes if for_handlers else sizes | {"isolation_level": "AUTOCOMMIT"}
     template = given or _from_url(db, is_async=is_async, **options) or plain_engine(db, target, **options)
     if given is None and not for_handlers and db.dialect.connector.driver_always_sends_rollback:
-        # Saves a round trip at each use. As an argument, SQLAlchemy before 2.0.43 would refuse the option.
+        # Skip the ROLLBACK round trip. Set an attribute, because SQLAlchemy before 2.0.43 rejects the argument.
         template.dialect.skip_autocommit_rollback = True
     if template.dialect.is_async == is_async:
         engine = direct(template, roomy=for_handlers)
@@ -141,7 +141,7 @@ def _engine(
 
 
 def _given(db: SqlContext, target: Target, *, is_async: bool) -> Engine | None:
-    """Return the application's engine to connect through, of the same kind if there is one."""
+    """Return the application's engine to connect through, preferring an engine that matches `is_async`."""
     engines = given_engines(target)
     for engine in engines:
         if engine.dialect.is_async == is_async:
@@ -175,7 +175,7 @@ def _pool_options(max_connections: int | None, *, for_handlers: bool) -> dict[st
 
 def _recreated(db: SqlContext, template: Engine, *, roomy: bool) -> _OwnEngine:
     pool = template.pool.recreate()
-    if roomy and isinstance(pool, QueuePool):  # a connection forevery slot, however small the user's own pool is
+    if roomy and isinstance(pool, QueuePool):  # allow one connection per slot, whatever the application's pool size
         pool._max_overflow = -1  # noqa: SLF001 - SQLAlchemy has no public setter
     return _OwnEngine(db, pool, template.dialect, template.url)
 
@@ -191,7 +191,7 @@ def _bridged(db: SqlContext, make_source: Callable[[], Engine], pool_options: di
             # An async pool belongs to one event loop, and each bridged connection has its own.
             return BridgedConnection(make_source() if source.dialect.is_async else source)
         except BaseException:
-            source = make_source()  # a first connection that still hangs holds a lock of its pool
+            source = make_source()  # use a new pool, because a hung first connect keeps the old pool locked
             raise
 
     options = {name if name == "pool_size" else name.removeprefix("pool_"): v for name, v in pool_options.items()}

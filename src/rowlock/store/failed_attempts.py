@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 HAND_BACKS_FREE = 9
 """How many times a shutdown can interrupt a job without using up an attempt."""
 LOST = "lost"
-"""The outcome of an attempt that ended with its process, or lost its lease."""
+"""The outcome of an attempt whose worker died or whose lease expired."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class FailedAttempt:
     """An attempt that didn't succeed. Times are aware and in UTC."""
 
     attempt: int
-    """1 for the first."""
+    """The attempt number, starting at 1."""
     worker: str | None
     started_at: datetime | None
     ended_at: datetime
@@ -78,7 +78,7 @@ def save(
 
 
 def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
-    """Delete the rows of jobs that this transaction deletes."""
+    """Delete the failed attempts of these jobs, in the transaction that deletes the jobs."""
     # Delete by primary key. Otherwise MySQL would take gap locks in the caller's transaction.
     rows = fetch(conn, text(f"SELECT id FROM rowlock_attempt WHERE job_id {db.dialect.in_ids(records)}"))
     if rows:

@@ -24,7 +24,7 @@ class Expiry(NamedTuple):
 
 
 class Attached(NamedTuple):
-    """An attachment, with the job and the token of the attempt that made it."""
+    """A result or progress report, with the job id and claim token of the attempt that produced it."""
 
     job_id: int
     token: str
@@ -51,7 +51,7 @@ class StoreFeature:
 
     name: ClassVar[str]
     tables: ClassVar[Mapping[Table, Expiry | None]] = {}
-    """The feature's tables. With None, rows aren't deleted by age."""
+    """The feature's tables, each with its expiry rule. None means that rows never expire."""
 
     def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
         """Return statements that must commit together with these jobs. Every enqueue calls this, so keep it cheap."""

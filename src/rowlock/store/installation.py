@@ -43,7 +43,7 @@ def leads_to(conn: Connection, db: Database) -> bool:
 
 
 def require(conn: Connection, db: Database) -> None:
-    """Check again without the cache, after `db.installation` was refreshed. Raises `WrongDatabase`."""
+    """Verify that the connection points to `db`, bypassing the cache. Raises `WrongDatabase`."""
     conn.info.pop(SEEN, None)
     if not _sees(conn, db):
         raise _wrong(conn, db)
@@ -85,7 +85,7 @@ def _wrong(conn: Connection, db: Database) -> WrongDatabase:
 
 
 def _address(url: URL, schema: str | None = None) -> str:
-    """Return the address with a file's full path: frameworks resolve a relative one against different folders."""
+    """Return the database address for messages. Make SQLite paths absolute, because relative paths are ambiguous."""
     if dialect_for(url).one_writer and url.database and not url.database.startswith((":", "file:")):
         url = url.set(database=str(Path(url.database).absolute()))
     return address(url, schema)

@@ -23,7 +23,7 @@ class LoopEngine:
         self.engine = engine
         self._hook = _dispose_at_the_end(engine, os.getpid())
         with suppress(StopIteration):
-            self._hook.asend(None).send(None)  # runs it up to its `yield`
+            self._hook.asend(None).send(None)  # advance the generator to its `yield`
 
     async def dispose(self) -> None:
         """Close the connections now."""

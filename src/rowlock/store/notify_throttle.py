@@ -11,18 +11,18 @@ from contextlib import contextmanager
 from time import monotonic
 
 GAP_S = 0.01
-"""An insert that follows a notification more closely than this begins a burst."""
+"""The minimum seconds between notifications. An insert within this gap extends it to `BURST_GAP_S`."""
 BURST_GAP_S = 0.1
 """The time between two notifications in a burst."""
 MAX_QUEUES = 1_000
 
 
 class NotifyThrottle:
-    """The last notification of each queue. It needs no lock: a race costs one notification more or less."""
+    """A per-queue rate limiter for NOTIFY. It needs no lock, because a race only adds or drops one notification."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, bool], tuple[float, float]] = {}
-        """When it was sent, and the gap that must follow it."""
+        """The time of the last notification and the minimum gap after it, by (queue, autocommit)."""
 
     @contextmanager
     def inserting(self, queues: Iterable[str], *, autocommit: bool) -> Generator[list[str]]:

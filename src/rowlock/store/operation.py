@@ -34,14 +34,14 @@ class On(Enum):
     """Where a step runs."""
 
     CALLER = auto()
-    """In the caller's transaction. Without a caller: in a short transaction of Rowlock's own."""
+    """Run in the caller's transaction, or in a short transaction of Rowlock's own if there is no caller."""
     BESIDE = auto()
-    """On Rowlock's own connection, to see what the caller's transaction can't.
+    """Run on Rowlock's own connection, to see commits that the caller's snapshot hides.
 
     Without a caller, the step isn't run, and its result is an empty list.
     """
     OWN = auto()
-    """On Rowlock's own connection, even if there is a caller. The step begins a transaction itself if it needs one."""
+    """Always run on Rowlock's own connection. The step must begin a transaction itself if needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +68,7 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
     try:
         with qualifying(caller, db):
             _driven(db, operation, do, what=what, joined=caller is not None).send(None)
-    except StopIteration as ended:  # always: `do` never waits, so this needs no event loop
+    except StopIteration as ended:  # always raised, because `do` never suspends
         return ended.value
     raise AssertionError("a sync operation has waited")
 
@@ -76,7 +76,7 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
 async def arun(
     db: Database, operation: Operation[T], caller: AsyncConnection | None = None, *, what: str = CHANGE
 ) -> T:
-    """`run` from a coroutine."""
+    """`run` for async code, with the same result and errors."""
 
     async def do(step: Step) -> Any:
         if caller is not None and step.on is On.CALLER:

@@ -50,7 +50,7 @@ job = Table(
             "rowlock_job_lease": "state <> 'running' OR lease_expires_at IS NOT NULL",
         },
         "check_times": True,
-        # These stand in for partial indexes: they are NULL in the rows that the index would leave out.
+        # Generated columns emulate partial indexes: each is NULL in the rows that the index would exclude.
         "mysql_columns": (
             (
                 "pending_version varbinary(2049) GENERATED ALWAYS AS (if(state = 'pending',"
@@ -165,7 +165,7 @@ worker = Table(
     Column("seen_at", Instant, nullable=False),
     Column("ended_at", Instant),
 )
-"""The worker processes. In one `pid_namespace`, they see each other's process ids. `queues` has the slots, as JSON."""
+"""The worker processes. Workers in one `pid_namespace` can check each other's PIDs. `queues` is JSON."""
 
 known_job = Table(
     "rowlock_known_job",
@@ -295,12 +295,12 @@ wait_list = Table(
 """The lists of jobs that wait for a full lock or limit. Before `opens_at`, none of them can start."""
 
 INDEXES = (
-    # The claim.
+    # For claiming due jobs.
     Index(job.name, "due", "queue, wait_key, priority, run_at, id", where="state = 'pending'",
           mysql="state, queue, wait_key, priority, run_at, id"),
-    # The announcer: pending jobs that no program knows.
+    # For finding pending jobs whose version no worker can run.
     Index(job.name, "version", "job, fingerprint, run_at", where=BY_VERSION, mysql="pending_version, run_at"),
-    # The rescuer: expired leases, and pending jobs without attempts left.
+    # For finding expired leases, and pending jobs without attempts left.
     Index(job.name, "expired", "lease_expires_at", where="state = 'running'", mysql="state, lease_expires_at"),
     Index(job.name, "exhausted", "state, attempt", where="state = 'pending' AND attempt >= max_attempts",
           mysql="exhausted"),
@@ -309,7 +309,7 @@ INDEXES = (
           mysql="active_key", unique=True),
     Index(job.name, "done_key", "job, key, created_at", where="state = 'succeeded' AND key IS NOT NULL",
           mysql="done_key, created_at"),
-    # Retention, and lists by state. On MySQL, `letters` would slow down every job, so `ended` serves both.
+    # For retention, and listing jobs by state. MySQL omits the `letters` index, which would slow every write.
     Index(job.name, "ended", "state, created_at, id", where="state NOT IN ('pending', 'running')",
           mysql="state, created_at, id"),
     Index(job.name, "letters", "state, id, queue", where="state IN ('dead', 'blocked', 'cancelled')"),

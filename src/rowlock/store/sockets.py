@@ -27,7 +27,7 @@ def _link(raw: Any) -> Generator[socket.socket]:
         with socket.socket(fileno=descriptor) as copy:
             yield copy
         return
-    transport = getattr(raw, "_transport", None)  # asyncpg's and asyncmy's
+    transport = getattr(raw, "_transport", None)  # asyncpg and asyncmy use an asyncio transport
     link: Any = transport.get_extra_info("socket") if transport else getattr(raw, "_sock", None) or raw
     with socket.socket(fileno=socket.dup(link.fileno())) as copy:  # os.dup takes no socket on Windows
         yield copy
@@ -43,9 +43,9 @@ def shut(raw: Any) -> None:
 
 
 def is_cut(raw: Any) -> bool:
-    """Return whether the server has closed a connection that nobody has used since.
+    """Return whether the server has closed the connection's socket, without sending a query.
 
-    Return False if that can't be seen, and for a connection that was closed here.
+    Return False if the platform can't tell, or if this process closed the connection.
     """
     if not hasattr(select, "poll"):  # on Windows
         return False

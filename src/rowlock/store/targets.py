@@ -26,7 +26,7 @@ _UNENCODED_AT = re.compile(
     )""",
     re.VERBOSE,
 )
-"""SQLAlchemy would take the text after such an @ for the host, so a part of the password would show up in messages."""
+"""A pattern for URLs with an unescaped @ in the password, which would leak into the parsed host name."""
 _EMPTY_TLS_OPTION = re.compile(r"[?&](\w*ssl[\w-]*|channel_binding)(?:=|:[\w-]*)?(?:&|$)", re.IGNORECASE)
 
 

@@ -16,7 +16,7 @@ def holder(names: Iterable[str], database: str) -> str:
 
 
 def attach_telemetry(databases: Mapping[str, Database]) -> Mapping[str, Database]:
-    """Tell each database which one holds its telemetry, event and audit tables. Return the databases."""
+    """Set each database's `telemetry` attribute to the separate telemetry database, if any. Return `databases`."""
     for db in databases.values():
         home = holder(databases, db.name)
         db.telemetry = databases[home] if home != db.name else None

@@ -50,7 +50,7 @@ class DialectContext(Protocol):
         ...
 
     def now_params(self) -> dict[str, Any]:
-        """Return the parameters that a bound clock adds to each statement."""
+        """Return the bind parameter for the current time, or `{}` if the database's clock is used."""
         ...
 
     def transaction(self, conn: Connection) -> AbstractContextManager[None]:
@@ -65,16 +65,16 @@ class DialectContext(Protocol):
 Records = Sequence[Mapping[str, Any]]
 """One mapping per job, with `id`, `token`, and the `PARAMETERS` that the SET clause uses."""
 Found = list[tuple[str, int, str]]
-"""(key, id, state) of records that have a key."""
+"""The (deduplication key, id, state) of each job found by a key lookup."""
 R = TypeVar("R")
 
 
 READY = ""
 """The `wait_key` of a job without a lock or a limit."""
 LIMITED = "limited"
-"""The `wait_key` of a job with a lock or a limit, unless it is parked. Then it has the key of its wait list."""
+"""The `wait_key` of a job that has a lock or a limit, and isn't on a wait list."""
 UNPARK = f"wait_key = CASE wait_key WHEN '{READY}' THEN '{READY}' ELSE '{LIMITED}' END"
-"""SQL that takes a job off its wait list. The list may be gone by the time that the job is pending again."""
+"""The SET clause that takes a job off its wait list, which may be deleted before the job is pending again."""
 
 
 class JobVersion(NamedTuple):
@@ -127,7 +127,7 @@ class Claimed(NamedTuple):
     waited: float = 0.0
     """Seconds from `run_at` to the claim, both by the database's clock."""
     suspect: bool | int = False
-    """Whether its previous attempt never finished, so the job may have crashed its worker."""
+    """Whether the job's previous attempt never finished, so the job may have crashed its worker."""
     limited: bool = False
     """Whether the job has a lock or a limit. If so, its settlement can unblock other jobs."""
 
@@ -147,7 +147,7 @@ class Exchange(NamedTuple):
 
 
 class Level(NamedTuple):
-    """The first job of one wait key and priority. It is due in `wait` seconds, or now if that is 0 or less."""
+    """The earliest job with a given `wait_key` and priority. `wait` is the seconds until it is due."""
 
     wait_key: str
     priority: int
@@ -175,10 +175,10 @@ def claim_order(record: Candidate | Claimed) -> tuple[int, Any, int]:
 
 
 class Row(NamedTuple):
-    """One job row to insert. `run_at` and `delay_ms` are None for "now". By the `nonce`, a call recognises the rows
-    that it inserted.
+    """A job row to insert. The random `nonce` lets an enqueue recognise its own rows.
 
-    A `run_at` in the past means now, unless `exact`, which is the same for all rows of an insert.
+    Without `run_at` and `delay_ms`, the job is due now. A past `run_at` is replaced by now unless `exact` is set. All
+    rows of one insert must have the same `exact`.
     """
 
     job: str
@@ -199,7 +199,7 @@ class Row(NamedTuple):
 
     @property
     def is_limited(self) -> bool:
-        """Whether the record has a lock or a limit. Only then are these columns written."""
+        """Whether the job has a lock or a limit."""
         return self.lock_name is not None or self.limit_name is not None
 
     @property
@@ -233,7 +233,7 @@ PARAMETERS = {
     "klass": "text",
     "summary": "text",
 }
-"""The values of a record that an assignment of `fenced_update` may name, and their types."""
+"""The per-job placeholders allowed in the SET clause of `fenced_update`, with their SQL types."""
 
 IS_CANCELLED = "((SELECT k.id FROM rowlock_cancel k WHERE k.id = t.id) IS NOT NULL)"
 """SQL that is true if the job `t` has a cancel request. It is a primary key lookup.
@@ -253,9 +253,12 @@ class IndexHints:
     by_state: Mapping[str, str] = field(default_factory=dict[str, str])
     by_id: str = ""
     partial: bool = True
-    """Whether the database has partial indexes. Then one of them has the ids of dead, blocked and cancelled records."""
+    """Whether the database supports partial indexes."""
     repeats: bool = False
-    """Whether a query must repeat a partial index's condition to use it. Elsewhere, that skews row estimates."""
+    """Whether a query must repeat a partial index's WHERE clause to use the index.
+
+    On other databases, repeating the clause skews the planner's row estimates.
+    """
 
 
 def one_of(states: Sequence[str]) -> str:
@@ -266,7 +269,7 @@ def one_of(states: Sequence[str]) -> str:
 
 
 def at_most(suspects: int | None, records: Sequence[R], is_suspect: Callable[[R], object]) -> list[R]:
-    """Return the records with at most `suspects` crash suspects among them. None keeps all."""
+    """Return `records`, keeping at most `suspects` of those whose last attempt crashed. None keeps all."""
     if suspects is None:
         return list(records)
     left = suspects

@@ -1,6 +1,6 @@
-"""Wakes the workers of this process after an enqueue.
+"""Wake the workers of this process after an enqueue.
 
-They also poll. So a lost wake-up only costs time, and one too many is harmless.
+Workers also poll, so a missed wake-up only adds latency. A spurious wake-up is harmless.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ class Wakeups:
 
     def __init__(self) -> None:
         self.workers: list[Callable[[Collection[str]], object]] = []
-        """Called with the names of queues, on any thread. They must return at once."""
+        """The workers' wake-up callbacks. Each receives queue names, may run on any thread, and must not block."""
 
     def enqueued(self, requests: Sequence[EnqueueRequest], results: Sequence[Enqueued]) -> None:
         """Wake the workers of queues with new jobs. If these aren't committed yet, the next polls find them."""

@@ -29,18 +29,18 @@ class WorkerInfo:
     """One worker process. Times are aware and in UTC."""
 
     name: str
-    """Its host, its process id, and a random id, so that no two processes ever have the same name."""
+    """The worker's unique name, made of its host, process id and a random id."""
     version: str
     """Rowlock's version."""
     queues: Mapping[str, int]
-    """How many attempts it runs at once, for each queue and subscription."""
+    """The worker's concurrency for each queue and subscription."""
     running: Mapping[str, int]
     """The number of running jobs, by job name. Only rows of `rowlock_job` count."""
     started_at: datetime
     seen_at: datetime
-    """The time of its last heartbeat. It sends one every minute."""
+    """The time of the worker's last heartbeat. Heartbeats are sent every minute."""
     is_alive: bool
-    """False after 150 s without a heartbeat: it was killed, hangs, or can't reach the database."""
+    """Whether the worker has sent a heartbeat in the last 150 s."""
 
 
 def write_alive(

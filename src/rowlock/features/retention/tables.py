@@ -91,7 +91,7 @@ class ArchiveTarget:
 def _back(now: datetime, span: timedelta) -> datetime:
     try:
         return now - span
-    except OverflowError:  # a test's clock in the first century
+    except OverflowError:  # the result would be before year 1, which a test clock can cause
         return datetime.min.replace(tzinfo=now.tzinfo)
 
 

@@ -1,4 +1,4 @@
-"""Find rows that stayed in a database after a telemetry database took over their table."""
+"""Find rows left in the original database after their table moved to the telemetry database."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def left_behind(conn: Connection, db: Database, names: Iterable[str]) -> list[str]:
-    """Return a message for each table with rows here that the telemetry database holds now."""
+    """Return a warning for each table that moved to the telemetry database but still has rows in `db`."""
     if holder(names, db.name) == db.name:
         return []
     found: list[str] = []

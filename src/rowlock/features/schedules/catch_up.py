@@ -22,10 +22,9 @@ class Plan(NamedTuple):
 
 
 def plan(schedule: Schedule, last: datetime, now: datetime) -> Plan | None:
-    """Return what a pass at `now` does if the cursor is at `last`. None means nothing, not even a write.
+    """Plan the runs between the schedule's stored position `last` and `now`. Return None if no run is due.
 
-    While no minute matches, the cursor stays: moving it would cost a write each minute for each schedule. If the clock
-    is behind the cursor, nothing happens.
+    The position only advances when a run is due, which avoids one write per schedule per minute.
     """
     current = floor_minute(now)
     if next(schedule.cron.between(last, current), None) is None:

@@ -57,7 +57,7 @@ class Cron:
         if self._zone is not None:
             parsed += f"\n{timezone}\n{self._follows_elapsed_time}"
         self.fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
-        """The SHA-256 of the matching values and the zone, 64 hexadecimal digits: the same for every spelling."""
+        """The SHA-256 hex digest of the parsed fields and time zone. Equivalent expressions have the same digest."""
 
     def __repr__(self) -> str:
         return f"Cron({self.text!r})" if self._zone is None else f"Cron({self.text!r}, timezone={self.timezone!r})"
@@ -141,13 +141,13 @@ class Cron:
         """Return the local date at this time."""
         try:
             return at.astimezone(self._zone or UTC).date()
-        except OverflowError:  # at an end of the calendar
+        except OverflowError:  # the local date would be outside the years 1 to 9999
             return at.date()
 
     def _minutes_of(self, day: date, after: datetime | None = None) -> Iterator[datetime]:
         """Yield a day's scheduled times in order, in UTC. Hours before `after` may be skipped."""
         if self._zone is not None and day in (date.min, date.max):
-            return  # in UTC, some of its minutes would be outside the calendar
+            return  # converting this day's times to UTC could overflow
         if self._changes_clock(day):
             walls = (datetime.combine(day, time(hour, minute)) for hour, minute in product(self._hours, self._minutes))
             yield from sorted({at for wall in walls for at in self._instants(wall)})
@@ -167,9 +167,9 @@ class Cron:
         return midnight.utcoffset() != (midnight + _DAY).utcoffset()
 
     def _instants(self, wall: datetime) -> list[datetime]:
-        """Return when a job runs, in UTC, if it is due at this local time of the zone."""
+        """Return the UTC run times for a local wall-clock time. A DST change can make that zero, one or two times."""
         first, second = (wall.replace(tzinfo=self._zone, fold=fold).astimezone(UTC) for fold in (0, 1))
-        if first <= second:  # the time occurs once, or twice
+        if first <= second:  # the local time exists, and may repeat when DST ends
             return [first, second] if self._follows_elapsed_time else [first]
         if self._follows_elapsed_time:
             return []
@@ -185,7 +185,7 @@ class Cron:
         while day <= last if forwards else day >= last:
             if self._on(day):
                 yield day
-            if day == last:  # the calendar may end here
+            if day == last:  # stepping past date.min or date.max would overflow
                 return
             if day.month in self.fields[3]:
                 day += _DAY if forwards else -_DAY
@@ -203,7 +203,7 @@ class Cron:
         of_month, of_week = day.day in days, day.isoweekday() % 7 in weekdays
         if len(days) < FIELDS[2].size and len(weekdays) < FIELDS[4].size:
             return of_month or of_week
-        return of_month and of_week  # one of them matches every day
+        return of_month and of_week  # at least one of the two day fields is unrestricted
 
     def _refuse_never(self) -> None:
         """Reject dates that never occur, such as 31 February. With a day of the week, there is always a match."""
@@ -221,7 +221,7 @@ def _zone_info(name: object) -> ZoneInfo:
         raise CronError(f'Cron: timezone is {shown(name)}, not a string; give a name, for example "Europe/Berlin"')
     try:
         return ZoneInfo(name)
-    except (OSError, ValueError, KeyError):  # not a name, a folder of names, or unknown
+    except (OSError, ValueError, KeyError):  # the name is malformed, unknown, or a region such as "Europe"
         known = available_timezones()
     near = difflib.get_close_matches(name, known, n=1)
     hint = f"did you mean {near[0]}?" if near else 'give a name such as "Europe/Berlin"'

@@ -53,7 +53,7 @@ def _days(days: Sequence[int], weekdays: Sequence[int]) -> str:
 
 
 def _listed(values: Sequence[int], field: Field) -> str:
-    """Return the values as words, with three and more in a row as "a to b"."""
+    """Return the values as an English list. Write three or more consecutive values as "a to b"."""
     runs: list[list[int]] = []
     for value in values:
         if runs and value == runs[-1][-1] + 1:

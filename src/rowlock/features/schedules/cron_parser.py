@@ -20,7 +20,7 @@ class Field(NamedTuple):
 
     @property
     def size(self) -> int:
-        """How many values it has."""
+        """The number of values in the field's range."""
         return self.high - self.low + 1
 
 

@@ -20,7 +20,7 @@ from rowlock.worker.registry import jobs_of
 
 
 class SchedulesFeature(Feature):
-    """Runs the scheduler, and refuses a start until somebody has accepted each changed schedule."""
+    """The feature that runs the scheduler. Workers refuse to start until changed schedules are accepted."""
 
     name = "schedules"
     tables = {schema.schedule: None}

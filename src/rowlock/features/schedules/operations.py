@@ -32,13 +32,13 @@ class ScheduleState(StrEnum):
 
     OK = "ok"
     NEW = "new"
-    """No worker has seen it yet. It begins in the minute in which the first worker sees it."""
+    """No worker has seen the schedule yet. The schedule starts when the first worker sees it."""
     CHANGED = "changed"
-    """Its cron expression has changed. No worker starts before the new one is accepted."""
+    """The cron expression has changed. Workers refuse to start until the change is accepted."""
     PAUSED = "paused"
-    """It enqueues no jobs until somebody resumes it."""
+    """The schedule enqueues no jobs until it is resumed."""
     GONE = "gone"
-    """Only its cursor is left. The schedule was removed, or belongs to another program."""
+    """The database knows the schedule, but this application doesn't declare it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,17 +50,17 @@ class ScheduleInfo:
     database: str
     state: ScheduleState
     cron: str | None
-    """Its cron expression, or None if it is gone."""
+    """The cron expression, or None if this application doesn't declare the schedule."""
     last: datetime | None
-    """The scheduled time of its last job, or None."""
+    """The scheduled time of the most recent run, or None."""
     next: datetime | None
-    """The scheduled time of its next job, or None if it is gone, changed or paused."""
+    """The time of the next run, or None if the schedule is removed, changed or paused."""
     lag: timedelta
-    """How late its next job is. Zero, or a few milliseconds, while a worker runs."""
+    """How overdue the next run is. Close to zero while a worker is running."""
     last_minute: datetime | None
-    """Every minute up to this one is done: its job was enqueued, or it was skipped."""
+    """The time up to which all runs have been enqueued or skipped."""
     timezone: str = "UTC"
-    """The time zone of its cron expression."""
+    """The time zone of the cron expression."""
 
 
 class Schedules:
@@ -70,7 +70,7 @@ class Schedules:
         self._program = program
 
     def list(self) -> list[ScheduleInfo]:
-        """Return every schedule of this application and every cursor, by database and name."""
+        """Return all schedules that this application declares or its databases store, by database and name."""
         databases = self._program.databases.values()
         return [info for db in databases for info in self._infos(db, db.run(schedules.read))]
 
@@ -100,7 +100,7 @@ class Schedules:
         return await arun(*self._change(schedules.accept, name, by), connection, who="schedules.aaccept")
 
     def forget(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
-        """Delete the cursor of a schedule that the application no longer has. If it comes back, it starts over.
+        """Delete the stored state of a removed schedule. If it is declared again, it counts as a new schedule.
 
         Args:
             name: The name that the scheduled job had.

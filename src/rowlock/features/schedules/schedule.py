@@ -24,11 +24,11 @@ class Schedule:
 
     cron: Cron
     catch_up: str
-    """all, latest or none."""
+    """Which missed runs to enqueue: "all", "latest" or "none"."""
     catch_up_max: timedelta
-    """How far "all" looks back."""
+    """The maximum age of the missed runs that `catch_up="all"` enqueues."""
     overlap: str
-    """allow, or skip: no record while the previous one is pending or running."""
+    """Whether to "allow" or "skip" a run while the previous run is pending or running."""
 
 
 def read_schedule(options: Mapping[str, object], *, job: str) -> Schedule | None:
@@ -78,7 +78,7 @@ def floor_minute(moment: datetime) -> datetime:
 
 
 def due_at(schedule: Schedule, last: datetime) -> datetime | None:
-    """Return the first minute after the cursor `last`; None if the calendar has no other."""
+    """Return the first scheduled time after `last`, or None if there is no later time."""
     return next(schedule.cron.between(last), None)
 
 

@@ -49,7 +49,7 @@ class Scheduler(Service):
         self._on_made = on_made
         self._is_draining = is_draining
         self._warned: set[str] = set()
-        # Cursors seldom move, and to search the calendar for a thousand schedules would take 50 ms of each pass.
+        # Cache the next run times. They seldom change, and computing them for 1,000 schedules takes 50 ms.
         self._due_at = lru_cache(len(jobs))(due_at)
 
     async def work(self) -> float:
@@ -105,9 +105,9 @@ class Scheduler(Service):
         return self._due_at(job.schedule, schedules.last_of(found).last_minute)
 
     async def _make_all(self, due: Sequence[Job[Any, Any]], snapshot: CursorSnapshot) -> tuple[bool, bool]:
-        """Return whether a cursor advanced, and whether another process had locked one.
+        """Enqueue due runs. Return whether any schedule advanced, and whether any was locked by another process.
 
-        If a statement fails for one schedule, the others still get their records. The error is raised afterwards.
+        If a statement fails for one schedule, the other schedules are still processed. The error is raised afterwards.
         """
         advanced = busy = False
         fault: DBAPIError | None = None

@@ -37,7 +37,7 @@ ACTIVE = (State.PENDING.value, State.RUNNING.value)
 
 
 class Cursor(NamedTuple):
-    """One stored cursor. Times are aware and in UTC."""
+    """A schedule's stored position: one row of `rowlock_schedule`. Times are aware and in UTC."""
 
     name: str
     fingerprint: str
@@ -47,7 +47,7 @@ class Cursor(NamedTuple):
     last_run_at: datetime | None
     """The scheduled time of the last run."""
     last_id: int | None
-    """The id of that record, which may be deleted by now."""
+    """The job id of the last run. The job may have been deleted since."""
     paused_at: datetime | None
 
 
@@ -58,7 +58,7 @@ class CursorSnapshot(NamedTuple):
     cursors: Mapping[str, Cursor]
 
     def of(self, job: AnyJob) -> list[Cursor]:
-        """Return the cursors under a job's names, its own first."""
+        """Return the cursors stored under the job's name and its aliases, in that order."""
         return [self.cursors[name] for name in job.names if name in self.cursors]
 
 
@@ -67,7 +67,7 @@ class Made(NamedTuple):
 
     requests: list[EnqueueRequest]
     enqueued: list[Enqueued]
-    """The records that it enqueued."""
+    """The jobs that this pass enqueued."""
     left_out: int
     """The number of missed minutes that `catch_up` skips."""
     skipped: int
@@ -77,7 +77,7 @@ class Made(NamedTuple):
 
     @property
     def ids(self) -> list[int]:
-        """The ids of the records that it enqueued."""
+        """The ids of the jobs that this pass enqueued."""
         return [each.id for each in self.enqueued]
 
 
@@ -105,7 +105,7 @@ def last_of(cursors: Iterable[Cursor]) -> Cursor:
 
 
 def is_changed(job: AnyJob, cursors: Iterable[Cursor]) -> bool:
-    """Return whether a cursor has another cron than the job. If so, nothing is enqueued until somebody accepts it."""
+    """Return whether a stored cron expression differs from the job's declared expression."""
     return any(cursor.fingerprint != _schedule(job).cron.fingerprint for cursor in cursors)
 
 
@@ -191,7 +191,7 @@ def materialise(
 
 
 def _lock(conn: Connection, db: Database, job: AnyJob, snapshot: CursorSnapshot) -> list[Cursor]:
-    """Lock the job's cursors, and return them. Return none if somebody has one of them locked."""
+    """Lock and return the job's cursors. Return an empty list if another transaction has locked any."""
     statement = select(*_COLUMNS).where(_named(db, job.names)).order_by(schema.schedule.c.name)
     found = [_cursor_of(row) for row in conn.execute(statement.with_for_update(skip_locked=True))]
     return found if {cursor.name for cursor in found} >= {cursor.name for cursor in snapshot.of(job)} else []
@@ -323,7 +323,7 @@ def _named(db: Database, names: Sequence[str]) -> ColumnElement[bool]:
     """Return the condition for cursors of these names, in a form that uses the index."""
     if db.dialect.name_hash is None:
         return schema.schedule.c.name.in_(names)
-    # In hexadecimal digits, which no session's character set changes.
+    # Use hex literals, which work in any connection character set.
     hashes: list[ColumnElement[Any]] = [
         literal_column(f"X'{sha256(name.encode()).hexdigest()}'", LargeBinary) for name in names
     ]

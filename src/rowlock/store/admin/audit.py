@@ -1,7 +1,7 @@
-"""The audit of operators' actions: one row for each action, written in the same transaction.
+"""The audit log: one row per operator action, written in the action's transaction.
 
-A change of many jobs takes several transactions, and has one row. The first transaction writes it, and each further
-one adds its count. So the row always says how much has been committed.
+A bulk change spans several transactions but has one row. Each transaction adds to that row's count, so the count always
+matches what was committed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Action(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AuditEntry:
-    """One action. `detail` has the id, the filters or the name that it was about. `by` is the operator, if given.
+    """An operator action. `detail` has the affected id, name or filters. `by` is the operator, if given.
 
     Times are aware and in UTC.
     """
@@ -96,7 +96,7 @@ def note(
             schema.audit.insert().values(
                 at=database_now(conn, db),
                 action=action.value,
-                # In ASCII: the character set of a caller's session may lack other characters.
+                # Store ASCII-only JSON, because the caller's connection may use a limited character set.
                 detail=json.dumps(told, default=_plain, separators=(",", ":")),
                 count=count,
                 actor=None if by is None else db.dialect.as_text(by),
@@ -131,7 +131,7 @@ def _at_home(conn: Connection, db: Database, write: Callable[[Connection, Databa
     home = db.telemetry
     if home is None:
         return write(conn, db)
-    if _called_by_coroutine():  # its event loop must not block
+    if _called_by_coroutine():  # don't block the caller's event loop
         return await_only(home.arun(write))
     return home.run(write)
 

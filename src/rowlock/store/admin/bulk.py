@@ -38,7 +38,7 @@ AUDITED_IDS = 50
 PAGE = 5_000
 """Max ids returned per query."""
 Page = tuple[list[int], int | None]
-"""Some ids in order, and the id after which the next page begins. None on the last page."""
+"""A sorted list of ids, and the cursor for the next page. The cursor is None on the last page."""
 _COLUMNS = ("id", "job", "fingerprint", "key", "max_attempts", "timeout_ms", "state", "error_category")
 
 
@@ -62,11 +62,11 @@ class Change(ABC):
 
     action: ClassVar[Action]
     done: ClassVar[str]
-    """The action's participle, for messages."""
+    """The action's past participle for messages, for example "replayed"."""
     states: ClassVar[tuple[State, ...]]
-    """The states of the jobs that it can change."""
+    """The job states that this change applies to."""
     takes_keys: ClassVar[bool] = True
-    """Whether the jobs become pending, so that their keys must be free."""
+    """Whether the change makes jobs pending, so that their deduplication keys must be unused."""
 
     def __init__(self, db: Database) -> None:
         self.db = db
@@ -80,7 +80,7 @@ class Change(ABC):
         """Return why this job can't be changed, or None if it can."""
 
     def names(self, row: Any) -> tuple[str, ...]:
-        """Return the job names that share the record's key, its own first."""
+        """Return the job's name followed by its aliases, which share deduplication keys."""
         return (row.job,)
 
     @abstractmethod
@@ -223,7 +223,7 @@ def oldest_page(
     after: int,
     more: Sequence[ColumnElement[bool]],
 ) -> Page:
-    """Return the oldest ids above `after` that match the filter, in any of `states` if it names none."""
+    """Return a page of matching ids above `after`, oldest first. `states` applies if the filter has no state."""
     wanted = [*more, *conditions(conn, db, replace(filter, state=None))]
     found: list[int] = []
     states = states if filter.state is None else (filter.state,)

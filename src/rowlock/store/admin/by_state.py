@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 NEAR = 5_000
-"""The range of ids that is read by primary key."""
+"""How many ids past the cursor are scanned by primary key before switching to the state's index."""
 
 _id: ColumnElement[int] = column("id", BigInteger)
 _sorted = _id + literal_column("0")
 """`id + 0`, which stops the planner from scanning the primary key for the ORDER BY."""
 LETTERS = frozenset({State.DEAD, State.BLOCKED, State.CANCELLED})
-"""The states whose ids are in an index of their own, if the database has partial indexes."""
+"""The states covered by the partial index `rowlock_job_letters`."""
 
 
 def newest(
@@ -68,7 +68,7 @@ def among(
 
 
 def _in_order(db: SqlContext, state: State) -> bool:
-    """Return whether an index lists this state's jobs by id. Most jobs have succeeded, so they use the primary key."""
+    """Return whether this state's jobs can be read in id order without sorting. Succeeded jobs use the primary key."""
     return state is State.SUCCEEDED or (db.dialect.index_hints.partial and state in LETTERS)
 
 
@@ -88,7 +88,7 @@ def _by_index(db: SqlContext, state: State) -> tuple[str, str]:
         return _by_id(db, state)
     condition = f"state = '{state}'"
     if db.dialect.index_hints.repeats and state in LETTERS:
-        condition += " AND state IN ('dead', 'blocked', 'cancelled')"  # the index's own condition
+        condition += " AND state IN ('dead', 'blocked', 'cancelled')"  # repeat the partial index's WHERE clause
     return f"rowlock_job {db.dialect.index_hints.by_state.get(state, '')}", condition
 
 

@@ -1,7 +1,7 @@
-"""Cancel records: pending ones at once, running ones by a row of `rowlock_cancel` that their worker sees.
+"""Cancel jobs. Pending jobs are cancelled immediately, and running jobs get a request in `rowlock_cancel`.
 
-A running record is neither locked nor waited for. Records are first read without a lock. Then the pending ones are
-locked. If another transaction has locked one, it counts as running.
+Cancelling never locks or waits for a running job. A pending job that another transaction has locked is treated as
+running.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _batch(db: Database, ids: list[int], told: Told, entry: int | None, *, dry_r
     inside: States = yield Step(lambda conn: _states(conn, db, ids))
     seen = dict(inside)
     if db.dialect.enqueue.checks_keys_on_own_connection:
-        # The caller's snapshot may be old, but only the caller sees what its own transaction changed.
+        # Read on both connections: the caller's snapshot may be stale, but only it has the caller's own changes.
         outside: list[tuple[int, str]] = yield Step(lambda conn: list(_states(conn, db, ids).items()), On.BESIDE)
         seen |= {id_: state for id_, state in outside if state == State.RUNNING or inside.get(id_) != State.PENDING}
     running = {id_ for id_, state in seen.items() if state == State.RUNNING}

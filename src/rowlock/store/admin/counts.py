@@ -28,7 +28,10 @@ EXACT = 10_000
 """Finished jobs are counted exactly up to this many per state, and estimated above it."""
 RUNS = 200
 RUN = 20
-"""Consecutive ids per sample run. For a queue with half of all jobs, the error is 2 %, or 7 % if they are clustered."""
+"""The number of consecutive ids in each sample.
+
+For a queue with half of all jobs, the estimate's error is 2 %, or 7 % if the queue's ids are clustered.
+"""
 _FEW = 50
 _NEWEST = 1_000
 
@@ -50,12 +53,12 @@ class Count:
 
     @property
     def due(self) -> int:
-        """How many of them are pending and due."""
+        """The number of pending jobs that are due."""
         return self.count - self.future if self.state is State.PENDING else 0
 
 
 def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(State)) -> list[Count]:
-    """Return the counts by queue and state. Each state is counted at its own moment, one after the other."""
+    """Return job counts by queue and state. States are queried separately, so counts may be inconsistent."""
     found: list[Count] = []
     for state in states:
         if state is State.PENDING:
@@ -90,7 +93,7 @@ def _few(conn: Connection, db: SqlContext, state: State) -> bool:
 
 
 def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
-    """Estimate from one run of ids in each of `RUNS` equal parts between the oldest and the newest job."""
+    """Estimate the counts from `RUNS` samples of consecutive ids, spread evenly from the oldest to the newest job."""
     ends = [*_end(conn, db, state, "ASC"), *_end(conn, db, state, "DESC")]
     if not ends:  # the jobs were deleted meanwhile
         return []

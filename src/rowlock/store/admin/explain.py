@@ -40,24 +40,24 @@ class Reason(StrEnum):
 
     NOT_DUE = "not_due"
     PAUSED = "paused"
-    """Due, and its queue is paused."""
+    """The job is due, but its queue is paused."""
     WAITING = "waiting"
-    """Due, and a worker that knows the job is running, but has no free slot for it yet."""
+    """The job is due, and waits for a free slot in a running worker."""
     LOCKED = "locked"
-    """Due, and another job with the same lock is running."""
+    """The job is due, but another job with the same lock is running."""
     LIMITED = "limited"
-    """Due, and its limit is reached."""
+    """The job is due, but its concurrency or rate limit is reached."""
     NO_WORKER = "no_worker"
-    """Due and declared by this application, but no worker that can run it was seen recently."""
+    """The job is due, but no worker that can run it was seen recently."""
     NO_PROGRAM = "no_program"
-    """Due, but this application doesn't declare its signature, and no running worker is known to."""
+    """The job is due, but this application doesn't declare the job with the stored signature."""
     EXHAUSTED = "attempts_exhausted"
-    """Pending, with no attempts left. A worker will soon mark it as dead."""
+    """The job is pending with no attempts left. A worker will soon mark it as dead."""
     CANCEL_ASKED = "cancel_asked"
-    """Pending, with a cancel request that a worker will soon apply."""
+    """The job is pending, with a cancel request that a worker will soon apply."""
     HELD = "held"
     LEASE_EXPIRED = "lease_expired"
-    """Its worker is gone. Another worker will soon make it pending again, or dead."""
+    """The job's worker stopped renewing the lease. Another worker will soon requeue the job or mark it as dead."""
     SUCCEEDED = "succeeded"
     DEAD = "dead"
     BLOCKED = "blocked"
@@ -82,7 +82,7 @@ class _Answer(NamedTuple):
     clauses: list[str]
     facts: dict[str, object]
     hint: str = ""
-    """Follows the clauses on the command line. The dashboard has buttons instead, and refreshes itself."""
+    """Extra text for the command line, such as a command to run. The dashboard doesn't show the hint."""
 
 
 def explain(
@@ -212,7 +212,7 @@ def _asked(asked: Row[Any]) -> str:
 
 
 def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answer:
-    assert record.lease_expires_at is not None  # the table's CHECK
+    assert record.lease_expires_at is not None  # guaranteed by a CHECK constraint
     facts: dict[str, object] = {
         "holder": record.claimed_by,
         "until": record.lease_expires_at,
@@ -288,7 +288,7 @@ def _failure(record: JobRecord) -> dict[str, object]:
 def _after_failure(record: JobRecord) -> list[str]:
     if not record.error_category:
         return []
-    if not record.attempt:  # replayed, and not tried again since: the failure is from before
+    if not record.attempt:  # the job was replayed, so the error predates the replay
         return [f"before it was replayed it ended{_told(record)}"]
     return [f"attempt {record.attempt} of {record.max_attempts} ended{_told(record)}"]
 

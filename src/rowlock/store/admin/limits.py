@@ -33,14 +33,14 @@ class LimitInfo:
 
     name: str
     concurrency: int | None
-    """How many of its jobs can be running at once, or None. If the limit has `per`, this is for each value."""
+    """The maximum number of jobs running at once, or None. With `per`, the maximum applies to each value."""
     rate: int | None
-    """How many can start in any window of the length `every`, or None."""
+    """The maximum number of job starts per `every`, or None."""
     every: timedelta | None
     is_set: bool
     """Whether an operator has overridden a value. An override applies until it is reset."""
     in_work: int
-    """How many of its jobs are running, for all values of `per` together."""
+    """The number of running jobs under this limit, across all values of `per`."""
 
 
 def declare(conn: Connection, db: SqlContext, limits: Iterable[Limit]) -> list[str]:
@@ -134,6 +134,6 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
 
     if (yield Step(lambda conn: db.in_transaction(conn) or db.dialect.enqueue.is_autocommit(conn))):
         yield Step(write_alone, On.OWN)
-    else:  # in the caller's transaction, which `limit_lock` would commit
+    else:  # `limit_lock` can't be used, because it would commit the caller's transaction
         yield Step(db.take_limit_lock)
         yield Step(lambda conn: write(conn, from_snapshot=db.dialect.enqueue.is_blind(conn)))

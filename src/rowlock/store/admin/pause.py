@@ -1,4 +1,4 @@
-"""Pause and resume queues. Workers claim nothing from a paused queue: the statements that claim leave it out."""
+"""Pause and resume queues. The claim statements skip paused queues."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 def pause(db: Database, queue: str, *, by: str | None = None) -> Operation[bool]:
-    """Pause a queue, known or not. Return False if it was paused already."""
+    """Pause a queue, even if no job uses it yet. Return False if it was already paused."""
 
     def write(conn: Connection) -> bool:
         statement = f"INSERT INTO rowlock_pause (queue, paused_at) VALUES (:queue, {db.dialect.callers_now(db)})"

@@ -88,7 +88,7 @@ class Filter:
     error: str | None = None
     older_than: timedelta | None = None
     ids: tuple[int, ...] | None = None
-    """In ascending order. Only bulk changes use it."""
+    """The job ids to match, in ascending order. Only bulk changes use this field."""
 
 
 def no_record(db: SqlContext, id: int) -> NotFound:
@@ -173,7 +173,7 @@ def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnE
     equal = {"job": filter.job, "queue": filter.queue, "error_category": filter.category, "key": filter.key}
     equal["error_class"] = filter.error
     wanted = [column(name) == db.dialect.as_text(value) for name, value in equal.items() if value is not None]
-    if filter.state is not None:  # written out, because a bound parameter hides partial indexes
+    if filter.state is not None:  # inline the state, because a bound parameter rules out partial indexes
         wanted.append(column("state") == literal_column(f"'{filter.state.value}'"))
     if filter.older_than is not None:
         wanted.append(column("created_at", Instant) <= database_now(conn, db) - filter.older_than)

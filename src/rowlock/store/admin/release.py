@@ -25,13 +25,13 @@ _NOT_TRIED = "error_category = NULL, error_class = NULL, error_summary = NULL"
 
 
 class Known(NamedTuple):
-    """A job that this application declares. `names` are the job names that share its keys, its own first."""
+    """A job that this application declares. `names` has the job's name followed by its aliases."""
 
     names: tuple[str, ...]
     lease_ms: int | None
-    """None if the lease needn't cover the timeout."""
+    """The lease duration, which must exceed the job's timeout. None if that check doesn't apply."""
     runs: bool = True
-    """False if its handler is in another program."""
+    """Whether this application has the job's handler."""
     timeout_max_ms: int = JobSettings().timeout_max_ms
 
 
@@ -44,7 +44,7 @@ def own_jobs(program: KnownVersions) -> set[str]:
 
 
 class Release(Change):
-    """Release: the record is pending and due now. It has as many attempts left as before."""
+    """A change that makes blocked jobs pending and due now, keeping their attempt counts."""
 
     action: ClassVar[Action] = Action.RELEASE
     done: ClassVar[str] = "released"

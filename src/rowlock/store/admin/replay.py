@@ -39,7 +39,7 @@ class _OfDeadLetters(Change):
 
 
 class Replay(_OfDeadLetters):
-    """Replay: the record is pending and due now, with all its attempts. Id, key, queue, limits and headers stay."""
+    """A change that makes dead or blocked jobs pending and due now, and resets their attempt counts."""
 
     action: ClassVar[Action] = Action.REPLAY
     done: ClassVar[str] = "replayed"
@@ -72,7 +72,7 @@ class Replay(_OfDeadLetters):
 
 
 class Purge(_OfDeadLetters):
-    """Purge: the record is deleted."""
+    """A change that deletes dead or blocked jobs."""
 
     action: ClassVar[Action] = Action.PURGE
     done: ClassVar[str] = "purged"

@@ -30,12 +30,12 @@ class Row(NamedTuple):
 
     id: int
     names: tuple[str, ...]
-    """The job names that share its key, with its own first."""
+    """The job's name followed by its aliases, which share deduplication keys."""
     key: str | None
 
 
 Holders = dict[tuple[str, str], int]
-"""The active record that has a key, by the job's name and the key."""
+"""A map from (job name, deduplication key) to the id of the active job with that key."""
 _Active = list[tuple[str, int, str]]
 UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
@@ -54,7 +54,7 @@ class Requeued(NamedTuple):
     conflicts: dict[int, int]
     """Maps each skipped job's id to the id of the active job with the same key."""
     keys: Holders
-    """The keys of `ids`."""
+    """The deduplication keys that the requeued jobs now hold."""
 
 
 def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
@@ -73,7 +73,7 @@ def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
 
 
 class Requeue:
-    """A change that makes records pending and due now, except if a key is taken. `more`: other columns to set."""
+    """An update that makes jobs pending and due now, skipping key conflicts. `more` has extra SET assignments."""
 
     def __init__(self, db: SqlContext, more: str, held: Holders, *, dry_run: bool) -> None:
         self._db = db
@@ -120,7 +120,7 @@ class Requeue:
         self._made.conflicts[row.id] = next((id_ for _, id_, _ in found), UNSEEN)
 
     def _update(self, conn: Connection, rows: Sequence[Row]) -> bool:
-        """Return False, and change nothing, if one of the keys is taken after all, or is being taken right now."""
+        """Make the jobs pending. Return False and change nothing if a deduplication key conflicts."""
         dialect = self._db.dialect
         ids, still = dialect.in_ids([row.id for row in rows]), dialect.is_still(State.BLOCKED, State.DEAD)
         statement = _BACK.format(

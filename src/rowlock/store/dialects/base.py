@@ -52,7 +52,7 @@ class Dialect(ABC):
     max_batch: ClassVar[int]
     """Max job ids per statement."""
     one_writer: ClassVar[bool] = False
-    """One transaction at a time can write, so Rowlock's async work shares one thread and its transactions."""
+    """Whether the database allows only one write transaction at a time (SQLite)."""
     begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
     """The statements that begin a snapshot transaction, which doesn't block writers."""
     begin: ClassVar[str] = "BEGIN"
@@ -109,7 +109,7 @@ class Dialect(ABC):
     def levels(
         self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
-        """Yield the first job of each wait key and each priority greater than `after`, most urgent first.
+        """Yield the earliest job at each priority above `after`, for each `wait_key` value, most urgent first.
 
         Stop at a wait key's first due job. Yield nothing for a paused queue.
         """
@@ -136,7 +136,7 @@ class Dialect(ABC):
         suspects: int | None,
         also: FencedUpdate | None,
     ) -> Exchange:
-        """Find and claim at most `limit` due jobs without a lock or a limit. `also` runs in the same statement."""
+        """Claim at most `limit` due jobs that have no lock or limit. Run the update `also` in the same statement."""
         raise NotImplementedError
 
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - SQLite's write lock is enough
@@ -238,7 +238,7 @@ class DialectPart:
 
 
 def fetch(conn: Connection, statement: Executable, params: Mapping[str, Any] | None = None) -> list[Any]:
-    """Return the rows of a statement that is written as text. Type checkers don't know its columns."""
+    """Execute a statement and return its rows, typed as `Any` so that columns can be read by name."""
     return list(conn.execute(statement, params or {}).all())
 
 

@@ -15,10 +15,10 @@ from rowlock.store.types import IS_SUSPECT, Claimed, DialectContext, Source
 
 LEASE_MS = """(SELECT v.lease_ms FROM rowlock_version_set v
               WHERE v.set_id = :set_id AND v.job = t.job AND v.fingerprint = t.fingerprint)"""
-"""The lease that this worker gives the job. NULL if it doesn't know the job's version."""
+"""SQL for the lease duration of job `t`. It is NULL if this worker can't run the job's version."""
 
 BEFORE_ALL = -(2**31) - 1
-"""Smaller than every priority."""
+"""A sentinel that sorts before every valid priority."""
 
 NOT_PAUSED = "NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = :queue)"
 
@@ -41,9 +41,9 @@ def runnable(*, skip_suspects: bool = False) -> str:
 
 
 def runnable_or_future(now: str, *, skip_suspects: bool = False) -> str:
-    """Return `runnable` for reads without an upper bound of `run_at`.
+    """Return the condition that a job is runnable or not due yet.
 
-    Future jobs match, so they count towards the LIMIT. Filtering them out would read all of them.
+    Future jobs must count towards the LIMIT. Otherwise the query would scan all future jobs.
     """
     return f"(t.run_at > {now} OR ({runnable(skip_suspects=skip_suspects)}))"
 

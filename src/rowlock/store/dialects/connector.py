@@ -63,11 +63,11 @@ class ConnectorHooks(ABC):
         """Configure a handler's session, with only the settings that settling its job needs."""
 
     def place_of_handlers(self, db: DialectContext) -> Path | None:
-        """Return the file to lock for a handler's transaction, where only one transaction can write."""
+        """Return the lock file that serializes handlers' transactions on SQLite. None on other databases."""
         return None
 
     def add_functions(self, cursor: Any) -> None:  # noqa: B027 - optional hook
-        """Add the SQL functions that statements use and the database lacks, also to a caller's connection."""
+        """Register the custom SQL functions that Rowlock needs. This also works on a caller's connection."""
 
     driver_always_sends_rollback: ClassVar[bool] = False
     """Whether the drivers' `rollback()` costs a round trip even if no transaction is open."""

@@ -138,7 +138,7 @@ class MySQLDdl(Ddl):
     def _primary_key(self, table: Table[Any]) -> str:
         lengths = [getattr(each.type, "length", 0) for each in table.primary_key if "mysql_type" not in each.info]
         if any(length > self.max_key_length for length in lengths):
-            return f"id {self.identity}"  # such a table has a unique index on its key's hash
+            return f"id {self.identity}"  # the key is too long to index, so a unique index covers its hash
         return super()._primary_key(table)
 
     def _extra_lines(self, table: Table[Any]) -> list[str]:
@@ -146,7 +146,8 @@ class MySQLDdl(Ddl):
         return [line.replace(" VIRTUAL", " /*M! STORED */") for line in table.info.get("mysql_columns", ())]
 
     def _options(self, table: Table[Any]) -> str:
-        # Binary and without padding, so that 'a' and 'a ' are two names. Each server runs only its own comment.
+        # Use a binary NO PAD collation, so that 'a' and 'a ' differ. The conditional comments select MySQL's or
+        # MariaDB's name for it.
         collation = "/*!80017 COLLATE=utf8mb4_0900_bin */ /*M! COLLATE=utf8mb4_nopad_bin */"
         return f" ENGINE=InnoDB CHARACTER SET=utf8mb4 {collation} ROW_FORMAT=DYNAMIC"
 

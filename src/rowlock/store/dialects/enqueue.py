@@ -49,7 +49,7 @@ class EnqueueHooks(ABC):
     """Whether to look up keys on Rowlock's own connection, because the caller's snapshot may hide committed jobs."""
 
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - most need none
-        """Wait, up to a limit, for uncommitted enqueues of these keys, before a caller's transaction inserts them.
+        """Wait with a timeout for other transactions that are enqueueing these keys.
 
         Raises `EnqueueBusy`. The transaction stays usable.
         """
@@ -57,7 +57,7 @@ class EnqueueHooks(ABC):
     def find_active_waiting(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str]
     ) -> Found:
-        """Wait, up to a limit, for uncommitted enqueues, then `find_active`. On Rowlock's own connection."""
+        """Like `find_active`, but first wait with a timeout for uncommitted enqueues. Use Rowlock's own connection."""
         return self.find_active(conn, jobs, keys)
 
     def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:

@@ -31,7 +31,7 @@ class ErrorsHooks(ABC):
         return "check that it is running, and check its URL, user and password"
 
     def is_conflict(self, error: BaseException) -> bool:
-        """Return whether it is a deadlock or serialization failure: the transaction is gone, but may succeed again."""
+        """Return whether the error is a deadlock or serialization failure, so the transaction can be retried."""
         return self.code(error) in self.conflicts
 
     def is_failed_transaction(self, error: BaseException) -> bool:

@@ -1,6 +1,6 @@
-"""Change tables while programs enqueue.
+"""Run DDL while applications keep enqueueing.
 
-DDL that waits for a table's lock makes every later statement wait behind it. So it waits briefly, and is tried again.
+DDL that waits for a table lock blocks every later statement, so migrations use short lock timeouts and retry.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class OnlineDdl:
     """Online DDL for SQLite, and the base class. With a single writer, enqueues run only between migration steps."""
 
     no_lock: ClassVar[str] = ""
-    """The end of an ALTER TABLE that makes it fail if it would lock the table while it works."""
+    """The ALTER TABLE suffix that makes the statement fail instead of locking the table."""
 
     @contextmanager
     def session(self, conn: Connection, db: DialectContext) -> Generator[None]:
-        """Set the connection up for migrations, and keep other processes from running any."""
+        """Configure the connection for migrations, and keep other processes from migrating during the block."""
         yield
 
     def back_off(self, conn: Connection) -> None:
@@ -53,7 +53,7 @@ class _ServerOnlineDdl(OnlineDdl):
     settings: ClassVar[str]
     try_lock: ClassVar[str]
     sleep: ClassVar[str]
-    """The server sleeps, so that a coroutine's event loop doesn't."""
+    """The SQL that pauses between retries. Sleeping on the server doesn't block the event loop."""
 
     @contextmanager
     def session(self, conn: Connection, db: DialectContext) -> Generator[None]:
@@ -97,7 +97,7 @@ class PostgreSQLOnlineDdl(_ServerOnlineDdl):
         self._concurrently(conn, f"DROP INDEX {prefix}{name}")
 
     def _concurrently(self, conn: Connection, statement: str) -> None:
-        # This waits for open transactions, but no enqueue waits behind it.
+        # Concurrent index DDL waits for open transactions without blocking enqueues, so a long timeout is safe.
         conn.exec_driver_sql(f"SET lock_timeout = '{MAX_WAIT_S}s'")
         conn.exec_driver_sql(statement.replace(" INDEX ", " INDEX CONCURRENTLY ", 1))
         conn.exec_driver_sql(self.settings)

@@ -15,7 +15,7 @@ _NOT_DML = (
 
 
 class SessionState:
-    """A session's state before its first handler. SQLite can't reset a session, so a changed one is closed."""
+    """A session's settings before any handler ran. SQLite can't reset them, so a changed connection is closed."""
 
     irreversible: ClassVar[re.Pattern[str]] = re.compile(_NOT_DML, re.IGNORECASE | re.DOTALL)
     """Statements that may change the session in a way that `reset` doesn't undo."""
@@ -23,7 +23,7 @@ class SessionState:
     """Whether `reset` may also undo what the application's `connect` listeners have set."""
 
     def __init__(self, conn: Connection) -> None:
-        """Read the state."""
+        """Capture the session's initial settings."""
 
     def restore_for_settlement(self, conn: Connection) -> None:
         """Restore the settings that decide which tables the settlement finds, and how it reads the clock."""
@@ -33,11 +33,11 @@ class SessionState:
         return True
 
     def reset_before_commit(self, conn: Connection) -> None:
-        """Reset a session that a transaction pooler takes away at the commit."""
+        """Reset the session before COMMIT, after which a transaction pooler may give it to another client."""
 
 
 class MySQLSessionState(SessionState):
-    """Session state on MySQL and MariaDB. Their drivers can't reset a session, so a changed one is closed."""
+    """Session settings on MySQL and MariaDB. The drivers can't reset them, so a changed connection is closed."""
 
     irreversible = re.compile(rf"{_NOT_DML}|:=|INTO\s*@|GET_LOCK|;\s*\S", re.IGNORECASE | re.DOTALL)
 
@@ -60,7 +60,7 @@ class MySQLSessionState(SessionState):
 
 
 class PostgreSQLSessionState(SessionState):
-    """PostgreSQL resets the session in one round trip. DISCARD ALL would drop the driver's prepared statements."""
+    """Session settings on PostgreSQL. The reset avoids DISCARD ALL, which would drop prepared statements."""
 
     irreversible = re.compile(r"(^|;)\s*(PREPARE|LOAD)\b", re.IGNORECASE)
     reset_undoes_listeners = True  # pg_settings doesn't list custom variables such as `app.tenant`

@@ -53,11 +53,11 @@ class TimeColumns:
         return to
 
     def old(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
-        """Return the conditions for timestamps up to `at`. The first one is for the column's index."""
+        """Return the conditions for timestamps up to `at`. The first condition can use the column's index."""
         return [column <= self.moment(column, at)]
 
     def elsewhere(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
-        """Return further ranges of the index with timestamps up to `at`, for strings that don't sort as times."""
+        """Return extra index ranges that may hold times up to `at`, in formats that don't sort chronologically."""
         return []
 
     def place(self, column: Column[Any]) -> ColumnElement[Any]:
@@ -147,7 +147,7 @@ class SQLiteAging(TimeColumns):
         return sa.case((_is_none(column, new), column), else_=new)
 
     def old(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
-        """Also exclude unparsable values such as "18.12.2026", because the age of those rows is unknown."""
+        """Return the conditions for timestamps up to `at`, excluding unparsable values such as "18.12.2026"."""
         found = super().old(column, at)
         if not is_native(column):
             return found

@@ -33,7 +33,7 @@ Put it after assignments that read `state`, because MySQL applies them in order.
 
 
 class Carried(NamedTuple):
-    """One page: the records that became cancelled, and what to pass as `after` for the next page, None on the last."""
+    """A page of newly cancelled jobs, and the cursor for the next page (None on the last page)."""
 
     records: list[Rescued]
     next: int | None

@@ -1,4 +1,4 @@
-"""How many records with a lock or a limit can start now. A lock is a limit of one.
+"""Compute how many more jobs each lock and limit allows. A lock acts as a concurrency limit of 1.
 
 Usage is counted from the running jobs, so there is no counter that can drift. A dead worker's jobs count until they are
 requeued. Expired leases aren't excluded here, because a renewal may be in progress.
@@ -140,7 +140,7 @@ class Capacity:
             self._starts[limit] = (self._starts[limit][0] + number, self._starts[limit][1])
 
     def reserve(self, queue: str, lock: str | None, limit: str | None) -> None:
-        """Count a job of `queue` that runs, or that has a place reserved."""
+        """Count a running job or a reservation of `queue` against its lock and limit."""
         self.take(lock, limit)
         self._queues["lock", lock].add(queue)
         self._queues["limit", limit].add(queue)
@@ -151,7 +151,7 @@ class Capacity:
         return of_lock if self.left(None, limit) else of_lock | self._queues["limit", limit]
 
     def opens_at(self, limit: str | None) -> datetime | None:
-        """Return when more records of a full limit can start at the earliest. None if that can be at any moment."""
+        """Return when an exhausted rate limit allows the next start. None if no start depends on the time."""
         if limit is None:
             return None
         numbers = self._numbers(limit)

@@ -1,4 +1,4 @@
-"""Find due jobs, and claim those without a lock or a limit. `limited.py` claims the others."""
+"""Find due jobs, and claim those that have no lock or limit. `limited.py` claims the rest."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
 def settle_and_claim(
     conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None, successes: Sequence[Settlement]
 ) -> Exchange:
-    """`claim`, and settle `successes` with the same commit. They must have no result to keep.
+    """Claim jobs and settle `successes` in one commit. The successes must have no result to store.
 
     The claim runs first. So while it waits or is slow, another connection can still settle these jobs.
     """

@@ -1,4 +1,4 @@
-"""Remember the records that a caller's open transaction has cancelled, because their keys are free for it.
+"""Track the jobs cancelled in a caller's open transaction, so that the transaction can reuse their keys.
 
 On MySQL and MariaDB, keys are looked up on another connection. There, such a record is still pending until the caller
 commits, and would count as a duplicate.

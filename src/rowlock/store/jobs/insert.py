@@ -48,7 +48,7 @@ class JobPolicy(Protocol):
 
 
 class Insertion:
-    """The records of one enqueue. It remembers which keys have a record, found or inserted, and which don't yet.
+    """The insert of one enqueue's jobs, which tracks the deduplication keys that are still unresolved.
 
     Every job is written here, including those that features enqueue. With `exact`, a `run_at` in the past is kept.
     """
@@ -94,7 +94,7 @@ class Insertion:
             if row.key is None:
                 self._plain.append(row)
             else:
-                self._keyed.setdefault(row.key, row)  # if one call has a key twice, the first input becomes the record
+                self._keyed.setdefault(row.key, row)  # if a key repeats, the first request wins
 
     @property
     def has_keys(self) -> bool:
@@ -109,7 +109,7 @@ class Insertion:
             self._write(conn)
             return
         self._begin()
-        if self.windowed:  # a duplicate is found without a transaction
+        if self.windowed:  # look for duplicates first, which may avoid a transaction
             self._find_duplicates(conn)
             if not self._keyed and not self._plain:
                 return
@@ -234,7 +234,7 @@ class Insertion:
         try:
             self._delete(conn, list(self._ids.values()))
         except DBAPIError:
-            return  # the transaction is aborted, so its rollback removes them
+            return  # the transaction is aborted, so its rollback removes the jobs
 
     def _delete(self, conn: Connection, ids: Sequence[int]) -> None:
         for start in range(0, len(ids), CHUNK):
@@ -268,7 +268,7 @@ def _chunks(rows: Sequence[Row]) -> list[list[Row]]:
     for row in rows:
         characters += len(row.payload)
         full = not chunks or len(chunks[-1]) >= CHUNK or characters > CHUNK_CHARACTERS
-        if full or row.timeout_ms != chunks[-1][0].timeout_ms:  # an INSERT has one timeout
+        if full or row.timeout_ms != chunks[-1][0].timeout_ms:  # all rows of an INSERT share `timeout_ms`
             chunks.append([])
             characters = len(row.payload)
         chunks[-1].append(row)

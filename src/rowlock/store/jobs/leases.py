@@ -76,4 +76,4 @@ class JobLeases:
         except DBAPIError:
             if not records or db.in_transaction(conn):
                 raise
-            return records  # these are claimed, and have to start
+            return records  # these jobs are already claimed, so they must run despite the error

@@ -30,17 +30,17 @@ if TYPE_CHECKING:
 SKIP_LOCK_S = 5.0
 """How long claims leave out limited jobs after a wait for the limit lock has timed out."""
 CONTENDED_POLL_S = 0.25
-"""The longest pause of a worker that waits for another queue. It has to use or renew its reservation in time."""
+"""The maximum poll interval while another queue holds a needed lock or limit, so reservations don't expire."""
 MAX_BLOCKED = 32
-"""If more jobs than this can't start, they are parked."""
+"""The number of jobs held up by locks or limits above which a claim moves them to wait lists."""
 CROWDED_WINDOW = 2_000
 """How many jobs to read at once when the front of the queue is full of jobs that can't start."""
 MAX_CLAIM_S = 0.1
-"""Max time that one claim spends parking jobs."""
+"""The maximum seconds that one claim spends moving jobs to wait lists."""
 
 
 def peek(conn: Connection, db: SqlContext, source: Source) -> Peek:
-    """Return whether a wait list needs a claim, and else when to check again. Takes no lock."""
+    """Return whether a wait list has runnable jobs or needs a reservation, else when to poll again. Takes no lock."""
     c = schema.wait_list.c
     first = select(c.opens_at).where(c.queue == source.queue).order_by(c.opens_at).limit(1)
     if not fetch(conn, first):
@@ -77,9 +77,9 @@ class _Choice(NamedTuple):
 
     chosen: list[Candidate]
     blocked: list[Candidate]
-    """Unparked jobs that can't start."""
+    """The jobs that can't start, and aren't on a wait list yet."""
     misplaced: list[Candidate]
-    """Jobs that were parked for their limit, and now wait for their lock."""
+    """The jobs on a limit's wait list that are now held up only by their lock."""
     plain: int
     """The number of slots to leave for jobs without a lock or a limit."""
 
@@ -111,12 +111,12 @@ class _Claim:
             for wait_key in parked.keys() - {each.wait_key for each in front}:
                 delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
             unparked = [each for each in front if each.wait_key == LIMITED]
-            if crowded := len(unparked) == window:  # jobs that weren't read may come before the rest
+            if crowded := len(unparked) == window:  # unread limited jobs may sort before the remaining candidates
                 front = front[: front.index(unparked[-1]) + 1]
             chosen, blocked, misplaced, plain = self._choose(front, wanted)
             taken = self._take(chosen)
             claimed += taken
-            if chosen and len(blocked) <= MAX_BLOCKED:  # rereading a few is cheaper than parking them
+            if chosen and len(blocked) <= MAX_BLOCKED:  # rereading a few blocked jobs is cheaper than parking them
                 blocked = [each for each in blocked if self._lists.needs_reservation(each)]
             skipped = self._lists.park(blocked + misplaced)
             for each in misplaced:  # more jobs with this lock may follow
@@ -126,13 +126,16 @@ class _Claim:
             if len(claimed) >= limit or monotonic() > until:
                 return claimed
             if misplaced or len(taken) < len(chosen):
-                continue  # others can start instead
+                continue  # try other jobs for the unfilled slots
             if not crowded or plain:
                 return claimed
             window = CROWDED_WINDOW
 
     def _choose(self, front: Sequence[Candidate], limit: int) -> _Choice:
-        """Fill `limit` slots in claim order. Stop at a misplaced job, since the next in order may not be read yet."""
+        """Choose jobs for `limit` slots in claim order.
+
+        Stop at a job that must move to another wait list, because the jobs behind it may not have been read yet.
+        """
         self._capacity.look_up({each.limit_name for each in front})
         chosen, blocked, plain = list[Candidate](), list[Candidate](), 0
         for each in front:

@@ -28,7 +28,7 @@ def renew(conn: Connection, db: SqlContext, holds: Sequence[LeaseRef]) -> Renewa
 
 
 def renew_one(conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
-    """Renew one lease, and wait for its row. The clock is read after the wait. Returns False if the lease is lost."""
+    """Renew one lease, waiting for the row lock. Return False if the lease is lost by then."""
     return bool(db.dialect.fenced_update(conn, db, _extend(db), [hold._asdict()], wait=True))
 
 

@@ -48,12 +48,12 @@ def settle(
 
 
 def settle_one(conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False) -> SettleResult:
-    """Write one settlement, and wait for its row. The clock is read after the wait."""
+    """Write one settlement, waiting for the row lock. The lease's expiry is checked after the wait."""
     return settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
 
 
 def success_update(db: SqlContext, successes: Sequence[Settlement]) -> FencedUpdate:
-    """Return the update that settles successes without an attachment, for a claim to send."""
+    """Return an update that marks jobs as succeeded, to run together with a claim. It stores no results."""
     records = [{"id": each.id, "token": each.token} for each in successes]
     return FencedUpdate(_assignments(db.dialect, _SUCCEEDED), records)
 
@@ -135,7 +135,7 @@ class _Kind(NamedTuple):
 
     @property
     def leaves_row(self) -> bool:
-        """Whether there is an attachment, or a handler ran and didn't succeed. A snooze doesn't count."""
+        """Whether the settlement also inserts a row for a result or a failed attempt. A snooze inserts nothing."""
         return self.has_attachment or (self.state is not State.SUCCEEDED and (not self.refund or self.handed_back))
 
 
@@ -209,7 +209,7 @@ def _explain(
 
 
 def _own_effects(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, str]:
-    """Return the records that an earlier try has settled, with their states: they still have this token."""
+    """Return the state by id of each job that an earlier try settled: no longer running, but with the same token."""
     if not pairs:
         return {}
     tokens = dict(pairs)

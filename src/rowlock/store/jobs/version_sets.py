@@ -18,11 +18,11 @@ if TYPE_CHECKING:
 CHECK_EVERY = timedelta(seconds=10)
 """How often to check that the set is still stored. A failover or restore can lose it, which stops all claims."""
 REFRESH_AFTER = timedelta(days=1)
-"""Retention deletes the sets that no worker refreshes."""
+"""The age at which a worker rewrites its stored version set, so that retention doesn't delete the set."""
 
 
 def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
-    """Write the set if it is incomplete or old. Nearly all calls send no statement."""
+    """Store the worker's job versions if they are missing or stale. The check is cached for `CHECK_EVERY`."""
     host_now, checked_at = db.clock.host_now(), db.version_sets.get(versions.id)
     if checked_at is not None and abs(host_now - checked_at) < CHECK_EVERY:
         return
@@ -31,17 +31,17 @@ def ensure_stored(conn: Connection, db: SqlContext, versions: VersionSet) -> Non
     fresh = select(func.count()).where(c.set_id == versions.id, c.stored_at > host_now - REFRESH_AFTER)
     if conn.execute(fresh).scalar_one() < len(versions.lease_ms):
         _store(conn, db, versions)
-        if db.in_transaction(conn):  # it can still be rolled back, so check again next time
+        if db.in_transaction(conn):  # the write may still be rolled back, so check again next time
             return
     db.version_sets[versions.id] = host_now
 
 
 def _store(conn: Connection, db: SqlContext, versions: VersionSet) -> None:
-    """Upsert the set without a transaction. Workers write the same rows, so a stalled one would block the others."""
+    """Upsert the job versions in autocommit, so that a stalled worker can't keep these shared rows locked."""
     stored_at = db.dialect.to_db(max(database_now(conn, db), db.clock.host_now()))
     insert = "INSERT INTO rowlock_version_set (set_id, job, fingerprint, lease_ms, stored_at)"
     refresh = db.dialect.or_update("set_id, job, fingerprint", "stored_at")
-    ordered = sorted(versions.lease_ms.items())  # one order, so workers can't deadlock
+    ordered = sorted(versions.lease_ms.items())  # a consistent order prevents deadlocks
     for start in range(0, len(ordered), db.dialect.max_batch):
         rows, params = list[str](), {"set_id": versions.id, "stored_at": stored_at}
         for n, ((job, fingerprint), lease_ms) in enumerate(ordered[start : start + db.dialect.max_batch]):

@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 MAX_LISTS = 64
 """Max wait lists that one claim takes jobs from."""
 TURN_MS = 500
-"""A reservation takes effect after this time. Switching processes costs a poll, too slow to do after every job."""
+"""The delay before a queue's reservation of a lock or limit takes effect.
+
+Handing over to another process costs a poll interval, which is too slow to do after every job.
+"""
 RESERVATION_MS = 2_000
 """A reservation expires this long after `opens_at`, so that a dead or busy worker doesn't block other queues."""
 ALWAYS = datetime(1970, 1, 1, tzinfo=UTC)
@@ -50,7 +53,7 @@ class WaitList(NamedTuple):
 
 
 def wait_list_of(queue: str, job: str, fingerprint: str, lock: str | None, limit: str | None) -> WaitList:
-    """Return the wait list for such jobs."""
+    """Return the wait list for this queue, job version, lock and limit."""
     return WaitList(digest(queue, job, fingerprint, lock or "", limit or "").hex()[:32], job, fingerprint, lock, limit)
 
 
@@ -65,9 +68,9 @@ class WaitLists:
         self.ready: list[WaitList] = []
         """Lists whose first job can start."""
         self.to_reserve: list[WaitList] = []
-        """Full lists whose reservation has to be made or renewed."""
+        """The wait lists without free capacity, whose reservation must be created or renewed."""
         self.contended = False
-        """Whether a list waits for another queue."""
+        """Whether another queue is using a lock or limit that one of these wait lists needs."""
         self._reserved: set[WaitList] = set()
         rows = self._read()
         self._yield_to_other_queues(rows)
@@ -129,7 +132,7 @@ SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_lis
         return bool(users - {self._source.queue}) or self._capacity.opens_at(blocked.limit_name) is not None
 
     def take_turn(self) -> list[WaitList]:
-        """Return the lists to claim from, and clear their reservations. Renew those of the lists that still wait."""
+        """Return the wait lists to claim from, and clear their reservations. Renew the blocked lists' reservations."""
         self._save(self.to_reserve)
         lists = self.ready[:MAX_LISTS]
         if len(lists) < len(self.ready):  # move these to the back, so that no list starves
@@ -199,7 +202,7 @@ def delete_if_empty(conn: Connection, db: SqlContext, queue: str, wait_key: str)
 
 
 def delete_abandoned(conn: Connection, db: SqlContext, known: Collection[JobVersion]) -> None:
-    """Delete some empty lists of versions that aren't `known`. Claims never delete those, but every poll reads them."""
+    """Delete empty wait lists of job versions not in `known`. No claim would delete them, and they slow down polls."""
     empty = text(f"SELECT w.wait_key, w.queue, w.job, w.fingerprint FROM rowlock_wait_list w WHERE NOT {_has_jobs(db)}")
     if abandoned := [row for row in fetch(conn, empty) if JobVersion(row.job, row.fingerprint) not in known]:
         with db.limit_lock(conn):

@@ -1,6 +1,6 @@
 """Online schema migrations, and their step types.
 
-Progress is recorded after each step. A process can die between the two, so every step is safe to repeat.
+A process can die after a step but before recording its progress, so every step must be idempotent.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Step(ABC):
 
     @abstractmethod
     def run(self, conn: Connection, db: SqlContext, position: int, /) -> int | None:
-        """Do the work after `position`, 0 at first, or a part of it. Return the next position, or None at the end."""
+        """Run the step, or its next chunk, from `position` (initially 0). Return the next position, or None if done."""
 
 
 @dataclass(frozen=True)
@@ -48,11 +48,11 @@ class Migration:
 
     @property
     def key(self) -> str:
-        """The name of its row in `rowlock_meta`. The value is `DONE`, or the next step and the position in it."""
+        """The name of the `rowlock_meta` row that stores this migration's progress."""
         return (meta.BREAKING if self.breaking else meta.COMPATIBLE) + self.name
 
     def apply(self, conn: Connection, db: SqlContext) -> bool:
-        """Run what is left, in an `online_ddl.session`. Return False if another process finished it."""
+        """Run the remaining steps, inside `online_ddl.session`. Return False if another process finished them."""
         online, deadline = db.dialect.catalog.online_ddl, time.monotonic() + MAX_WAIT_S
         while True:
             try:
@@ -77,7 +77,7 @@ class Migration:
         step, position = map(int, progress.split())
         if step == len(self.steps):
             return meta.DONE
-        # An upgrade can skip the version that added a table. It is created after the migrations, in its final form.
+        # Skip steps for missing tables. Those tables are created in their final form after the migrations.
         exists = db.dialect.catalog.has_table(conn, db, self.steps[step].table)
         reached = self.steps[step].run(conn, db, position) if exists else None
         return f"{step + 1} 0" if reached is None else f"{step} {reached}"

@@ -33,7 +33,7 @@ def behind(conn: Connection, db: SqlContext) -> dict[str, int]:
 
 
 def repair(conn: Connection, db: SqlContext) -> list[str]:
-    """Move the sequences that are behind past their rows. Return their names."""
+    """Advance each lagging id sequence past the highest used id. Return the sequences' names."""
     found = behind(conn, db)
     for table, highest in found.items():
         db.dialect.catalog.skip_ids(conn, db, table, highest)

@@ -36,7 +36,7 @@ class FileLock:
         self._descriptor: int | None = None
 
     def take(self, note: str = "") -> bool:
-        """Take the lock if it is free. Others can then `read` the note. Raises OSError if the file can't be created."""
+        """Try to take the lock, and store `note` for other processes to read. Raises OSError on a file error."""
         with ExitStack() as undo:
             descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT, 0o666)
             undo.callback(os.close, descriptor)

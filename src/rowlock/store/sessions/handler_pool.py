@@ -52,7 +52,7 @@ class Handlers:
 
         A cancelled handler may leave a query in flight. Raises `TimeoutError` if beginning takes over `patience_s`.
         """
-        async with self.within(patience_s):  # outside, so that a timeout isn't translated
+        async with self.within(patience_s):  # outside `translated`, so that TimeoutError propagates unchanged
             with translated(self.db):
                 conn = await self.async_engine().connect()
         assert conn.sync_connection is not None

@@ -33,7 +33,7 @@ JOINED = "rowlock_transaction"
 INITIAL_STATE = "rowlock_initial_state"
 """The entry in a connection's `info` for its session's state before the first handler."""
 WHOLE = "whole"
-"""The value of `JOINED` if everything in the transaction commits together, or not at all."""
+"""The `Connection.info[JOINED]` value that means settlements must commit atomically with a handler's writes."""
 
 
 class HandlerTransaction:
@@ -121,7 +121,7 @@ class HandlerTransaction:
     # --- for the worker -----------------------------------------------------------------------------------
 
     def begin(self) -> None:
-        """Begin the transaction, and set a savepoint that disappears if the handler ends it. Raises database errors."""
+        """Begin the transaction, with a savepoint to detect a handler's COMMIT or ROLLBACK. Raises database errors."""
         self._raw = self.sync.connection.driver_connection
         self._prepare_session()
         self._initial = self.sync.info[INITIAL_STATE]
@@ -135,7 +135,7 @@ class HandlerTransaction:
         set_verbatim(self.sync, self.db, verbatim=True)
 
     def _prepare_session(self) -> None:
-        """Read the session's state, once. Behind a pooler, each transaction has another session to read and set up."""
+        """Capture the session's initial settings: once per connection, or per transaction behind a pooler."""
         pooled = self.db.pooler and not self.sync.in_transaction()
         if pooled or INITIAL_STATE not in self.sync.info:
             self.sync.info[INITIAL_STATE] = self.db.dialect.connector.session_state(self.sync)
@@ -226,7 +226,7 @@ class HandlerTransaction:
             self.sync.invalidate()
 
     def forget(self) -> None:
-        """Give up the transaction without using its connection. The caller closes that."""
+        """Mark the transaction as ended without sending any SQL. The caller must close the connection."""
         self._raw = None
         self._ours = self._ended = True
         session = self._handed_out()
@@ -253,7 +253,7 @@ class HandlerTransaction:
 
     def close(self) -> None:
         """Return the connection to its pool. Never raises."""
-        # In autocommit mode, each statement of the next handler would commit.
+        # Don't reuse a connection left in autocommit mode, or the next handler would have no transaction.
         reusable = not self.db.dialect.connector.driver_autocommits(self._raw) and self._reset()
         self.forget()
         try:
@@ -286,7 +286,7 @@ def _refuse(what: str) -> NoReturn:
 
 
 class _Session(Session):
-    """A session in the attempt's transaction. Only the end of the attempt ends it."""
+    """An ORM session in the attempt's transaction, which handlers can't commit or roll back."""
 
     def commit(self) -> None:
         _refuse("commit")

@@ -56,7 +56,7 @@ class LeaseSource(PooledSource, Protocol):
         ...
 
     def renew_one(self, conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
-        """Extend one lease, and wait for its row. Return False if the lease is lost."""
+        """Extend one lease, waiting for the row lock if necessary. Return False if the lease is lost."""
         ...
 
     def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
@@ -70,7 +70,7 @@ Values = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class Skip:
-    """The rows that a claim must skip: by id, or by their values in each lane (the columns that group rows)."""
+    """The rows that a claim must skip, by id or by mutual exclusion key (`lanes`)."""
 
     ids: set[Any] = field(default_factory=set[Any])
     lanes: list[set[Values]] = field(default_factory=list[set[Values]])

@@ -69,7 +69,7 @@ def _connect_pymysql(tls: Tls, _dialect: Dialect, _record: Any, _args: Any, para
 
 def _connect_asyncmy(tls: Tls, dialect: Dialect, _record: Any, _args: Any, params: dict[str, Any]) -> Any:
     async def connect() -> Any:
-        # Without TLS, MySQL's first login after a restart needs the server's RSA key. PyMySQL always asks for it.
+        # Without TLS, the first login after a MySQL restart needs the server's RSA key. Fetch it, as PyMySQL does.
         connection = _asyncmy_class(tls.mode)(**params, ssl=tls.context(), allow_public_key_retrieval=True)
         await connection.connect()
         return connection

@@ -49,7 +49,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
         cursor.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         cursor.execute(
             "SET SESSION time_zone = '+00:00', sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION'"
-            # MySQL warns of a strict mode without these three. MariaDB skips the comment.
+            # MySQL warns if strict mode is set without these three modes. MariaDB ignores this comment.
             " /*!80000 ',NO_ZERO_DATE,NO_ZERO_IN_DATE,ERROR_FOR_DIVISION_BY_ZERO' */, "
             f"innodb_lock_wait_timeout = {max(1, -(-db.wait_ms // 1000))}"
         )

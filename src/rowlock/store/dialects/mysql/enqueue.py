@@ -37,7 +37,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
 
     checks_keys_on_own_connection: ClassVar[bool] = True
     returning: ClassVar[str] = ""
-    """The end of an INSERT that makes it return the nonces and ids of its rows, where the server can."""
+    """The RETURNING clause for job inserts. Empty on MySQL, which doesn't support RETURNING."""
 
     for_share: ClassVar[str] = "FOR SHARE NOWAIT"
     """The clause that takes a shared lock without waiting."""
@@ -46,7 +46,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         statement, params = self._insert(conn, db, rows)
         count = len(rows)
         if sql.may_be_long(params, count) and sql.size_of(statement, params, count) > server.longest_statement(conn):
-            for row in rows:  # before any INSERT, because one refused row stops them all
+            for row in rows:  # check every row first, so that nothing is inserted if one is too large
                 self._refuse_long(conn, db, row)
             if count > 1:
                 half = count // 2

@@ -20,7 +20,8 @@ class MySQLErrors(ErrorsHooks):
         return server.code(error)
 
     def is_missing_table(self, error: BaseException) -> bool:
-        if server.code(error) == server.MISSING_DATABASE:  # in a statement, it is the schema of Rowlock's tables
+        # If a statement raised this, the configured schema is missing.
+        if server.code(error) == server.MISSING_DATABASE:
             return isinstance(error, DBAPIError) and error.statement is not None
         return server.code(error) == server.MISSING_TABLE
 

@@ -13,7 +13,7 @@ from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_o
 from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, UNPARK, Records, Row
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
-"""The hint forevery lookup by id.
+"""The index hint for every lookup by id.
 
 With few running jobs, the optimizer may prefer the state index, and would then lock and wait for unrelated rows.
 """
@@ -24,9 +24,9 @@ With few running jobs, the optimizer may prefer the state index, and would then 
 
 @lru_cache(maxsize=8)
 def next_levels(wait_keys: int, now: str) -> Any:
-    """Find each wait key's first jobs after a given priority, and the microseconds until they are due.
+    """Build a query for each wait key's first jobs after a priority, and the microseconds until they are due.
 
-    A recursive statement would read every pending row here: a range whose bound comes from another row isn't used.
+    A recursive CTE would scan every pending row, because MySQL doesn't use an index range with a correlated bound.
     """
     probes = (
         f"""
@@ -41,7 +41,7 @@ def next_levels(wait_keys: int, now: str) -> Any:
 
 
 def lock_due(in_ids: str, limit: int, now: str) -> str:
-    """Lock the given jobs that are still due, and read them as they will be after `take`."""
+    """Build the SELECT that locks the given jobs if still due. It returns `attempt` already incremented."""
     return f"""
 SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.attempt + 1 AS attempt, t.max_attempts,
        t.timeout_ms, t.headers, {IS_CANCELLED} AS cancelled, {IS_SUSPECT} AS suspect,
@@ -52,7 +52,7 @@ SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.a
 
 
 def take(in_ids: str, now: str) -> str:
-    """Make locked rows running. A job's token is the claim's nonce and its id."""
+    """Build the UPDATE that marks locked jobs as running. Each token is the claim's nonce plus the job id."""
     return f"""
 UPDATE rowlock_job {ID_HINT}
    SET state = 'running', attempt = attempt + 1, token = CONCAT(:nonce, LOWER(HEX(id))), {UNPARK},
@@ -77,7 +77,7 @@ def hold_running(in_ids: str, *, wait: bool) -> str:
 
 
 def fenced_update(assignments: str, records: Records, in_ids: str, now: str, params: dict[str, Any]) -> str:
-    """Update rows that are locked and whose tokens match. Adds its values to `params`."""
+    """Build the UPDATE for locked jobs whose tokens were verified. Add its bind values to `params`."""
 
     def value(match: re.Match[str]) -> str:
         name = match[1]
@@ -173,7 +173,7 @@ def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[
 
 @lru_cache(maxsize=128)
 def find_recent(keys: int, now: str) -> str:
-    """Probe for each key on its own. With one list, every record that each key ever had would be read."""
+    """Build a query for each key's latest succeeded job. One subquery per key avoids reading older jobs."""
     probes = " UNION ALL ".join(
         f"(SELECT done_key, id, state, created_at FROM rowlock_job FORCE INDEX (rowlock_job_done_key)"
         f" WHERE done_key = :key{n} ORDER BY created_at DESC LIMIT 1)"

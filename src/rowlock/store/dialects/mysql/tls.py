@@ -92,13 +92,14 @@ class Tls:
 
 
 def split_tls(url: URL) -> tuple[URL, Tls]:
-    """Return the URL without its TLS options, and their meaning. The strictest one wins."""
+    """Return the URL without its TLS options, and the parsed TLS settings. The strictest given mode wins."""
     names = [name for name in url.query if _folded(name) in (*_MODE_OPTIONS, *_CONTEXT_OPTIONS)]
     given = [(name, value) for name in names for value in url.normalized_query[name]]
     options = {_folded(name): value for name, value in given if _folded(name) in _CONTEXT_OPTIONS}
     modes = {mode for name, value in given if (mode := _mode(name, value)) is not None}
     if "sslca" in options or "sslcapath" in options:
-        # A CA is always checked. Without a mode, so is the host name, as SQLAlchemy with PyMySQL does.
+        # With a CA, always verify the certificate. If no mode is given, also verify the host name, like SQLAlchemy with
+        # PyMySQL.
         modes.add(Mode.VERIFY_CA if modes else Mode.VERIFY_IDENTITY)
     elif options:
         modes.add(Mode.REQUIRED)

@@ -20,7 +20,7 @@ FOR_OTHER_CLIENTS = (
 )
 """Options for Prisma, Supabase and asyncpg that affect neither security nor which tables are used."""
 SSL_MODES = {"true": "require", "1": "require", "false": "disable", "0": "disable", "no-verify": "require"}
-"""libpq's names for values of other clients. libpq itself reads `ssl=true` in a URL as `sslmode=require`."""
+"""A map from other clients' `ssl` values to libpq's `sslmode` values."""
 LIBPQ_VARIABLES = ("PGSSL", "PGCHANNELBINDING", "PGREQUIRE", "PGGSS", "PGSERVICE", "PGOPTIONS", "PGHOSTADDR")
 """Prefixes of environment variables that asyncpg ignores, or reads differently."""
 
@@ -53,7 +53,7 @@ def _suits_asyncpg(url: URL) -> bool:
     hosts = ",".join(url.normalized_query.get("host", ()))
     return (
         set(url.query) <= {"host", "port", "sslmode"}
-        and "," not in hosts  # asyncpg has one timeout for all hosts, so it never gets past a silent one
+        and "," not in hosts  # asyncpg shares one timeout among hosts, so a hung host prevents failover
         and url.query.get("sslmode") in (None, "disable", "prefer", "require")
         and not any(name.startswith(LIBPQ_VARIABLES) for name in os.environ)
         and importlib.util.find_spec("asyncpg") is not None

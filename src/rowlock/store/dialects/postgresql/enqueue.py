@@ -36,7 +36,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
             arrays = sql.arrays_of(rows)
             params = rows[0]._asdict() | arrays | db.now_params()
             statement = sql.insert_many(now, tuple(arrays), rows[0].exact, any(row.is_limited for row in rows))
-        # PostgreSQL refuses to prepare a transaction that has notified.
+        # PostgreSQL doesn't allow NOTIFY in a two-phase transaction.
         notifies = db.has_signals and not isinstance(conn.get_transaction(), TwoPhaseTransaction)
         due = {row.queue for row in rows if notifies and (row.exact or not (row.run_at or row.delay_ms))}
         autocommit = self.dialect.connector.driver_autocommits(conn.connection.dbapi_connection)

@@ -10,7 +10,7 @@ from rowlock.store.types import DialectContext
 
 
 class LibpqNotifications:
-    """A connection of psycopg or psycopg2 that listens."""
+    """A psycopg or psycopg2 connection that receives notifications with LISTEN."""
 
     longest_pause_s = 0.02
 
@@ -24,7 +24,7 @@ class LibpqNotifications:
 
     def heard(self) -> set[str]:
         raw = self._raw
-        if hasattr(raw, "pgconn"):  # psycopg; this level is the same for its sync and async connections
+        if hasattr(raw, "pgconn"):  # psycopg 3, sync or async
             raw.fileno()  # raises a readable error if the connection is closed
             raw.pgconn.consume_input()
             return {each.extra.decode(raw.info.encoding) for each in iter(raw.pgconn.notifies, None)}
@@ -38,7 +38,7 @@ class LibpqNotifications:
 
 
 class AsyncpgNotifications:
-    """A bridged connection of asyncpg that listens. Its event loop runs only during a call."""
+    """An asyncpg connection that receives notifications with LISTEN. Its event loop runs only during a call."""
 
     longest_pause_s = 0.02
 
@@ -62,7 +62,7 @@ class AsyncpgNotifications:
         self._queues.add(queue)
 
     async def _read(self, raw: Any) -> set[str]:
-        for _ in range(3):  # turns of the loop: read the socket, decrypt, run the callbacks
+        for _ in range(3):  # three event loop iterations: read the socket, decrypt, run callbacks
             await asyncio.sleep(0)
         if raw.is_closed():
             raise ConnectionResetError("the server closed the connection")

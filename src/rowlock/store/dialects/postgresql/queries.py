@@ -79,7 +79,7 @@ WITH locked AS MATERIALIZED (
 
 
 def _start(ids: str, now: str) -> str:
-    """Make locked rows running. `= ANY(ARRAY(…))` keeps the primary key's index; a join flips to a full scan."""
+    """Build the UPDATE that marks locked jobs as running. `= ANY(ARRAY(…))` avoids the full scan of a join."""
     return f"""UPDATE rowlock_job AS t
    SET state = 'running', attempt = t.attempt + 1, token = CAST(:nonce AS text) || to_hex(t.id),
        claimed_by = :claimed_by, claimed_at = {now},
@@ -97,12 +97,12 @@ CLAIMED_COLUMNS = (
     "id", "job", "fingerprint", "payload", "key", "priority", "run_at", "attempt", "max_attempts", "timeout_ms",
     "headers", "token", "waited", "suspect", "cancelled",
 )  # fmt: skip
-"""The columns of the RETURNING above, in its order."""
+"""The columns that a claim statement returns, in order."""
 
 
 @lru_cache(maxsize=16)
 def settle_and_claim(claim: str, settle: str) -> str:
-    """Combine both statements. Each row has the settled ids, and there is one row even if nothing was claimed."""
+    """Combine a claim and a settlement in one statement. It returns at least one row, with the settled ids."""
     return f"""
 WITH claimed AS ({claim}), settled AS ({settle})
 SELECT claimed.*, ARRAY(SELECT id FROM settled) AS settled FROM (SELECT 1) one LEFT JOIN claimed ON true"""
@@ -204,7 +204,7 @@ SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["k
 
 AND_NOTIFY = """,
   (SELECT count(pg_notify(:channel, name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name)"""
-"""One more column for an insert's RETURNING. It runs once if a row was inserted, and is delivered at the commit."""
+"""An extra RETURNING expression that sends NOTIFY once per queue if any row was inserted."""
 
 
 def _limited(value: Mapping[str, str]) -> tuple[str, str]:
@@ -237,7 +237,10 @@ SELECT found.key, found.id, found.state
  CROSS JOIN LATERAL (
    SELECT t.key, t.id, t.state FROM rowlock_job t
     WHERE t.job = j.job AND t.key = k.key AND t.state IN ('pending', 'running') AND t.key IS NOT NULL LIMIT 1) found"""
-"""A probe for each key. With `key = ANY(…)` and old statistics all keys of the job are read, and then compared."""
+"""The query for active jobs by key, with one index lookup per key.
+
+With stale statistics, `key = ANY(…)` would scan all keys of the job.
+"""
 
 
 @lru_cache(maxsize=4)

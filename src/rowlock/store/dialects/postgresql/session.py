@@ -44,9 +44,9 @@ def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
             db.pooler = cursor.fetchone() is None
             cursor.close()
     if db.pooler and hasattr(raw, "prepare_threshold"):
-        raw.prepare_threshold = None  # a prepared statement lives in one session, and the next may be another
+        raw.prepare_threshold = None  # disable prepared statements, because the pooler switches sessions
     elif db.pooler and hasattr(raw, "get_server_pid"):
-        # The same for asyncpg: unnamed statements, and no cache. The public options are only for new engines.
+        # Disable asyncpg's named prepared statements and caches. No public option does that on an open connection.
         raw._stmt_cache.set_max_size(0)  # noqa: SLF001
         raw._stmt_cache_enabled = False  # noqa: SLF001
         connection._prepared_statement_cache = None  # noqa: SLF001

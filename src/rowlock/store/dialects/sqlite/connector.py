@@ -31,7 +31,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
                 "an in-memory SQLite database lives in one connection and dies with it; Rowlock needs a file: "
                 "write sqlite:///file.db"
             )
-        # Only for handlers: Rowlock's own async work runs on one thread (`WriterThread`).
+        # Only application transactions need aiosqlite. Rowlock's own async work runs on `WriterThread`.
         if is_async and importlib.util.find_spec("aiosqlite") is None:
             raise MissingDriver(
                 "on SQLite an async handler in a transaction needs a driver that is not installed: aiosqlite; "
@@ -51,7 +51,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         with closing(connection.cursor()) as cursor:  # an open cursor would keep the file open after an error
             cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
             if cursor.execute("PRAGMA page_count").fetchone()[0] == 0:
-                cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")  # a new file; later it takes a VACUUM (N10)
+                cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")  # an existing file would need a VACUUM (N10)
             mode = file.write_ahead(cursor, db.wait_ms)
             if str(mode).lower() != "wal":
                 path = cursor.execute("PRAGMA database_list").fetchone()[2]

@@ -1,4 +1,4 @@
-"""A connection that sees when another one has committed."""
+"""Detect commits by other SQLite connections."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""SQLite: one writer, Python's clock after BEGIN IMMEDIATE, times as sortable text."""
+"""The SQLite dialect. Timestamps come from Python's clock, and are stored as sortable strings."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ def _owners(records: Records, room: int, now: str) -> list[Any]:
 
 
 def fenced(assignments: str, records: Records, now: str) -> tuple[str, tuple[Any, ...]]:
-    """Update records whose values are all the same."""
+    """Build one lease-checked UPDATE for jobs that all get the same values. Return the SQL and parameters."""
     room = places(len(records))
     changes, names = _marked(assignments)
     values = [now if name == "now" else records[0][name] for name in names]
@@ -68,7 +68,7 @@ def fenced(assignments: str, records: Records, now: str) -> tuple[str, tuple[Any
 
 
 def fenced_each(assignments: str) -> str:
-    """Update one record, for values that differ."""
+    """Build a lease-checked UPDATE for a single job, for use when jobs get different values."""
     return (
         f"UPDATE rowlock_job AS t SET {_changes(assignments)}"
         " WHERE id = :id AND token = :token AND state = 'running' AND lease_expires_at > :rl_now"
@@ -88,7 +88,7 @@ def _changes(assignments: str) -> str:
 
 @lru_cache(maxsize=4)
 def insert(*, one: bool, limited: bool) -> str:
-    """Insert rows. `limited`: with the columns that only records with a lock or a limit have."""
+    """Build the job INSERT. `one` adds RETURNING, and `limited` adds the lock and limit columns."""
     return f"""
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
                          timeout_ms, headers, token, created_at{", lock_name, limit_name, wait_key" if limited else ""})
