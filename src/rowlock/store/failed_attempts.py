@@ -33,7 +33,10 @@ class FailedAttempt:
     started_at: datetime | None
     ended_at: datetime
     outcome: str
-    """failed, timed_out, retry, dead, cancelled, interrupted (by a shutdown) or lost (its worker was gone)."""
+    """How the attempt ended.
+
+    The value is failed, timed_out, retry, dead, cancelled, interrupted (by a shutdown) or lost (the worker died).
+    """
     error_category: str | None
     error_class: str | None
     error_location: str | None

@@ -37,7 +37,7 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
     c = schema.payload_schema.c
     statement = select(c.fingerprint, c.definition)
     if fingerprints is not None:
-        # SQLite lets somebody write invalid text into a job's row, and that can't be a parameter.
+        # Skip malformed fingerprints. SQLite can store invalid text that can't be bound as a parameter.
         missing = [each for each in fingerprints if each not in db.payload_schemas and str(each).isalnum()]
         if not missing:
             return
@@ -79,7 +79,7 @@ def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connect
         yield Step(lambda conn: save(conn, db, schemas), On.OWN)
     except (RowlockError, SQLAlchemyError) as error:
         if caller is None and (not isinstance(error, DBAPIError) or db.dialect.errors.is_lock_timeout(error)):
-            raise  # the insert would wait as long again, and then fail in the same way
+            raise  # the job's INSERT would only fail the same way, after another wait
         db.pause_schema_saves(RETRY_S)
         log.warning(
             "database %r: can't write to rowlock_payload_schema (%s). Jobs are still enqueued, but until a worker or a "
@@ -90,14 +90,14 @@ def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connect
 
 
 def _save_in_transaction(db: SqlContext, schemas: Mapping[str, str], caller: Connection) -> Operation[None]:
-    """Save schemas in the caller's transaction until one commits. On SQLite, a second connection would block."""
+    """Save payload schemas in the caller's transaction, because a second SQLite connection would block."""
 
     def written() -> set[str]:
         transaction = caller.get_nested_transaction() or caller.get_transaction()
         return set() if transaction is None else _uncommitted.setdefault(transaction, set())
 
     def write(conn: Connection) -> None:
-        # No read first: SQLite can't wait for the write lock in a transaction that has read.
+        # Write without reading first, because SQLite doesn't wait when upgrading a read transaction to a write.
         for fingerprint in schemas.keys() - db.payload_schemas.keys():
             db.dialect.insert_new(conn, _INSERT, {"fingerprint": fingerprint, "definition": schemas[fingerprint]})
 
