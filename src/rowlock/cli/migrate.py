@@ -45,7 +45,7 @@ def migrate(
     """Create, upgrade and repair Rowlock's tables in every database of the application.
 
     Several processes can do this at the same time. The command prints one line for each database. It also reports
-    pending jobs that no program knows, and of schedules whose cron expression has changed: no worker starts before
+    pending jobs that no program knows, and schedules whose cron expression has changed: no worker starts before
     somebody accepts them.
 
     \b
