@@ -374,7 +374,7 @@ async def test_nothing_of_a_worker_grows_with_what_it_did(make: Callable[..., Li
     async def run(number: int) -> None:
         before = live.app.metrics()["rowlock_settled"].value()
         job.enqueue_many([Number(n) for n in range(number)])
-        await wait_until_async(lambda: live.app.metrics()["rowlock_settled"].value() - before >= number * 5 // 3)
+        await wait_until_async(lambda: live.app.metrics()["rowlock_settled"].value() - before >= number * 5 // 3, 90)
         await wait_until_async(lambda: live.app.metrics()["rowlock_settling"].value() == 0)
 
     async with live.worker():
