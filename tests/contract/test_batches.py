@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -124,17 +123,20 @@ def test_the_block_is_one_transaction(case: TestApp, work: Work) -> None:
     assert work.ends == [BatchEnded(batch.id, 1, 0, 0, 0)]
 
 
-async def test_in_coroutines(app_factory: Callable[..., App], database: Database) -> None:
+async def test_in_coroutines(
+    app_factory: Callable[..., App], database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # contract: P3
+    # Without polling, the batch ends only if the end of its jobs triggers a check.
+    monkeypatch.setattr("rowlock.worker.maintenance.closer.LONGEST_PAUSE_S", 3600)
+    monkeypatch.setattr("rowlock.worker.maintenance.closer.REST", 0)
     live = Live(app_factory, database)
     made = Work(live.jobs)
     async with live.worker():
         async with live.app.batch(then=made.last) as batch:
             await made.work.using(batch=batch).aenqueue("ok")
             await made.work.aenqueue_many(["more ok", "dead"], batch=batch)
-        begun = asyncio.get_running_loop().time()
         await wait_until_async(lambda: made.ends)
-        assert asyncio.get_running_loop().time() - begun < 4  # not only with the next look, 5 s later
     assert made.ends == [BatchEnded(batch.id, 3, 1, 0, 0)]
     assert [event.id for event in live.told("enqueued") if event.job == "last"] == [live.rows()[-1].id]
 

@@ -280,7 +280,7 @@ class Machine(RuleBasedStateMachine):
         with self.engine.connect() as caller:
             try:
                 answer = operation.run(db, make(id_), None if door == "own" else caller)
-                said = "done" if isinstance(answer, bulk.Done) else str(answer)
+                said = "done" if isinstance(answer, bulk.BulkResult) else str(answer)
             except KeyTaken:
                 said = "taken"
             except InvalidState:
