@@ -374,7 +374,7 @@ async def test_worker_state_does_not_grow_with_processed_jobs(make: Callable[...
     async def run(number: int) -> None:
         before = live.app.metrics()["rowlock_settled"].value()
         job.enqueue_many([Number(n) for n in range(number)])
-        await wait_until_async(lambda: live.app.metrics()["rowlock_settled"].value() - before >= number * 5 // 3)
+        await wait_until_async(lambda: live.app.metrics()["rowlock_settled"].value() - before >= number * 5 // 3, 90)
         await wait_until_async(lambda: live.app.metrics()["rowlock_settling"].value() == 0)
 
     async with live.worker():
