@@ -124,7 +124,7 @@ def test_each_earlier_input_is_upgraded_to_the_current_type(version: Callable[..
 
 def test_a_chain_keeps_only_the_fingerprints_that_it_names(version: Callable[..., Version]) -> None:
     # contract: J10, S7
-    # A Parcel can be converted to V2, and V2 to V3. But it fits neither, so the third version doesn't accept it.
+    # A Parcel can be converted to version 2, and that to 3. But it fits neither, so version 3 doesn't accept it.
     first, second = version(Parcel), version(V2, accepts=((Parcel, lambda old: V2("a", old.weight)),))
     third = version(V3, accepts=((V2, to_3),))
     old, newer = first.job.enqueue(Parcel(2)), second.job.enqueue(V2("b"))

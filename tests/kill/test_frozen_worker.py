@@ -1,4 +1,4 @@
-"""Workers that stand still for longer than a lease, and go on: whoever lost its claim is told, and changes nothing."""
+"""A worker that freezes for longer than its lease loses its jobs and changes nothing."""
 
 from __future__ import annotations
 
