@@ -278,8 +278,11 @@ def _tables(here: Place, options: argparse.Namespace, results: Results) -> None:
 
 
 def _processes(here: Place, options: argparse.Namespace, results: Results) -> None:
-    said = {"slots": "96 slots in 12 processes, not 1", "cores": "2 processes, not 1, with 5 ms of CPU a job",
-            "snapshot": "the 6th batch beside an old transaction, not the 1st"}  # fmt: skip
+    said = {
+        "slots": "96 slots in 12 processes, not 1",
+        "cores": "2 processes, not 1, with 5 ms of CPU a job",
+        "snapshot": "the 6th batch beside an old transaction, not the 1st",
+    }
     for what in processes.WHAT if here.kind != "sqlite" else processes.WHAT[:2]:
         if not results.has(here.kind, "processes", {"what": what}):
             base, rate = processes.measure(here, what, options.records)

@@ -27,12 +27,14 @@ def measure(place: Place, singles: int, many: int) -> dict[str, float]:
                 ("bare", singles, lambda: [insert(n) for n in range(singles)]),
                 ("sync", singles, lambda: [noop.enqueue(program.Input(n)) for n in range(singles)]),
                 ("async", singles, lambda: asyncio.run(_async(app, noop, singles))),
-                ("keyed", singles, lambda r=round_: [
-                    noop.using(key=f"{r}.{n}").enqueue(program.Input(n)) for n in range(singles)
-                ]),
+                (
+                    "keyed",
+                    singles,
+                    lambda r=round_: [noop.using(key=f"{r}.{n}").enqueue(program.Input(n)) for n in range(singles)],
+                ),
                 ("bare many", many, lambda: insert_many(many)),
                 ("many", many, lambda: noop.enqueue_many([program.Input(n) for n in range(many)])),
-            ):  # fmt: skip
+            ):
                 begun = time.perf_counter()
                 call()
                 best[name] = min(best.get(name, 1e9), (time.perf_counter() - begun) / records)

@@ -72,16 +72,23 @@ def fill(place: Place, records: int) -> None:
     ago = AGO[kind].format(s=f"({records} - i) / 10.0")
     later = AGO[kind].format(s="-86400")
     columns = {
-        "job": text("shop.job", "i % 20"), "fingerprint": "'f'", "payload": "'{}'", "queue": text("queue", "i % 5"),
-        "state": state, "max_attempts": "5", "timeout_ms": "30000", "attempt": "CASE WHEN i % 50 = 1 THEN 0 ELSE 1 END",
-        "run_at": f"CASE WHEN i % 100 = 1 THEN {later} ELSE {ago} END", "created_at": ago,
+        "job": text("shop.job", "i % 20"),
+        "fingerprint": "'f'",
+        "payload": "'{}'",
+        "queue": text("queue", "i % 5"),
+        "state": state,
+        "max_attempts": "5",
+        "timeout_ms": "30000",
+        "attempt": "CASE WHEN i % 50 = 1 THEN 0 ELSE 1 END",
+        "run_at": f"CASE WHEN i % 100 = 1 THEN {later} ELSE {ago} END",
+        "created_at": ago,
         "finished_at": f"CASE WHEN i % 50 = 1 OR i % 25000 = 3 THEN NULL ELSE {ago} END",
         "lease_expires_at": f"CASE WHEN i % 25000 = 3 THEN {later} END",
         "token": f"CASE WHEN i % 25000 = 3 THEN {text('t', 'i')} END",
         "key": f"CASE WHEN i % 10 = 0 THEN {text('order:', 'i')} END",
         "error_category": "CASE WHEN i % 250 = 0 THEN 'failed' END",
         "error_class": f"CASE WHEN i % 250 = 0 THEN {text('shop.Error', 'i % 7')} END",
-    }  # fmt: skip
+    }
     rows = HISTORY[kind].format(n=records)
     if kind == "mariadb":
         rows = f"(SELECT seq AS i FROM {rows}) AS g"

@@ -52,8 +52,10 @@ async def _measure(place: Place, backlog: int, rounds: int) -> dict[str, float]:
         beside.append(await _p99(app, source, asyncio.create_task(_sweep(app))))
     await app.aclose()
     return {
-        "rate": statistics.median(rates), "alone": statistics.median(alone), "beside": statistics.median(beside),
-    }  # fmt: skip
+        "rate": statistics.median(rates),
+        "alone": statistics.median(alone),
+        "beside": statistics.median(beside),
+    }
 
 
 async def _sweep(app: App) -> None:

@@ -50,11 +50,15 @@ def chart(found: Panels) -> str:
                 f'<rect x="210" y="{y - 13}" width="{width}" height="16" rx="2" fill="{colour}"/>',
                 f'<text x="{216 + width}" y="{y}">{number(value)}</text>',
             ]
-    return "\n".join([
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="720" height="{y + 24}" viewBox="0 0 720 {y + 24}"',
-        ' font-family="sans-serif" font-size="13" fill="#111827">',
-        '<rect width="100%" height="100%" rx="6" fill="#fff"/>', *shapes, "</svg>\n",
-    ])  # fmt: skip
+    return "\n".join(
+        [
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="720" height="{y + 24}" viewBox="0 0 720 {y + 24}"',
+            ' font-family="sans-serif" font-size="13" fill="#111827">',
+            '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
+            *shapes,
+            "</svg>\n",
+        ]
+    )
 
 
 def table(found: Panels) -> str:

@@ -259,9 +259,14 @@ class App(JobDecorators, HookDecorators, Retaining):
         self._declared.queue(name, workers=workers)
 
     def limit(
-        self, name: str, *, concurrency: int | None = None, rate: int | None = None,
-        every: Duration | None = None, per: str | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        *,
+        concurrency: int | None = None,
+        rate: int | None = None,
+        every: Duration | None = None,
+        per: str | None = None,
+    ) -> None:
         """Declare a concurrency or rate limit for all jobs with `limit=name`, over all workers of a database.
 
         Args:

@@ -31,9 +31,12 @@ _OUTCOMES = {Ack: "succeeded", Drop: "drop", Retry: "retry", Snooze: "snooze", D
 
 
 def instrument(
-    app: App, *, one_trace: bool = False, tracer_provider: TracerProvider | None = None,
+    app: App,
+    *,
+    one_trace: bool = False,
+    tracer_provider: TracerProvider | None = None,
     meter_provider: MeterProvider | None = None,
-) -> None:  # fmt: skip
+) -> None:
     """Create a span for each enqueue and each attempt, and report the application's metrics. Call it once.
 
     Args:

@@ -46,9 +46,14 @@ def case(
 
 def table(name: str, *more: Any) -> sa.Table:
     return sa.Table(
-        name, sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("body", sa.Text),
-        sa.Column("paid", sa.Numeric(9, 2)), sa.Column("created_at", MICROS, index=True), *more,
-    )  # fmt: skip
+        name,
+        sa.MetaData(),
+        sa.Column("id", sa.Integer, primary_key=True),
+        sa.Column("body", sa.Text),
+        sa.Column("paid", sa.Numeric(9, 2)),
+        sa.Column("created_at", MICROS, index=True),
+        *more,
+    )
 
 
 def filled(case: Case, ages: list[timedelta], **archive: Any) -> tuple[sa.Table, sa.Table]:
@@ -211,8 +216,9 @@ def test_a_target_that_does_not_fit_is_refused(app_factory: Callable[..., App]) 
         with pytest.raises(DeclarationError, match=words):
             app.lifecycle(live, Lifecycle("audit", archive=Archive(target, "1d")))
     with pytest.raises(DeclarationError, match="no database 'old'"):
-        app.lifecycle(live, Lifecycle("audit", archive=Archive(table("o", sa.Column("extra", sa.Integer)), "1d",
-                                                               database="old")))  # fmt: skip
+        app.lifecycle(
+            live, Lifecycle("audit", archive=Archive(table("o", sa.Column("extra", sa.Integer)), "1d", database="old"))
+        )
     with pytest.raises(DeclarationError, match="'old_deed' isn't a table; give a SQLAlchemy Table"):
         app.lifecycle(live, Lifecycle("audit", archive=Archive("old_deed", "1d")))
 

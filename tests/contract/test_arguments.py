@@ -407,9 +407,11 @@ def test_calls_of_several_jobs_are_written_together(app: App, jobs: JobGroup, pi
         app.enqueue_many(calls, connection=conn)
         app.enqueue_many([*calls, ping.using(conn).prepare()])
         for wrong, error in [
-            (ping.using(other).prepare(), EnqueueValueError), (ping.using(detached=True).prepare(), EnqueueValueError),
-            (ping, EnqueueValueError), (jobs.declare("far", database="other").prepare(), WrongDatabase),
-        ]:  # fmt: skip
+            (ping.using(other).prepare(), EnqueueValueError),
+            (ping.using(detached=True).prepare(), EnqueueValueError),
+            (ping, EnqueueValueError),
+            (jobs.declare("far", database="other").prepare(), WrongDatabase),
+        ]:
             with pytest.raises(error):
                 app.enqueue_many([*calls, wrong], connection=conn)
         conn.rollback()

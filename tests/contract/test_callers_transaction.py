@@ -22,9 +22,13 @@ from rowlock.testing import TestApp
 
 ONCE: Any = {"max_attempts": 1, "timeout": 30}
 OWN = sa.Table(
-    "own", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("payload", sa.Text),
-    sa.Column("lease", sa.DateTime), sa.Column("token", sa.String(64)),
-)  # fmt: skip
+    "own",
+    sa.MetaData(),
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("payload", sa.Text),
+    sa.Column("lease", sa.DateTime),
+    sa.Column("token", sa.String(64)),
+)
 
 
 class Shop:

@@ -97,8 +97,9 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
     assert cli(*records, "--queue", "a", "--limit", "1", "--yes").out == f"1 job {done}\n"
     assert gone(first[:1])
     assert not gone(first[1:])
-    result = cli(*records, "--state", "dead", "--job", "a", "--older-than", "0s", "--queue", "a", "-y", "--by", "ann",
-                 "--json")  # fmt: skip
+    result = cli(
+        *records, "--state", "dead", "--job", "a", "--older-than", "0s", "--queue", "a", "-y", "--by", "ann", "--json"
+    )
     assert result.json == {"count": 2, "conflicts": 0, "dry_run": False}
     assert gone(first)
     assert cli(*records, str(rest[0])).out == f"1 job {done}\n"  # one that is named is not asked about
@@ -109,8 +110,10 @@ def test_dead_letters(cli: Cli, table: JobTable, command: str, done: str) -> Non
     assert "only dead or blocked ones" in cli(*records, "--state", "pending").sentence
     found = cli("audit", "--json").json["items"]
     assert [(entry["action"], entry["count"], entry["by"]) for entry in found] == [
-        (command, 1, None), (command, 2, "ann"), (command, 1, None),
-    ]  # fmt: skip
+        (command, 1, None),
+        (command, 2, "ann"),
+        (command, 1, None),
+    ]
     assert found[1]["detail"] == {"state": "dead", "job": "a", "queue": "a", "older_than": 0.0}
 
 
@@ -191,8 +194,10 @@ def test_a_queue_is_paused_listed_and_resumed(cli: Cli, table: JobTable) -> None
     assert cli("queues", "resume", "mail", "--json").json["changed"] is False
     assert "queue is" in cli("queues", "pause", " ").sentence
     assert [line.split()[3:] for line in cli("audit").out.splitlines()] == [
-        ["of", "count", "by"], ["resume", "queue=mail", "1"], ["pause", "queue=mail", "1", "ann"],
-    ]  # fmt: skip
+        ["of", "count", "by"],
+        ["resume", "queue=mail", "1"],
+        ["pause", "queue=mail", "1", "ann"],
+    ]
 
 
 def test_pausing_an_unknown_queue_works_with_a_warning(cli: Cli, table: JobTable) -> None:  # contract: O5

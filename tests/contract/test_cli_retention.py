@@ -47,10 +47,20 @@ def fill(engine: sa.Engine) -> datetime:
             at = (now - timedelta(days=days)).replace(tzinfo=None)
             conn.execute(sa.text("INSERT INTO message VALUES (:id, :at)"), {"id": number, "at": at.isoformat(" ")})
         row: dict[str, Any] = {
-            "job": "a", "fingerprint": "f", "payload": "{}", "queue": "default", "priority": 1, "run_at": now,
-            "state": "succeeded", "attempt": 1, "max_attempts": 1, "timeout_ms": 1, "handed_back": 0,
-            "created_at": now - timedelta(days=30), "finished_at": now - timedelta(days=1),
-        }  # fmt: skip
+            "job": "a",
+            "fingerprint": "f",
+            "payload": "{}",
+            "queue": "default",
+            "priority": 1,
+            "run_at": now,
+            "state": "succeeded",
+            "attempt": 1,
+            "max_attempts": 1,
+            "timeout_ms": 1,
+            "handed_back": 0,
+            "created_at": now - timedelta(days=30),
+            "finished_at": now - timedelta(days=1),
+        }
         conn.execute(schema.job.insert(), [row, row, row | {"state": "dead"}])
     return now
 

@@ -25,9 +25,17 @@ def history(table: JobTable, number: int, **weights: int) -> list[dict[str, Any]
     """Rows of every state and two queues, mixed; answers what was written, by id in order."""
     now, chance = table.now(), random.Random(7)
     base = {
-        "job": "a", "fingerprint": "f" * 64, "payload": "{}", "priority": 100, "attempt": 0, "max_attempts": 5,
-        "timeout_ms": 1_000, "created_at": now, "handed_back": 0, "run_at": now - timedelta(minutes=1),
-    }  # fmt: skip
+        "job": "a",
+        "fingerprint": "f" * 64,
+        "payload": "{}",
+        "priority": 100,
+        "attempt": 0,
+        "max_attempts": 5,
+        "timeout_ms": 1_000,
+        "created_at": now,
+        "handed_back": 0,
+        "run_at": now - timedelta(minutes=1),
+    }
     rows = [
         {
             **base,
@@ -111,9 +119,19 @@ def test_jobs_with_sparse_ids_are_estimated_too(app: App, table: JobTable, monke
     far = max(ids) + 10_000_000
     now = table.now()
     row = {
-        "job": "a", "fingerprint": "f" * 64, "payload": "{}", "priority": 100, "attempt": 0, "max_attempts": 5,
-        "timeout_ms": 1_000, "created_at": now, "handed_back": 0, "run_at": now, "state": "succeeded", "queue": "b",
-    }  # fmt: skip
+        "job": "a",
+        "fingerprint": "f" * 64,
+        "payload": "{}",
+        "priority": 100,
+        "attempt": 0,
+        "max_attempts": 5,
+        "timeout_ms": 1_000,
+        "created_at": now,
+        "handed_back": 0,
+        "run_at": now,
+        "state": "succeeded",
+        "queue": "b",
+    }
     table.add_rows([{**row, "id": far + n} for n in range(60)])
     found = app.jobs.counts()
     assert all(count.estimated for count in found)

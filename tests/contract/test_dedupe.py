@@ -48,10 +48,20 @@ class Case:
     def add(self, **columns: Any) -> int:
         """A record as it may stand in the table."""
         row = {
-            "job": "charge", "fingerprint": self.charge._parameters.fingerprint, "payload": "{}", "queue": "default",
-            "priority": 100, "run_at": NOON, "attempt": 1, "max_attempts": 2, "timeout_ms": 30_000, "handed_back": 0,
-            "created_at": NOON, "key": "k", "state": "succeeded",
-        }  # fmt: skip
+            "job": "charge",
+            "fingerprint": self.charge._parameters.fingerprint,
+            "payload": "{}",
+            "queue": "default",
+            "priority": 100,
+            "run_at": NOON,
+            "attempt": 1,
+            "max_attempts": 2,
+            "timeout_ms": 30_000,
+            "handed_back": 0,
+            "created_at": NOON,
+            "key": "k",
+            "state": "succeeded",
+        }
         with self.engine.begin() as connection:
             connection.execute(schema.job.insert().values(**{**row, **columns}))
             return connection.execute(sa.select(sa.func.max(schema.job.c.id))).scalar_one()
@@ -164,8 +174,11 @@ def test_a_duplicate_leaves_the_running_job_unchanged(case: Case) -> None:
     )
     before = case.rows()
     with case.engine.begin() as connection:
-        for answer in [case.charge.using(key="k").enqueue(), case.charge.using(connection, key="k").enqueue(),
-                       *case.charge.enqueue_many([case.charge.using(key="k").prepare()] * 2)]:  # fmt: skip
+        for answer in [
+            case.charge.using(key="k").enqueue(),
+            case.charge.using(connection, key="k").enqueue(),
+            *case.charge.enqueue_many([case.charge.using(key="k").prepare()] * 2),
+        ]:
             assert answer == Enqueued(id_, False, State.RUNNING)
     assert case.rows() == before
 

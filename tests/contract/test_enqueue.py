@@ -331,8 +331,12 @@ def test_nothing_of_the_library_unpickles_or_evaluates() -> None:
     source = Path(rowlock.__file__).parent
     called = r"\b(pickle|marshal|shelve|eval|exec|__import__)\b\s*[.(]"
     files = set(source.rglob("*.py")) - set((source / "worker" / "handler_processes").iterdir())  # they hold no records
-    found = [f"{file.name}: {line.strip()}" for file in files for line in file.read_text().splitlines()
-             if re.search(called, line)]  # fmt: skip
+    found = [
+        f"{file.name}: {line.strip()}"
+        for file in files
+        for line in file.read_text().splitlines()
+        if re.search(called, line)
+    ]
     assert found == []
 
 

@@ -208,8 +208,13 @@ async def test_a_lost_hold_is_emitted_and_counted_once(make: Callable[..., Live]
         await live.ended(done)
     [lost] = live.told("lost")
     assert (lost.id, lost.job, lost.queue, lost.attempt, lost.outcome, lost.state) == (
-        done.id, "job", "default", 1, None, None,
-    )  # fmt: skip
+        done.id,
+        "job",
+        "default",
+        1,
+        None,
+        None,
+    )
     assert lost.seconds > 0
     assert live.app.metrics()["rowlock_lost"].value(job_name="job", queue="default") == 1
     ends = [

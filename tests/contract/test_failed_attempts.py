@@ -54,11 +54,17 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
     table.db.run(settle, settlements)
     rows = [kept(table.db, hold.id) for hold in holds]
     assert [[each.outcome for each in found] for found in rows] == [
-        ["failed"], ["retry"], ["dead"], ["interrupted"], [], [], [],
-    ]  # fmt: skip
+        ["failed"],
+        ["retry"],
+        ["dead"],
+        ["interrupted"],
+        [],
+        [],
+        [],
+    ]
     assert rows[0] == [
         FailedAttempt(1, "host:1", began, now, "failed", "failed", "Boom", "shop/pay.py:7 pay", None),
-    ]  # fmt: skip
+    ]
     assert rows[2][0].error_text == "card refused"
     assert rows[3][0].attempt == 1
     # Whoever has lost the record writes nothing.

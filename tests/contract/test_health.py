@@ -25,8 +25,13 @@ from support.story import mostly_slow
 from support.waiting import wait_until, wait_until_async, work_for
 
 LOOPS = {"claim:default", "settler", "rescuer", "announcer", "renewer", "watch", "listener"}
-POINTS = {"claiming": "claim:default", "settling": "settler", "rescuer": "rescuer", "announcer": "announcer",
-          "renewer": "renewer"}  # fmt: skip
+POINTS = {
+    "claiming": "claim:default",
+    "settling": "settler",
+    "rescuer": "rescuer",
+    "announcer": "announcer",
+    "renewer": "renewer",
+}
 
 
 @pytest.fixture

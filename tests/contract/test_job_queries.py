@@ -32,8 +32,9 @@ def ended(table: JobTable, state: str, **columns: Any) -> int:
 def test_filters_work_alone_and_combined(app: App, table: JobTable) -> None:
     # contract: O1
     old = timedelta(days=3)
-    dead = ended(table, "dead", job="mail.send", error_category="failed", queue="mail", key="k",
-                 error_class="smtplib.Refused")  # fmt: skip
+    dead = ended(
+        table, "dead", job="mail.send", error_category="failed", queue="mail", key="k", error_class="smtplib.Refused"
+    )
     blocked = ended(table, "blocked", job="mail.send", error_category="unknown_job", created_at=table.now() - old)
     [pending] = table.add(job="Mail.send", key="K")
     [running] = [hold.id for hold in table.running(queue="mail")]

@@ -34,8 +34,15 @@ from support import ready
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 FORMS = {"row lock": RowLock(), "lease": Lease(60), "advisory": AdvisoryLock("accounts-{account}")}
-PLACES = [("file", "sqlite"), ("engine", "postgresql"), ("engine", "mariadb"), ("connection", "postgresql"),
-          ("connection", "mariadb"), ("engine", "mysql"), ("connection", "mysql")]  # fmt: skip
+PLACES = [
+    ("file", "sqlite"),
+    ("engine", "postgresql"),
+    ("engine", "mariadb"),
+    ("connection", "postgresql"),
+    ("connection", "mariadb"),
+    ("engine", "mysql"),
+    ("connection", "mysql"),
+]
 
 
 def everywhere(name: str, *, file: Sequence[Any], engine: Sequence[Any], connection: Sequence[Any]) -> Any:
@@ -69,7 +76,8 @@ class Post:
 
     def table(self, name: str) -> sa.Table:
         return sa.Table(
-            name, self.metadata,
+            name,
+            self.metadata,
             sa.Column("id", sa.Integer, primary_key=True, autoincrement=True),
             sa.Column("account", sa.Integer),
             sa.Column("kind", sa.String(40)),
@@ -79,7 +87,7 @@ class Post:
             sa.Column("locked_until", sa.DateTime(timezone=True)),
             sa.Column("note", sa.Text),
             mysql_engine="InnoDB",
-        )  # fmt: skip
+        )
 
     def queue(self, **roles: Any) -> QueueTable:
         if isinstance(self.claim, Lease):

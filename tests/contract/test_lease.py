@@ -41,8 +41,14 @@ def settlement(kind: str, hold: LeaseRef) -> Settlement:
         "succeeded": lambda: Settlement(hold.id, hold.token, State.SUCCEEDED, "succeeded"),
         "retry": lambda: Settlement(hold.id, hold.token, State.PENDING, "retry", delay_ms=hold.id * 1_000),
         "failed": lambda: Settlement(
-            hold.id, hold.token, State.PENDING, "failed", delay_ms=5_000, category=ErrorCategory.FAILED,
-            error_class=f"Class{hold.id}", summary=f"summary {hold.id}",
+            hold.id,
+            hold.token,
+            State.PENDING,
+            "failed",
+            delay_ms=5_000,
+            category=ErrorCategory.FAILED,
+            error_class=f"Class{hold.id}",
+            summary=f"summary {hold.id}",
         ),
         "dead": lambda: Settlement(hold.id, hold.token, State.DEAD, "dead", category=ErrorCategory.REJECTED),
         "blocked": lambda: Settlement(
@@ -52,7 +58,7 @@ def settlement(kind: str, hold: LeaseRef) -> Settlement:
         "interrupted": lambda: Settlement(
             hold.id, hold.token, State.PENDING, "interrupted", refund=True, handed_back=True
         ),
-    }  # fmt: skip
+    }
     return kinds[kind]()
 
 

@@ -222,9 +222,13 @@ async def test_a_migration_may_outlast_the_time_limit_of_a_start(
 
 
 def test_the_printed_ddl_yields_a_working_database(
-    app_factory: Callable[..., App], database: Database, engine: sa.Engine, tmp_path: Path,
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+    app_factory: Callable[..., App],
+    database: Database,
+    engine: sa.Engine,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     # contract: S1
     schema = {"schema": "Jobs"} if engine.name == "postgresql" else {}
     settings = {"database": {"default": {"url": database.url, "auto_migrate": False, **schema}}}

@@ -150,8 +150,7 @@ class Machine(RuleBasedStateMachine):
 
     # --- enqueueing -------------------------------------------------------------------------------------------------
 
-    @rule(job=st.sampled_from("ab"), items=st.lists(asked, min_size=1, max_size=3), most=st.integers(1, 3),
-          door=doors)  # fmt: skip
+    @rule(job=st.sampled_from("ab"), items=st.lists(asked, min_size=1, max_size=3), most=st.integers(1, 3), door=doors)
     def enqueue(self, job: str, items: list[Any], most: int, door: str) -> None:
         declared, db = JobGroup().declare(job, max_attempts=most, timeout=1), self.db
         requests = [self._request(n, *item) for n, item in enumerate(items)]
@@ -216,19 +215,22 @@ class Machine(RuleBasedStateMachine):
         assert said == {hold.id: self.model.renew(*hold) for hold in holds}
 
     @precondition(lambda self: self.holders)
-    @rule(ends=st.lists(st.tuples(some, kinds, waits), min_size=1, max_size=4), crossed=seldom,
-          repeated=st.booleans())  # fmt: skip
+    @rule(ends=st.lists(st.tuples(some, kinds, waits), min_size=1, max_size=4), crossed=seldom, repeated=st.booleans())
     def settle(self, ends: list[tuple[int, str, int]], crossed: bool, repeated: bool) -> None:
         holders = self.holders_of([number for number, _, _ in ends])
         tokens = [holders[n - 1].token if crossed else holder.token for n, holder in enumerate(holders)]
         said = [(h.id, token, kind, wait) for h, token, (_, kind, wait) in zip(holders, tokens, ends, strict=False)]
         settlements = [
             decide(
-                end_of(kind, wait, self), id=id_, token=token, attempt=holder.attempt, max_attempts=holder.most,
+                end_of(kind, wait, self),
+                id=id_,
+                token=token,
+                attempt=holder.attempt,
+                max_attempts=holder.most,
                 backoff=BACKOFF,
             )
             for holder, (id_, token, kind, wait) in zip(holders, said, strict=True)
-        ]  # fmt: skip
+        ]
         if len(said) == 1 and said[0][0] not in self.model.locked:
             verdicts = [self.db.run(settle_one, settlements[0], repeated=repeated)]
         else:
@@ -337,9 +339,19 @@ class Machine(RuleBasedStateMachine):
             model = self.model.records[id_]
             token = row.token if row.token in self.tokens or row.token is None else model.token  # an enqueue's own
             found = Record(
-                row.job, row.key, row.priority, _since(row.run_at), row.max_attempts, row.state, row.attempt,
-                row.handed_back, _since(row.lease_expires_at), token, row.error_category, _since(row.finished_at),
-            )  # fmt: skip
+                row.job,
+                row.key,
+                row.priority,
+                _since(row.run_at),
+                row.max_attempts,
+                row.state,
+                row.attempt,
+                row.handed_back,
+                _since(row.lease_expires_at),
+                token,
+                row.error_category,
+                _since(row.finished_at),
+            )
             assert found == model, f"job {id_}"
             self.model.active(row.job, row.key)
         assert asked == self.model.asked

@@ -36,9 +36,12 @@ def tracing(spans: InMemorySpanExporter) -> TracerProvider:
 
 @pytest.mark.parametrize("one_trace", [False, True])
 async def test_an_enqueue_and_its_attempts(
-    app_factory: Callable[..., App], database: Database, spans: InMemorySpanExporter, tracing: TracerProvider,
+    app_factory: Callable[..., App],
+    database: Database,
+    spans: InMemorySpanExporter,
+    tracing: TracerProvider,
     one_trace: bool,
-) -> None:  # fmt: skip
+) -> None:
     # contract: H6
     live = Live(app_factory, database)
     reader = InMemoryMetricReader()

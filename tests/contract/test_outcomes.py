@@ -152,17 +152,23 @@ class Program:
         self.ways = [
             declare(handler, name)
             for handler, name in (
-                (returns, "returns"), (raises, "raises"), (areturns, "returns async"), (araises, "raises async")
+                (returns, "returns"),
+                (raises, "raises"),
+                (areturns, "returns async"),
+                (araises, "raises async"),
             )
-        ]  # fmt: skip
+        ]
 
 
 def judge(record: JobRecord, expected: Expected, what: str) -> None:
     seen = Expected(
-        record.state.value, record.attempt,
+        record.state.value,
+        record.attempt,
         None if record.finished_at else (record.run_at - NOON).total_seconds(),
-        record.error_category, record.error_class, record.error_summary,
-    )  # fmt: skip
+        record.error_category,
+        record.error_class,
+        record.error_summary,
+    )
     assert seen == expected, what
     assert record.finished_at in (None, NOON)
     assert record.lease_expires_at is None
@@ -173,9 +179,7 @@ def test_every_outcome_returned_or_raised_by_either_kind_of_handler(engine: sa.E
     # contract: R6
     program = Program(3 if which == "an early attempt" else 1)
     with TestApp(program.app, engine=engine, now=NOON, allow_failures=True) as t:
-        enqueued = {
-            (job.name, name): job.enqueue(Said(name)).id for job in program.ways for name in FIRST
-        }  # fmt: skip
+        enqueued = {(job.name, name): job.enqueue(Said(name)).id for job in program.ways for name in FIRST}
         assert t.drain() == len(enqueued)
         for (job, name), id_ in enqueued.items():
             expected = FIRST[name][1] if which == "an early attempt" else LAST[name]

@@ -209,8 +209,11 @@ def test_queues_are_listed_with_workers_and_counts(app: App, table: JobTable) ->
     found = {info.name: info for info in app.queues.list()}
     assert list(found) == ["declared", "foreign", "named", "unknown"]
     assert {name: info.workers for name, info in found.items()} == {
-        "declared": 7, "foreign": None, "named": 4, "unknown": None,
-    }  # fmt: skip
+        "declared": 7,
+        "foreign": None,
+        "named": 4,
+        "unknown": None,
+    }
     assert {info.table for info in found.values()} == {None}
     assert [(count.state, count.count) for count in found["foreign"].counts] == [("pending", 3)]
     assert found["unknown"].counts == ()

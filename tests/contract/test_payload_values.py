@@ -80,13 +80,35 @@ class Everything:
 
 
 EVERYTHING = Everything(
-    instant=INSTANT, day=date(2031, 2, 3), clock=time(23, 59, 59, 999_999), span=timedelta(days=-3, microseconds=1),
-    uuid=UUID(int=2**127 + 5), price=Decimal("1.10"), raw=bytes(range(256)) + b"\xff\xfe", colour=Colour.RED,
-    level=Level.HIGH, word=Word.YES, inner=Inner([{"a": Decimal("0.30")}, {}]), place={"city": "São", "zip": None},
-    pair=(1, "x"), row=(0.1, -0.0), literal=1, flag=True, least=-(2**63), most=2**63 - 1, tiny=1e-320,
-    texts=["", "a\0b", unicodedata.normalize("NFC", "é"), unicodedata.normalize("NFD", "é"), "\u2028\x7f\\\"'%s:x",
-           "\U0001f600", "\x01\x1f\ufffe\U0010ffff"],
-)  # fmt: skip
+    instant=INSTANT,
+    day=date(2031, 2, 3),
+    clock=time(23, 59, 59, 999_999),
+    span=timedelta(days=-3, microseconds=1),
+    uuid=UUID(int=2**127 + 5),
+    price=Decimal("1.10"),
+    raw=bytes(range(256)) + b"\xff\xfe",
+    colour=Colour.RED,
+    level=Level.HIGH,
+    word=Word.YES,
+    inner=Inner([{"a": Decimal("0.30")}, {}]),
+    place={"city": "São", "zip": None},
+    pair=(1, "x"),
+    row=(0.1, -0.0),
+    literal=1,
+    flag=True,
+    least=-(2**63),
+    most=2**63 - 1,
+    tiny=1e-320,
+    texts=[
+        "",
+        "a\0b",
+        unicodedata.normalize("NFC", "é"),
+        unicodedata.normalize("NFD", "é"),
+        "\u2028\x7f\\\"'%s:x",
+        "\U0001f600",
+        "\x01\x1f\ufffe\U0010ffff",
+    ],
+)
 
 
 class Bench:

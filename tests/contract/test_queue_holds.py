@@ -79,8 +79,9 @@ def test_a_claim_locks_only_the_rows_that_it_returns(
         assert first == ["0", "1", "2"]
         if database.dialect != "sqlite":
             with Blocker(database) as blocker:  # everything else is free, for the user's own statements too
-                blocker.execute("SET lock_timeout = 50" if database.dialect == "postgresql"
-                                else "SET innodb_lock_wait_timeout = 1")  # fmt: skip
+                blocker.execute(
+                    "SET lock_timeout = 50" if database.dialect == "postgresql" else "SET innodb_lock_wait_timeout = 1"
+                )
                 blocker.execute("UPDATE mail SET body = body WHERE id > 3")
         assert bodies((hand if hand.is_all else other).take(100)) == [str(n) for n in range(3, 40)]
 

@@ -177,8 +177,15 @@ async def test_names_that_need_quotes_and_a_schema(live: Live, form: str, databa
         with live.store.engine().connect() as connection:
             connection.execute(sa.schema.CreateSchema(schema))
     metadata = sa.MetaData()
-    names = {"id": "order", "group": "group", "priority": "from", "run_at": "when", "attempt": "select",
-             "payload": "key: %s", "headers": "Header"}  # fmt: skip
+    names = {
+        "id": "order",
+        "group": "group",
+        "priority": "from",
+        "run_at": "when",
+        "attempt": "select",
+        "payload": "key: %s",
+        "headers": "Header",
+    }
     if form == "lease":
         names |= {"lease": "until", "token": "to"}
     kinds = {"id": sa.Integer, "priority": sa.Integer, "run_at": Instant, "attempt": sa.Integer, "lease": Instant}
@@ -227,9 +234,14 @@ async def test_a_table_without_payload_hands_its_rows_over(live: Live, form: str
         connection.execute(Letter.__table__.insert(), rows)
     lease: dict[str, Any] = {"lease": Letter.until} if form == "lease" else {}
     described = QueueTable(
-        Letter, id="number", attempt="tries", processed_at="sent_at", claim=claim_of(form, None, "{number}"),
-        attempt_from=0, **lease,
-    )  # fmt: skip
+        Letter,
+        id="number",
+        attempt="tries",
+        processed_at="sent_at",
+        claim=claim_of(form, None, "{number}"),
+        attempt_from=0,
+        **lease,
+    )
     seen: list[tuple[str, int]] = []
 
     @live.jobs.subscribe(described, transactional=True)

@@ -56,12 +56,20 @@ async def test_the_status_column_records_the_outcome(live: Live, form: str, capl
     async with live.worker():
         rows = await mail.until(lambda rows: {row.status for row in rows} == {"sent", "failed", "draft"})
     assert {row.body: row.status for row in rows} == {
-        "fine": "sent", "fails": "failed", "refused": "failed", "left by a crash": "sent", "not yet": "draft",
-    }  # fmt: skip
+        "fine": "sent",
+        "fails": "failed",
+        "refused": "failed",
+        "left by a crash": "sent",
+        "not yet": "draft",
+    }
     in_work = "new" if form == "row lock" else "sending"
     assert sorted(seen) == [
-        ("fails", in_work), ("fails", in_work), ("fine", in_work), ("left by a crash", in_work), ("refused", in_work),
-    ]  # fmt: skip
+        ("fails", in_work),
+        ("fails", in_work),
+        ("fine", in_work),
+        ("left by a crash", in_work),
+        ("refused", in_work),
+    ]
     assert any("gave it up: no; it is marked as dead" in line for line in caplog.messages)
     mail.execute("UPDATE mail SET status = 'new' WHERE body = 'refused'")  # which is a replay
     with Hand(mail, max_attempts=2) as hand:
@@ -96,9 +104,15 @@ async def test_insert_writes_a_row_as_the_handler_reads_it(
     # contract: Q12
     seen: list[Any] = []
     mail = Queue(
-        live, "lease", "group", "status", "attempt", "run_at", types={"payload": sa.JSON()},
+        live,
+        "lease",
+        "group",
+        "status",
+        "attempt",
+        "run_at",
+        types={"payload": sa.JSON()},
         extra=[sa.Column("account", sa.Integer, nullable=False)],
-    )  # fmt: skip
+    )
 
     @mail.subscribe(group="letters")
     async def send(mail: Mail) -> None:
@@ -190,10 +204,15 @@ async def test_a_row_with_an_unreadable_time_is_reported(
 def test_only_rows_that_are_done_are_swept(app_factory: Callable[..., App], engine: sa.Engine, role: str) -> None:
     # contract: N11
     table = sa.Table(
-        "mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("created_at", Instant),
-        sa.Column("run_at", Instant), sa.Column("until", Instant), sa.Column("processed_at", Instant),
+        "mail",
+        sa.MetaData(),
+        sa.Column("id", sa.Integer, primary_key=True),
+        sa.Column("created_at", Instant),
+        sa.Column("run_at", Instant),
+        sa.Column("until", Instant),
+        sa.Column("processed_at", Instant),
         sa.Column("status", sa.String(9)),
-    )  # fmt: skip
+    )
     roles: dict[str, Any] = {"id": "id", "run_at": "run_at", "lease": "until", "claim": Lease(60)}
 
     def served(**more: Any) -> App:
@@ -209,10 +228,14 @@ def test_only_rows_that_are_done_are_swept(app_factory: Callable[..., App], engi
     states = ({"run_at": later}, {"until": later}, {"processed_at": old}, {})
     words = ("waiting", "running", "done", "dead")
     none = dict.fromkeys(("run_at", "until", "processed_at"))
-    insert(engine, table, [
-        {**none, "id": n, "created_at": old, "status": word, **state}
-        for n, (state, word) in enumerate(zip(states, words, strict=True), 1)
-    ])  # fmt: skip
+    insert(
+        engine,
+        table,
+        [
+            {**none, "id": n, "created_at": old, "status": word, **state}
+            for n, (state, word) in enumerate(zip(states, words, strict=True), 1)
+        ],
+    )
     with TestApp(served(**{role: role}), engine=engine, now=NOW) as case:
         assert case.app.retention.plan(dry_run=True)[-1].due == 1
         assert case.sweep().swept == 1

@@ -38,9 +38,13 @@ def statements(dialect: str) -> list[str]:
 
 @pytest.mark.parametrize("form", FORMS)
 async def test_the_tables_on_the_page_work(
-    form: str, dialect: str, app_factory: Callable[..., App], database: Database, engine: Engine,
+    form: str,
+    dialect: str,
+    app_factory: Callable[..., App],
+    database: Database,
+    engine: Engine,
     caplog: pytest.LogCaptureFixture,
-) -> None:  # fmt: skip
+) -> None:
     # contract: Q1, Q2, Q6, Q7
     skip_missing(form, dialect)
     live = Live(app_factory, database)
@@ -51,9 +55,15 @@ async def test_the_tables_on_the_page_work(
     jobs, failed = (sa.Table(name, metadata, autoload_with=engine) for name in ("mail_job", "failed_mail"))
     held: dict[str, Any] = {"lease": "locked_until", "token": "token"} if form == "lease" else {}
     described = QueueTable(
-        jobs, id="id", payload="body", priority="priority", run_at="run_at", attempt="attempt",
-        claim=claim_of(form, 30, "mail-{id}"), **held,
-    )  # fmt: skip
+        jobs,
+        id="id",
+        payload="body",
+        priority="priority",
+        run_at="run_at",
+        attempt="attempt",
+        claim=claim_of(form, 30, "mail-{id}"),
+        **held,
+    )
     seen: list[tuple[str, int]] = []
 
     @live.jobs.subscribe(

@@ -99,9 +99,13 @@ async def test_a_finished_row_can_be_stamped_and_a_dead_one_change_its_group(liv
         rows = await mail.until(lambda rows: all(row.processed_at or row.kind != "welcome" for row in rows))
     assert sorted(seen) == [("ack", 1), ("dead", 1), ("drop", 1), ("retry", 1), ("retry", 2)]
     assert [(row.body, row.kind, row.attempt, row.processed_at is not None) for row in rows] == [
-        ("ack", "welcome", 1, True), ("drop", "welcome", 1, True), ("dead", "failed", 0, False),
-        ("retry", "failed", 0, False), ("others", "other", 0, False), ("done", "welcome", 1, True),
-    ]  # fmt: skip
+        ("ack", "welcome", 1, True),
+        ("drop", "welcome", 1, True),
+        ("dead", "failed", 0, False),
+        ("retry", "failed", 0, False),
+        ("others", "other", 0, False),
+        ("done", "welcome", 1, True),
+    ]
     assert form != "lease" or all(row.locked_until is None for row in rows)
 
 
@@ -111,9 +115,13 @@ async def test_a_row_waits_until_the_requested_time(live: Live, form: str) -> No
     now = datetime.now(UTC)
     at, past = now + timedelta(days=2), now - timedelta(seconds=40)
     answers = {
-        "retry": Retry(after=3600), "at": Retry(at=at), "snooze": Snooze(7200), "fails": ValueError(),
-        "past": Retry(at=past), "long past": Retry(at=now - timedelta(days=900)),
-    }  # fmt: skip
+        "retry": Retry(after=3600),
+        "at": Retry(at=at),
+        "snooze": Snooze(7200),
+        "fails": ValueError(),
+        "past": Retry(at=past),
+        "long past": Retry(at=now - timedelta(days=900)),
+    }
     seen: Counter[str] = Counter()
 
     @mail.subscribe(backoff=Backoff(base=600, cap=600))
@@ -131,8 +139,12 @@ async def test_a_row_waits_until_the_requested_time(live: Live, form: str) -> No
     waits = {body: (aware(row.run_at) - now).total_seconds() for body, row in rows.items()}
     assert waits == pytest.approx({"retry": 3600, "at": 172800, "snooze": 7200, "fails": 570, "future": 3600}, abs=35)
     assert {body: row.attempt or 1 for body, row in rows.items()} == {
-        "retry": 2, "at": 2, "snooze": 1, "fails": 2, "future": 1,
-    }  # fmt: skip
+        "retry": 2,
+        "at": 2,
+        "snooze": 1,
+        "fails": 2,
+        "future": 1,
+    }
 
 
 async def test_without_run_at_failures_back_off_locally_and_requested_delays_are_ignored(

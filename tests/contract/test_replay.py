@@ -174,12 +174,20 @@ def test_many_and_none_at_once(app: App, table: JobTable) -> None:  # contract: 
 @pytest.mark.parametrize(
     "wanted",
     [
-        {}, {"id": 1, "queue": "a"}, {"id": 1, "limit": 1}, {"id": "1"}, {"id": True}, {"queue": "a", "limit": 0},
-        {"queue": "a", "limit": 1.5}, {"older_than": "soon"}, {"older_than": -1}, {"state": "done"},
+        {},
+        {"id": 1, "queue": "a"},
+        {"id": 1, "limit": 1},
+        {"id": "1"},
+        {"id": True},
+        {"queue": "a", "limit": 0},
+        {"queue": "a", "limit": 1.5},
+        {"older_than": "soon"},
+        {"older_than": -1},
+        {"state": "done"},
         {"id": 1, "by": " "},
     ],
     ids=repr,
-)  # fmt: skip
+)
 def test_an_invalid_selection_is_refused(app: App, table: JobTable, wanted: dict[str, Any]) -> None:
     # contract: O2, Z1
     [id_] = dead(table)

@@ -31,11 +31,21 @@ def case(app_factory: Callable[..., App], jobs: JobGroup, ping: Any, engine: sa.
 def add(case: TestApp, state: str, *, age: timedelta, ended: timedelta | None = None, **columns: Any) -> int:
     """A record as its row would be, created `age` ago and ended `ended` ago."""
     row: dict[str, Any] = {
-        "job": "ping", "fingerprint": "f" * 64, "payload": "{}", "queue": "default", "priority": 100, "state": state,
-        "run_at": NOW - age, "attempt": 1, "max_attempts": 3, "timeout_ms": 1_000, "created_at": NOW - age,
-        "handed_back": 0, "finished_at": None if ended is None else NOW - ended,
+        "job": "ping",
+        "fingerprint": "f" * 64,
+        "payload": "{}",
+        "queue": "default",
+        "priority": 100,
+        "state": state,
+        "run_at": NOW - age,
+        "attempt": 1,
+        "max_attempts": 3,
+        "timeout_ms": 1_000,
+        "created_at": NOW - age,
+        "handed_back": 0,
+        "finished_at": None if ended is None else NOW - ended,
         "lease_expires_at": NOW + HOUR if state == "running" else None,
-    }  # fmt: skip
+    }
     with case.engine().begin() as conn:
         made = conn.execute(schema.job.insert().values(row | columns))
         return made.inserted_primary_key[0]
@@ -70,13 +80,16 @@ def test_a_job_is_swept_seven_days_after_creation_and_an_hour_after_finishing(ca
     # contract: N2
     week = 7 * DAY
     gone = {
-        add(case, state, age=week, ended=HOUR), add(case, state, age=week + MS, ended=week),
+        add(case, state, age=week, ended=HOUR),
+        add(case, state, age=week + MS, ended=week),
         add(case, state, age=30 * DAY, ended=HOUR),
-    }  # fmt: skip
+    }
     stay = {
-        add(case, state, age=week - MS, ended=HOUR + MS), add(case, state, age=week, ended=HOUR - MS),
-        add(case, state, age=100 * DAY, ended=HOUR - MS), add(case, state, age=100 * DAY, ended=-DAY),
-    }  # fmt: skip
+        add(case, state, age=week - MS, ended=HOUR + MS),
+        add(case, state, age=week, ended=HOUR - MS),
+        add(case, state, age=100 * DAY, ended=HOUR - MS),
+        add(case, state, age=100 * DAY, ended=-DAY),
+    }
     report = case.sweep()
     assert left(case) == stay
     assert report.swept == len(gone)
@@ -149,10 +162,20 @@ def test_sweeping_never_changes_a_successful_outcome(case: TestApp, jobs: JobGro
 def test_many_jobs_with_one_timestamp_are_swept(case: TestApp) -> None:
     # contract: N3
     row = {
-        "job": "ping", "fingerprint": "f" * 64, "payload": "{}", "queue": "default", "priority": 100,
-        "state": "succeeded", "run_at": NOW - 8 * DAY, "attempt": 1, "max_attempts": 3, "timeout_ms": 1_000,
-        "created_at": NOW - 8 * DAY, "handed_back": 0, "finished_at": NOW - 8 * DAY,
-    }  # fmt: skip
+        "job": "ping",
+        "fingerprint": "f" * 64,
+        "payload": "{}",
+        "queue": "default",
+        "priority": 100,
+        "state": "succeeded",
+        "run_at": NOW - 8 * DAY,
+        "attempt": 1,
+        "max_attempts": 3,
+        "timeout_ms": 1_000,
+        "created_at": NOW - 8 * DAY,
+        "handed_back": 0,
+        "finished_at": NOW - 8 * DAY,
+    }
     with case.engine().begin() as conn:
         for _ in range(12):
             conn.execute(schema.job.insert(), [row] * 1_000)

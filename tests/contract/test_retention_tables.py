@@ -154,16 +154,18 @@ KEYS: dict[str, tuple[Callable[[], list[Any]], Callable[[int], dict[str, Any]]]]
     "a big number": (lambda: [key("key", sa.BigInteger())], lambda n: {"key": 2**62 + n}),
     "bytes": (lambda: [key("key", BYTES)], lambda n: {"key": n.to_bytes(16, "big")}),
     "two columns": (
-        lambda: [key("tenant", sa.String(20)), key("no", sa.Integer())], lambda n: {"tenant": f"t{n % 3}", "no": n},
+        lambda: [key("tenant", sa.String(20)), key("no", sa.Integer())],
+        lambda n: {"tenant": f"t{n % 3}", "no": n},
     ),
     "three columns": (
         lambda: [key("a", sa.Integer()), key("b", sa.Uuid()), key("c", sa.Date())],
         lambda n: {"a": n % 7, "b": uuid.UUID(int=n), "c": NOW.date() - timedelta(days=n)},
     ),
     "odd names": (
-        lambda: [key("select", sa.Integer()), sa.Column("a 'b' :c%d", sa.String(5))], lambda n: {"select": n + 1},
+        lambda: [key("select", sa.Integer()), sa.Column("a 'b' :c%d", sa.String(5))],
+        lambda n: {"select": n + 1},
     ),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("kind", KEYS)
@@ -218,12 +220,20 @@ class Mood(enum.Enum):
 
 
 ONLY_WHEN: list[tuple[dict[str, Any], set[int]]] = [
-    ({"status": "sent"}, {1}), ({"status": ["sent", "failed"]}, {1, 2}), ({"status": None}, {3}),
-    ({"status": ("sent", None)}, {1, 3}), ({"flag": True}, {1, 2}), ({"flag": False}, {3, 4}),
-    ({"mood": Mood.GOOD}, {1, 3}), ({"mood": "BAD"}, {2}), ({"mood": None}, {4}),
-    ({"status": "sent", "flag": False}, set()), ({"status": {"sent", "failed"}, "mood": Mood.BAD}, {2}),
-    ({"status": "x' OR '1'='1"}, set()), ({"status": "Sent"}, set()),
-]  # fmt: skip
+    ({"status": "sent"}, {1}),
+    ({"status": ["sent", "failed"]}, {1, 2}),
+    ({"status": None}, {3}),
+    ({"status": ("sent", None)}, {1, 3}),
+    ({"flag": True}, {1, 2}),
+    ({"flag": False}, {3, 4}),
+    ({"mood": Mood.GOOD}, {1, 3}),
+    ({"mood": "BAD"}, {2}),
+    ({"mood": None}, {4}),
+    ({"status": "sent", "flag": False}, set()),
+    ({"status": {"sent", "failed"}, "mood": Mood.BAD}, {2}),
+    ({"status": "x' OR '1'='1"}, set()),
+    ({"status": "Sent"}, set()),
+]
 
 
 def test_only_rows_that_match_the_condition_are_swept(case: TestApp, engine: sa.Engine) -> None:
@@ -239,9 +249,11 @@ def test_only_rows_that_match_the_condition_are_swept(case: TestApp, engine: sa.
     tables: list[sa.Table] = []
     for number, (only_when, _) in enumerate(ONLY_WHEN):
         made = plain(
-            f"message {number}", sa.Column("status", sa.String(20, collation=collation)), sa.Column("flag", sa.Boolean),
+            f"message {number}",
+            sa.Column("status", sa.String(20, collation=collation)),
+            sa.Column("flag", sa.Boolean),
             sa.Column("mood", sa.Enum(Mood, name=f"mood_{number}")),
-        )  # fmt: skip
+        )
         made.create(engine)
         old = stamp(engine, 8 * DAY, made.c.created_at)
         insert(engine, made, [dict(zip(names, each, strict=True), created_at=old) for each in cells])
@@ -306,9 +318,14 @@ def test_guards_intersect_and_a_cleaner_sees_only_deleted_rows(case: TestApp, en
 
 
 WRONG_ANSWERS: list[Callable[[Sequence[Any]], Any]] = [
-    lambda rows: 1 / 0, lambda rows: None, lambda rows: [1], lambda rows: 5, lambda rows: [tuple(row) for row in rows],
-    lambda rows: sys.exit(1), lambda rows: next(iter(())),
-]  # fmt: skip
+    lambda rows: 1 / 0,
+    lambda rows: None,
+    lambda rows: [1],
+    lambda rows: 5,
+    lambda rows: [tuple(row) for row in rows],
+    lambda rows: sys.exit(1),
+    lambda rows: next(iter(())),
+]
 
 
 def test_a_guard_that_fails_keeps_its_batch(case: TestApp, engine: sa.Engine) -> None:
@@ -350,8 +367,12 @@ def test_a_guard_is_declared_for_a_declared_table_and_is_sync(case: TestApp) -> 
 def test_a_referenced_row_is_kept_and_blocks_no_other(case: TestApp, engine: sa.Engine) -> None:
     # contract: N3, N8
     made = plain()
-    child = sa.Table("child", made.metadata, sa.Column("id", sa.Integer, primary_key=True),
-                     sa.Column("message", sa.ForeignKey("message.id")))  # fmt: skip
+    child = sa.Table(
+        "child",
+        made.metadata,
+        sa.Column("id", sa.Integer, primary_key=True),
+        sa.Column("message", sa.ForeignKey("message.id")),
+    )
     made.metadata.create_all(engine)
     rows_of_ages(engine, made, *(20 * DAY - n * MS for n in range(600)))
     insert(engine, child, [{"id": 1, "message": 77}, {"id": 2, "message": 78}, {"id": 3, "message": 599}])
@@ -375,8 +396,12 @@ def test_foreign_keys_are_enforced_on_every_database(case: TestApp, engine: sa.E
     # contract: N3: SQLite asks for them in each connection, and only if it is told to
     made = plain()
     for name, rule in (("keeping", None), ("going", "CASCADE")):
-        sa.Table(name, made.metadata, sa.Column("id", sa.Integer, primary_key=True),
-                 sa.Column("message", sa.ForeignKey("message.id", ondelete=rule)))  # fmt: skip
+        sa.Table(
+            name,
+            made.metadata,
+            sa.Column("id", sa.Integer, primary_key=True),
+            sa.Column("message", sa.ForeignKey("message.id", ondelete=rule)),
+        )
     made.metadata.create_all(engine)
     rows_of_ages(engine, made, *(20 * DAY - n * MS for n in range(10)))
     insert(engine, made.metadata.tables["keeping"], [{"id": 1, "message": 4}])
@@ -417,20 +442,24 @@ def test_an_unsweepable_table_is_refused_at_declaration(app_factory: Callable[..
     app = app_factory(migrate=False)
     no_key = sa.Table("no_key", sa.MetaData(), sa.Column("created_at", sa.DateTime))
     no_time = sa.Table("no_time", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
-    a_text = sa.Table("a_text", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True),
-                      sa.Column("created_at", sa.String(30)))  # fmt: skip
+    a_text = sa.Table(
+        "a_text", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("created_at", sa.String(30))
+    )
     own = sa.Table("rowlock_job", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
     fine = plain("fine", sa.Column("mood", sa.Enum(Mood)), sa.Column("flag", sa.Boolean))
     for made, lifecycle, words in (
-        (no_key, WEEK, "no primary key"), (no_time, WEEK, "no column 'created_at'"), (a_text, WEEK, "DateTime"),
-        (own, WEEK, "Rowlock's own"), (fine, Lifecycle("event", ttl=Ttl("nothing", "7d")), "no column 'nothing'"),
+        (no_key, WEEK, "no primary key"),
+        (no_time, WEEK, "no column 'created_at'"),
+        (a_text, WEEK, "DateTime"),
+        (own, WEEK, "Rowlock's own"),
+        (fine, Lifecycle("event", ttl=Ttl("nothing", "7d")), "no column 'nothing'"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"x": 1})), "no column 'x'"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"mood": "UGLY"})), "GOOD, BAD"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"flag": "yes"})), "true or false"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={own.c.id: 1})), "isn't a column"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"id": {"a": 1}})), "single value"),
         (fine, Lifecycle("event", retention=Retention("7d", only_when={"id": [1, [2]]})), "single value"),
-    ):  # fmt: skip
+    ):
         with pytest.raises(DeclarationError, match=words):
             app.lifecycle(made, lifecycle)
     for wrong in ("fine", None, int, fine.select(), object()):

@@ -296,7 +296,7 @@ def test_catch_up_policies_after_downtime(
     assert office.case.drain() == made
     assert [minute for _, minute in office.ran] == [
         at("10 12:00") - timedelta(hours=6 * n) for n in reversed(range(made))
-    ]  # fmt: skip
+    ]
     assert office.cursor().last_minute == at("10 12:30")
     assert office.case.drain() == 0
     lines = [record.getMessage() for record in caplog.records if "missed" in record.getMessage()]
@@ -701,8 +701,9 @@ def test_a_paused_schedule_enqueues_nothing_until_it_is_resumed(office: Office) 
     with office.engine.connect() as connection:
         rows = connection.execute(sa.select(schema.audit).order_by(schema.audit.c.id)).all()
     assert [(row.action, row.detail, row.actor) for row in rows] == [
-        ("pause", '{"schedule":"tick"}', "ann"), ("resume", '{"schedule":"tick"}', None),
-    ]  # fmt: skip
+        ("pause", '{"schedule":"tick"}', "ann"),
+        ("resume", '{"schedule":"tick"}', None),
+    ]
 
 
 def test_a_schedule_can_be_paused_before_a_worker_sees_it(office: Office) -> None:
@@ -743,9 +744,15 @@ def test_the_list_shows_last_next_and_lag(office: Office) -> None:
     office.case.advance(timedelta(hours=1, minutes=30))
     [late] = office.case.schedules.list()
     assert late == ScheduleInfo(
-        "tick", "default", ScheduleState.OK, "0 * * * *", None, at("01 13:00"), timedelta(minutes=30, seconds=20),
+        "tick",
+        "default",
+        ScheduleState.OK,
+        "0 * * * *",
+        None,
+        at("01 13:00"),
+        timedelta(minutes=30, seconds=20),
         at("01 12:00"),
-    )  # fmt: skip
+    )
     office.case.drain()
     [done] = office.case.schedules.list()
     assert (done.last, done.next, done.lag) == (at("01 13:00"), at("01 14:00"), timedelta(0))

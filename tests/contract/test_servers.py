@@ -119,9 +119,13 @@ async def test_locks_are_refused_where_several_servers_accept_writes(dialect: st
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("notices", [False, True], ids=["at the end", "in the handler"])
 async def test_a_server_that_dies_in_a_transactional_job_costs_no_attempt(
-    app_factory: Callable[..., App], database: Database, engine: sa.Engine, is_async: bool, notices: bool,
+    app_factory: Callable[..., App],
+    database: Database,
+    engine: sa.Engine,
+    is_async: bool,
+    notices: bool,
     caplog: pytest.LogCaptureFixture,
-) -> None:  # fmt: skip
+) -> None:
     runs = list[int]()
 
     def die(ctx: Context) -> bool:

@@ -88,9 +88,11 @@ def test_retry_at_a_past_time_is_due_now(jobs: JobTable) -> None:
     # contract: R6
     holds = jobs.running(4)
     instants = [
-        NOON + timedelta(days=1, microseconds=1), NOON - timedelta(days=1), datetime(1970, 1, 1, tzinfo=UTC),
+        NOON + timedelta(days=1, microseconds=1),
+        NOON - timedelta(days=1),
+        datetime(1970, 1, 1, tzinfo=UTC),
         datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC),
-    ]  # fmt: skip
+    ]
     batch = [
         Settlement(hold.id, hold.token, State.PENDING, "retry", at=at) for hold, at in zip(holds, instants, strict=True)
     ]
@@ -124,9 +126,7 @@ def test_a_requeued_job_is_as_it_was_before_the_claim(jobs: JobTable) -> None:
 def test_a_blocked_record_is_kept_whole_with_its_attempt(jobs: JobTable) -> None:
     # contract: S4
     [hold] = jobs.running(payload="{not json", key="k")
-    one = Settlement(
-        hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD
-    )  # fmt: skip
+    one = Settlement(hold.id, hold.token, State.BLOCKED, "blocked", refund=True, category=ErrorCategory.CORRUPT_PAYLOAD)
     assert jobs.db.run(settle, [one]) == [SETTLED]
     row = jobs.row(hold.id)
     assert (row.state, row.error_category, row.attempt) == ("blocked", "corrupt_payload", 0)

@@ -17,9 +17,15 @@ from rowlock.store import schema
 from support.waiting import wait_until
 
 NAMES = {
-    "Two": enum.StrEnum("Status", "a b"), "Three": enum.StrEnum("Status", "a b c"), "Context": Context, "Id": Id,
-    "A": type("A", (), {}), "B": type("B", (), {}), "Url": pydantic_core.Url, "HttpUrl": pydantic.HttpUrl,
-}  # fmt: skip
+    "Two": enum.StrEnum("Status", "a b"),
+    "Three": enum.StrEnum("Status", "a b c"),
+    "Context": Context,
+    "Id": Id,
+    "A": type("A", (), {}),
+    "B": type("B", (), {}),
+    "Url": pydantic_core.Url,
+    "HttpUrl": pydantic.HttpUrl,
+}
 
 
 @pytest.fixture

@@ -49,9 +49,13 @@ def test_a_file_system_without_shared_memory_can_have_no_write_ahead_log(dialect
 @SQLITE
 @pytest.mark.parametrize(
     "url",
-    ["sqlite://", "sqlite:///:memory:", "sqlite:///file:x?mode=memory&cache=shared&uri=true",
-     "sqlite:///file::memory:?cache=shared&uri=true"],
-)  # fmt: skip
+    [
+        "sqlite://",
+        "sqlite:///:memory:",
+        "sqlite:///file:x?mode=memory&cache=shared&uri=true",
+        "sqlite:///file::memory:?cache=shared&uri=true",
+    ],
+)
 def test_a_database_in_memory_is_refused(dialect: str, url: str) -> None:
     # contract: E8, Z1
     for door in doors(url):

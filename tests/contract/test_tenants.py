@@ -196,12 +196,14 @@ STATE = {
 }
 CHANGES = {
     "postgresql": [
-        "SELECT set_config('shop.tenant', '7', false), pg_advisory_lock(7)", "SET timezone = 'Asia/Tokyo'",
-        "SET search_path = {}", "SET ROLE pg_monitor",
+        "SELECT set_config('shop.tenant', '7', false), pg_advisory_lock(7)",
+        "SET timezone = 'Asia/Tokyo'",
+        "SET search_path = {}",
+        "SET ROLE pg_monitor",
     ],
     "mysql": ["SET @tenant = 7, time_zone = '+09:00'", "USE {}"],
     "sqlite": ["PRAGMA recursive_triggers = ON"],
-}  # fmt: skip
+}
 
 
 @pytest.mark.core
@@ -328,9 +330,13 @@ def test_a_new_job_does_not_inherit_a_copied_result(app: App, ping: Any, engine:
 
 
 def test_a_copy_gets_its_own_id(
-    app: App, ping: Any, database: Database, tmp_path: Path, capsys: pytest.CaptureFixture[str],
+    app: App,
+    ping: Any,
+    database: Database,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+) -> None:
     # contract: E3
     copy = SQLite(tmp_path / "copy.db") if database.server is None else make_database(database.server, database.dialect)
     other = sa.create_engine(copy.sync_url, poolclass=sa.NullPool)

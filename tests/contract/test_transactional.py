@@ -603,9 +603,12 @@ async def test_concurrent_effects_each_commit_once(live: Live, receipts: Callabl
 
 @pytest.mark.databases("sqlite", reason="L8: elsewhere transactions do not wait for each other")
 async def test_two_workers_share_one_transaction_slot(
-    live: Live, app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]],
+    live: Live,
+    app_factory: Callable[..., App],
+    database: Database,
+    receipts: Callable[[], list[str]],
     caplog: pytest.LogCaptureFixture,
-) -> None:  # fmt: skip
+) -> None:
     # contract: L8: the other worker's transactional records wait; its other work goes on when the place changes hands
     running: list[int] = []
 
@@ -651,10 +654,13 @@ async def test_the_timeout_starts_after_the_file_lock_is_acquired(
 @pytest.mark.core
 @pytest.mark.rest
 async def test_a_lost_response_does_not_leak_the_slot(
-    app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]], where: str,
+    app_factory: Callable[..., App],
+    database: Database,
+    receipts: Callable[[], list[str]],
+    where: str,
     is_async: bool,
     monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
+) -> None:
     # contract: K2, L8: the only slot is free again, and what happened counts once
     monkeypatch.setattr("rowlock.worker.monitoring.outage.FIRST_PATIENCE_S", 0.5)
     begins = where.startswith("SAVEPOINT")

@@ -65,8 +65,10 @@ def test_a_worker_that_fell_silent_is_listed_for_an_hour(database: Database) -> 
             db.run(write_alive, "one:1", "1.0", {"mail": 7})  # it started again
             found = {worker.name: worker for worker in db.run(list_)}
             assert {name: worker.is_alive for name, worker in found.items()} == {
-                "one:1": True, "two:2": alive, "three:3": alive,
-            }  # fmt: skip
+                "one:1": True,
+                "two:2": alive,
+                "three:3": alive,
+            }
         assert (found["one:1"].version, found["one:1"].queues) == ("1.0", {"mail": 7})
         db.run(free, ["three:3"])  # its supervisor knows that it is dead
         assert [worker.name for worker in db.run(list_)] == ["one:1", "two:2"]

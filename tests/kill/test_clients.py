@@ -60,8 +60,10 @@ def test_a_client_that_is_killed_leaves_all_or_nothing(
     app: App = app_factory(jobs)
     client = subprocess.Popen(
         [sys.executable, "-c", CLIENT, database.url, database.sync_url.render_as_string(hide_password=False), point],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    )
     assert client.stdin
     assert client.stdout
     with client.stdin, client.stdout:

@@ -64,9 +64,14 @@ class Newcomer:
         [command] = pages.commands(self.block(containing).code)
         with self.log.open("ab") as log:
             self.worker = subprocess.Popen(
-                command.split(), cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                command.split(),
+                cwd=self.folder,
+                env=self.env,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
                 start_new_session=True,
-            )  # fmt: skip
+            )
 
     def sees(self, text: str) -> None:
         wait_until(lambda: text in self.log.read_text(), BOUND, lambda: f"{text!r} in:\n{self.log.read_text()}")

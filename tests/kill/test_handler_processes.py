@@ -40,7 +40,8 @@ def ended(kit: Any, engine: sa.Engine) -> Any:
 # contract: R3, R6, P1, P2
 def test_a_handler_behaves_the_same_in_a_process(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 @dataclass
 class Video:
     name: str
@@ -64,7 +65,7 @@ def follow(ctx: Context) -> None:
         raise SafeError(str(error)[:40])
 """,
         job=JOB,
-    )  # fmt: skip
+    )
     sent = kit.module.encode.enqueue(kit.module.Video("cats"))
     worker = kit.start()
     Table(engine).wait(lambda rows: [row.state for row in rows] == ["succeeded", "dead"], story=kit.story)
@@ -118,14 +119,15 @@ def test_the_process_and_its_children_are_killed_at_the_deadline(
         "burns": "pow(7, 10**9)",  # one step of the interpreter, so no other thread of the process runs
     }[how]
     kit = kill_kit(
-        HEAD + f"""
+        HEAD
+        + f"""
 @jobs.job(name="work", max_attempts=1, timeout=1, executor="process")
 def work(ctx: Context) -> None:
     note("start", ctx)
     {does}
 """,
         job=JOB,
-    )  # fmt: skip
+    )
     kit.module.work.enqueue()
     worker = kit.start()
     row = ended(kit, engine)
@@ -149,7 +151,8 @@ def test_a_crash_ends_only_its_attempt(kill_kit: Any, engine: sa.Engine, how: st
         "floods its output": ("sys.stdout.write('x' * 10**6); sys.stdout.flush(); 1 / 0", "ZeroDivisionError", None),
     }[how]
     kit = kill_kit(
-        HEAD + f"""
+        HEAD
+        + f"""
 def limit() -> None:
     import resource
     resource.setrlimit(resource.RLIMIT_AS, (2**31, 2**31))
@@ -169,7 +172,7 @@ async def beside(ctx: Context) -> None:
     note("beside", ctx)
 """,
         job=JOB,
-    )  # fmt: skip
+    )
     beside = kit.module.beside.enqueue()
     failing = kit.module.work.enqueue()
     worker = kit.start()
@@ -188,7 +191,8 @@ async def beside(ctx: Context) -> None:
 # contract: R3, S8, H5
 def test_process_output_is_attributed_to_its_job(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 class Odd(Exception):
     def __init__(self, one, two):
         super().__init__("odd")
@@ -208,14 +212,15 @@ def next_(ctx: Context) -> None:
     time.sleep(2)
 """,
         job={**JOB, "workers": 1, "errors": "full"},
-    )  # fmt: skip
+    )
     first, second = kit.module.read.enqueue().id, kit.module.next_.enqueue().id
     worker = kit.start()
     records = kit.module.app.jobs
     wait_until(lambda: records.get(second).state == "succeeded", what=kit.story)
     assert (records.get(first).error_class, records.get(first).error_summary) == (
-        "FileNotFoundError", "[Errno 2] No such file or directory: '/nowhere'",
-    )  # fmt: skip
+        "FileNotFoundError",
+        "[Errno 2] No such file or directory: '/nowhere'",
+    )
     assert records.get(second).progress is None
     assert "a word" in worker.stderr
     assert f"this is odd [job {first} ('read')]" in worker.stderr
@@ -225,13 +230,14 @@ def next_(ctx: Context) -> None:
 @all_on_sqlite("how", ["killed", "frozen"])
 def test_the_death_of_an_idle_process_harms_no_job(kill_kit: Any, engine: sa.Engine, how: str, dialect: str) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 @jobs.job(name="work", max_attempts=1, timeout=30, executor="process")
 def work(ctx: Context) -> None:
     note("work", ctx)
 """,
         job=JOB,
-    )  # fmt: skip
+    )
     kit.module.work.enqueue()
     kit.start()
     [first] = kit.wait_for("work")
@@ -244,7 +250,8 @@ def work(ctx: Context) -> None:
 # contract: R3, C4
 def test_the_process_ends_with_its_worker(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 @jobs.job(name="work", max_attempts=2, timeout=60, lease=1, executor="process")
 def work(ctx: Context) -> None:
     child = subprocess.Popen(["sleep", "60"], start_new_session=True)
@@ -260,7 +267,7 @@ def fork(ctx: Context) -> None:
     note("forked", ctx)
 """,
         job=JOB,
-    )  # fmt: skip
+    )
     work = kit.module.work.enqueue()
     worker = kit.start()
     wait_until(lambda: len(kit.effects()) >= 2, what=kit.story)
@@ -278,15 +285,17 @@ def fork(ctx: Context) -> None:
 # contract: R3, C4
 def test_a_process_holding_the_gil_does_not_outlive_its_worker(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 @jobs.job(name="work", max_attempts=2, timeout=600, executor="process")
 def work(ctx: Context) -> None:
     note("start", ctx)
     if ctx.attempt == 1:
         pow(7, 10**9)  # one step of the interpreter
 """,
-        job=JOB, beside=True,
-    )  # fmt: skip
+        job=JOB,
+        beside=True,
+    )
     kit.module.work.enqueue()
     worker = kit.start()
     [begun] = kit.wait_for("start")
@@ -300,7 +309,8 @@ def work(ctx: Context) -> None:
 # contract: R3
 def test_leftover_children_hide_no_crash(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 @jobs.job(name="work", max_attempts=1, timeout=60, executor="process")
 def work(ctx: Context) -> None:
     if os.fork() == 0:
@@ -310,7 +320,7 @@ def work(ctx: Context) -> None:
     os._exit(5)
 """,
         job=JOB,
-    )  # fmt: skip
+    )
     kit.module.work.enqueue()
     kit.start()
     assert ended(kit, engine).error_summary.endswith("it ended with exit code 5")
@@ -348,7 +358,8 @@ with app.worker_thread():
 @mostly_slow("sqlite")
 def test_shutdown_and_cancellation_reach_the_process(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 @jobs.job(name="polite", max_attempts=2, timeout=60, executor="process")
 def polite(ctx: Context) -> None:
     note("start", ctx)
@@ -361,8 +372,9 @@ def stubborn(ctx: Context) -> None:
     note("start", ctx)
     time.sleep(60)
 """,
-        job=JOB, runtime={"mode": "worker", "shutdown_ms": 1_000},
-    )  # fmt: skip
+        job=JOB,
+        runtime={"mode": "worker", "shutdown_ms": 1_000},
+    )
     stubborn = kit.module.stubborn.enqueue()
     worker = kit.start()
     [begun] = kit.wait_for("start")
@@ -381,7 +393,8 @@ def stubborn(ctx: Context) -> None:
 # contract: R3
 def test_an_import_failure_in_the_process_is_reported(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit(
-        HEAD + """
+        HEAD
+        + """
 if "rowlock.worker.handler_processes.child" in sys.modules:
     raise RuntimeError("not here")
 
@@ -389,7 +402,7 @@ if "rowlock.worker.handler_processes.child" in sys.modules:
 def work() -> None: ...
 """,
         job=JOB,
-    )  # fmt: skip
+    )
     kit.module.work.enqueue()
     worker = kit.start()
     row = ended(kit, engine)

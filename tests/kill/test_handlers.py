@@ -146,8 +146,9 @@ def test_threads_that_hang_are_counted_and_do_not_keep_the_process(kill_kit, eng
     assert worker.wait() == 1
     assert logged([worker], "ERROR", "every slot of queue 'default' is taken")
     assert [(row.state, row.attempt, row.error_category) for row in table.rows("hangs")] == [
-        ("dead", 1, "timed_out"), ("dead", 1, "timed_out"),
-    ]  # fmt: skip
+        ("dead", 1, "timed_out"),
+        ("dead", 1, "timed_out"),
+    ]
     assert table.ends()["quick"] == ("pending", 0, None)
     assert len(kit.effects("start")) == 2
 

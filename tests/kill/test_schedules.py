@@ -106,8 +106,9 @@ def test_each_run_is_enqueued_once_by_schedulers_that_are_killed(
     assert crew.killed > 3
     assert sum(swept.values()) > 0
     assert {cursor.last_minute for cursor in store.run(schedules.read).cursors.values()} <= {
-        end, *(end - timedelta(minutes=n) for n in range(1, 120))
-    }  # fmt: skip
+        end,
+        *(end - timedelta(minutes=n) for n in range(1, 120)),
+    }
 
 
 def _rows(engine: sa.Engine) -> list[sa.Row]:

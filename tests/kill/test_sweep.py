@@ -33,10 +33,20 @@ def test_a_sweep_continues_after_a_kill(kill_kit: Callable[..., KillKit], engine
     kit.module.app.migrate()
     at = datetime.now(UTC) - timedelta(days=8)
     row: dict[str, Any] = {
-        "job": "work", "fingerprint": "f" * 64, "payload": "{}", "queue": "default", "priority": 100, "run_at": at,
-        "state": "succeeded", "attempt": 1, "max_attempts": 3, "timeout_ms": 1_000, "created_at": at, "handed_back": 0,
+        "job": "work",
+        "fingerprint": "f" * 64,
+        "payload": "{}",
+        "queue": "default",
+        "priority": 100,
+        "run_at": at,
+        "state": "succeeded",
+        "attempt": 1,
+        "max_attempts": 3,
+        "timeout_ms": 1_000,
+        "created_at": at,
+        "handed_back": 0,
         "finished_at": at,
-    }  # fmt: skip
+    }
 
     def left(state: str) -> int:
         with engine.connect() as conn:

@@ -56,8 +56,13 @@ def _killer(tree: Path, mutant: Mutant, database: str) -> str | None:
         try:
             run = subprocess.run(
                 [*command, *mutant.tests],
-                cwd=tree, env=environment, capture_output=True, text=True, timeout=LONGEST_S, check=False,
-            )  # fmt: skip
+                cwd=tree,
+                env=environment,
+                capture_output=True,
+                text=True,
+                timeout=LONGEST_S,
+                check=False,
+            )
         except subprocess.TimeoutExpired:
             return f"nothing ended within {LONGEST_S} s"
     failed = re.search(r"^(?:FAILED|ERROR) \S+?::(.+?)(?: - |$)", run.stdout, re.MULTILINE)

@@ -155,36 +155,57 @@ MUTANTS: list[Mutant] = [
     *_owning(),
     Mutant(
         "renew: what stands is told without the token",
-        EVERY, LEASE, (Change(_RENEW, " if tokens[row.id] == row.token}", "}"),),
+        EVERY,
+        LEASE,
+        (Change(_RENEW, " if tokens[row.id] == row.token}", "}"),),
     ),
     Mutant(
         "renew: what stands is told without the lease",
-        EVERY, LEASE, (Change(_RENEW, " AND lease_expires_at > {db.dialect.now(db)}", ""),),
+        EVERY,
+        LEASE,
+        (Change(_RENEW, " AND lease_expires_at > {db.dialect.now(db)}", ""),),
     ),
     Mutant(
         "settle: a repeated one knows its effect without the token",
-        EVERY, LEASE, (Change(_SETTLE, "for row in conn.execute(statement) if tokens[row.id] == row.token}", "for row in conn.execute(statement)}"),),  # noqa: E501
+        EVERY,
+        LEASE,
+        (
+            Change(
+                _SETTLE,
+                "for row in conn.execute(statement) if tokens[row.id] == row.token}",
+                "for row in conn.execute(statement)}",
+            ),
+        ),
     ),
     Mutant(
         "rescue: the deadline is not looked at again",
-        EVERY, LEASE, (Change(_RESCUE, "is_still('running')} AND {expired}\"", "is_still('running')}\""),),
+        EVERY,
+        LEASE,
+        (Change(_RESCUE, "is_still('running')} AND {expired}\"", "is_still('running')}\""),),
     ),
     Mutant(
         "rescue: a lease that equals now is not expired",
-        EVERY, LEASE, (Change(_RESCUE, "<= {db.dialect.scan_now(db)}", "< {db.dialect.scan_now(db)}"),),
+        EVERY,
+        LEASE,
+        (Change(_RESCUE, "<= {db.dialect.scan_now(db)}", "< {db.dialect.scan_now(db)}"),),
     ),
     Mutant(
         "rescue: the token stays",
-        EVERY, LEASE, (Change(_RESCUE, ", token = {mark}", ""),),
+        EVERY,
+        LEASE,
+        (Change(_RESCUE, ", token = {mark}", ""),),
     ),
     Mutant(
         "bury: the attempts are not looked at again",
-        EVERY, LEASE,
+        EVERY,
+        LEASE,
         (Change(_RESCUE, "is_still('pending')} AND attempt >= max_attempts\"", "is_still('pending')}\""),),
     ),
     Mutant(
         "claim: rows aren't locked",
-        ("postgresql",), CLAIM, (Change(PG, " FOR UPDATE SKIP LOCKED) due", ") due"),),
+        ("postgresql",),
+        CLAIM,
+        (Change(PG, " FOR UPDATE SKIP LOCKED) due", ") due"),),
     ),
     *(
         Mutant("claim: what others took since the read is taken again", databases, CLAIM, (Change(file, state, ""),))
@@ -196,51 +217,80 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "claim: exhausted records are taken",
-        EVERY, CLAIM, (Change(SHARED, "t.attempt < t.max_attempts", "1 = 1"),),
+        EVERY,
+        CLAIM,
+        (Change(SHARED, "t.attempt < t.max_attempts", "1 = 1"),),
     ),
     Mutant(
         "claim: jobs of another version are taken",
-        EVERY, ("tests/contract/test_blocked.py",), (Change(SHARED, " AND v.fingerprint = t.fingerprint", ""),),
+        EVERY,
+        ("tests/contract/test_blocked.py",),
+        (Change(SHARED, " AND v.fingerprint = t.fingerprint", ""),),
     ),
     Mutant(
         "limits: reservations of other queues are ignored",
-        EVERY, LIMITS, (Change(f"{STORE}/jobs/wait_lists.py", "self._yield_to_other_queues(rows)", "pass"),),
+        EVERY,
+        LIMITS,
+        (Change(f"{STORE}/jobs/wait_lists.py", "self._yield_to_other_queues(rows)", "pass"),),
     ),
     Mutant(
         "enqueue: an ended record answers for its key",
-        ("sqlite",), ENQUEUE,
+        ("sqlite",),
+        ENQUEUE,
         (Change(f"{STORE}/dialects/sqlite/enqueue.py", " AND state IN ('pending', 'running') AND key", " AND key"),),
     ),
     Mutant(
         "enqueue: an ended record answers for its key",
-        ("postgresql",), ENQUEUE,
+        ("postgresql",),
+        ENQUEUE,
         (Change(PG, "t.key = k.key AND t.state IN ('pending', 'running') AND", "t.key = k.key AND"),),
     ),
     Mutant(
         "enqueue: a running record does not answer for its key",
-        ("postgresql",), ENQUEUE,
-        (Change(PG, "t.key = k.key AND t.state IN ('pending', 'running') AND", "t.key = k.key AND t.state = 'pending' AND"),),  # noqa: E501
+        ("postgresql",),
+        ENQUEUE,
+        (
+            Change(
+                PG,
+                "t.key = k.key AND t.state IN ('pending', 'running') AND",
+                "t.key = k.key AND t.state = 'pending' AND",
+            ),
+        ),
     ),
     Mutant(
         "enqueue: keys are not unique among active records",
-        EVERY, ENQUEUE,
+        EVERY,
+        ENQUEUE,
         (
-            Change(f"{STORE}/schema.py", 'mysql="active_key", unique=True', 'mysql="active_key"'),
-            Change(PG, "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING", "    ON CONFLICT DO NOTHING"),  # noqa: E501
-            Change(LITE, "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING", "    ON CONFLICT DO NOTHING"),  # noqa: E501
+            Change(f"{STORE}/schema.py", 'mysql="active_key",\n        unique=True', 'mysql="active_key"'),
+            Change(
+                PG,
+                "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING",
+                "    ON CONFLICT DO NOTHING",
+            ),
+            Change(
+                LITE,
+                "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING",
+                "    ON CONFLICT DO NOTHING",
+            ),
         ),
     ),
     Mutant(
         "cancel: a settlement does not look for cancels",
-        EVERY, CANCEL, (Change(_SETTLE, "[s for s in settlements if", "[s for s in settlements[:0] if"),),
+        EVERY,
+        CANCEL,
+        (Change(_SETTLE, "[s for s in settlements if", "[s for s in settlements[:0] if"),),
     ),
     Mutant(
         "cancel: work that completed is cancelled",
-        EVERY, CANCEL, (Change(_SETTLE, "if s.state is not State.SUCCEEDED and not _is_decided(s)", "if s.id"),),
+        EVERY,
+        CANCEL,
+        (Change(_SETTLE, "if s.state is not State.SUCCEEDED and not _is_decided(s)", "if s.id"),),
     ),
     Mutant(
         "cancel: what is held is carried out",
-        EVERY, CANCEL,
+        EVERY,
+        CANCEL,
         (
             Change(f"{STORE}/jobs/cancel_requests.py", "if not held.get(id_)]", "]"),
             Change(f"{STORE}/jobs/cancel_requests.py", " AND NOT {_held(db)} {skip}", " {skip}"),
@@ -248,30 +298,56 @@ MUTANTS: list[Mutant] = [
     ),
     Mutant(
         "cancel: a replayed record is cancelled by the cancel of its earlier life",
-        EVERY, CANCEL, (Change(f"{STORE}/admin/requeue.py", "forget(conn, self._db, cancel_requested(", "forget(conn, self._db, set() and cancel_requested("),),  # noqa: E501
+        EVERY,
+        CANCEL,
+        (
+            Change(
+                f"{STORE}/admin/requeue.py",
+                "forget(conn, self._db, cancel_requested(",
+                "forget(conn, self._db, set() and cancel_requested(",
+            ),
+        ),
     ),
     Mutant(
         "limits: two claims judge at the same time",
-        ("postgresql",), LIMITS, (Change(f"{STORE}/dialects/postgresql/dialect.py", ' {self._turn(db)}"', ' 1"'),),
+        ("postgresql",),
+        LIMITS,
+        (Change(f"{STORE}/dialects/postgresql/dialect.py", ' {self._turn(db)}"', ' 1"'),),
     ),
     Mutant(
         "limits: two claims judge at the same time",
-        ("mariadb",), LIMITS, (Change(f"{STORE}/dialects/mysql/claim.py", "VALUES ('turn', '1')", "VALUES (uuid(), '1')"),),  # noqa: E501
+        ("mariadb",),
+        LIMITS,
+        (Change(f"{STORE}/dialects/mysql/claim.py", "VALUES ('turn', '1')", "VALUES (uuid(), '1')"),),
     ),
     Mutant(
         "limits: records in work hold nothing",
-        EVERY, LIMITS, (Change(f"{STORE}/jobs/capacity.py", "WHERE state = 'running'", "WHERE state = 'started'"),),
+        EVERY,
+        LIMITS,
+        (Change(f"{STORE}/jobs/capacity.py", "WHERE state = 'running'", "WHERE state = 'started'"),),
     ),
     Mutant(
         "batch: it ends twice",
-        EVERY, BATCH, (Change(BATCHES, ", c.ended_at.is_(None)).with_for_update(skip_locked=True)", ")"),),
+        EVERY,
+        BATCH,
+        (Change(BATCHES, ", c.ended_at.is_(None)).with_for_update(skip_locked=True)", ")"),),
     ),
     Mutant(
         "batch: it ends while somebody adds a record",
-        ("postgresql", "mariadb"), BATCH, (Change(BATCHES, ".with_for_update(read=True)", ""),),
+        ("postgresql", "mariadb"),
+        BATCH,
+        (Change(BATCHES, ".with_for_update(read=True)", ""),),
     ),
     Mutant(
         "batch: a deleted record isn't remembered",
-        EVERY, BATCH, (Change(f"{FEATURES}/retention/sql.py", "if subject.table is schema.job:\n            for feature", "if False:\n            for feature"),),  # noqa: E501
+        EVERY,
+        BATCH,
+        (
+            Change(
+                f"{FEATURES}/retention/sql.py",
+                "if subject.table is schema.job:\n            for feature",
+                "if False:\n            for feature",
+            ),
+        ),
     ),
-]  # fmt: skip
+]

@@ -60,10 +60,21 @@ class Passing:
     @staticmethod
     def row(charge: Any, key: str, now: Any) -> dict[str, Any]:
         return {
-            "job": "charge", "fingerprint": charge._parameters.fingerprint, "payload": "{}", "queue": "default",
-            "priority": 100, "run_at": now, "attempt": 1, "max_attempts": 1, "timeout_ms": 30_000, "handed_back": 0,
-            "created_at": now, "finished_at": now, "key": key, "state": "succeeded",
-        }  # fmt: skip
+            "job": "charge",
+            "fingerprint": charge._parameters.fingerprint,
+            "payload": "{}",
+            "queue": "default",
+            "priority": 100,
+            "run_at": now,
+            "attempt": 1,
+            "max_attempts": 1,
+            "timeout_ms": 30_000,
+            "handed_back": 0,
+            "created_at": now,
+            "finished_at": now,
+            "key": key,
+            "state": "succeeded",
+        }
 
 
 def rows(engine: sa.Engine) -> list[tuple[str, str]]:
@@ -160,8 +171,10 @@ def test_a_snapshot_older_than_its_success_still_finds_it(app: App, charge: Any,
         with engine.begin() as other:
             other.execute(schema.job.update().values(state="succeeded"))
         for _ in range(2):
-            answers = [charge.using(caller, key="k").enqueue(),
-                       *charge.enqueue_many([charge.using(key="k").prepare()] * 2, connection=caller)]  # fmt: skip
+            answers = [
+                charge.using(caller, key="k").enqueue(),
+                *charge.enqueue_many([charge.using(key="k").prepare()] * 2, connection=caller),
+            ]
             assert answers == [Enqueued(first.id, False, State.SUCCEEDED)] * 3
         caller.commit()
     assert rows(engine) == [("k", "succeeded")]

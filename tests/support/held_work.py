@@ -91,8 +91,10 @@ def transactions(database: Database) -> list[int]:
         return [row[0] for row in rows]
     # Not information_schema.innodb_trx: frequent polling keeps its cache from being refreshed.
     status = database.server.run("SHOW ENGINE INNODB STATUS")[0][2]
-    blocks = [re.search(r", ACTIVE (?:\(PREPARED\) )?(\d+) sec.*?thread id (\d+)", block, re.DOTALL)
-              for block in status.split("---TRANSACTION ")]  # fmt: skip
+    blocks = [
+        re.search(r", ACTIVE (?:\(PREPARED\) )?(\d+) sec.*?thread id (\d+)", block, re.DOTALL)
+        for block in status.split("---TRANSACTION ")
+    ]
     mine = {int(line.split()[1]) for line in database.sessions()}
     active = sorted((-int(found[1]), int(found[2])) for found in blocks if found)
     return [session for _, session in active if session in mine]

@@ -76,10 +76,19 @@ class JobTable:
         """Insert rows directly and return their ids in order."""
         now = self.now()
         row = {
-            "job": "a", "fingerprint": FINGERPRINT, "payload": "{}", "queue": "default", "priority": 100,
-            "state": "pending", "run_at": now - timedelta(minutes=1), "attempt": 0, "max_attempts": 5,
-            "timeout_ms": 1_000, "created_at": now - timedelta(minutes=1), "handed_back": 0,
-        }  # fmt: skip
+            "job": "a",
+            "fingerprint": FINGERPRINT,
+            "payload": "{}",
+            "queue": "default",
+            "priority": 100,
+            "state": "pending",
+            "run_at": now - timedelta(minutes=1),
+            "attempt": 0,
+            "max_attempts": 5,
+            "timeout_ms": 1_000,
+            "created_at": now - timedelta(minutes=1),
+            "handed_back": 0,
+        }
         return self.add_rows([{**row, **columns}] * number)
 
     def add_rows(self, rows: Sequence[dict[str, Any]]) -> list[int]:
@@ -145,9 +154,13 @@ class JobTable:
     # --- the store's functions -----------------------------------------------------------------------------------
 
     def source(
-        self, queue: str = "default", *, jobs: Sequence[str] = ("a",), lease_ms: int = LEASE_MS,
+        self,
+        queue: str = "default",
+        *,
+        jobs: Sequence[str] = ("a",),
+        lease_ms: int = LEASE_MS,
         fingerprints: Sequence[str] = (FINGERPRINT,),
-    ) -> Source:  # fmt: skip
+    ) -> Source:
         versions = VersionSet({(job, fingerprint): lease_ms for job in jobs for fingerprint in fingerprints})
         return Source(queue, versions, "tester:1")
 

@@ -88,9 +88,14 @@ class Worker:
         else:
             with self._log.open("wb") as log:
                 self.process = subprocess.Popen(
-                    command, cwd=folder, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log,
+                    command,
+                    cwd=folder,
+                    env=env,
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
                     start_new_session=True,
-                )  # fmt: skip
+                )
         self.pid = self.process.pid
 
     @property

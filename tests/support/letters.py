@@ -34,12 +34,20 @@ def dead(table: JobTable, number: int = 1, **columns: Any) -> list[int]:
     """Insert dead jobs."""
     now = table.now()
     row = {
-        "job": "post", "fingerprint": FINGERPRINT, "payload": '{"letter":{"to":"a"}}', "attempt": 3,
+        "job": "post",
+        "fingerprint": FINGERPRINT,
+        "payload": '{"letter":{"to":"a"}}',
+        "attempt": 3,
         "max_attempts": 3,
-        "error_class": "builtins.TimeoutError", "error_summary": "x", "run_at": now - timedelta(days=1),
-        "created_at": now - timedelta(days=30), "token": "t", "handed_back": 4, "claimed_by": "host:1",
+        "error_class": "builtins.TimeoutError",
+        "error_summary": "x",
+        "run_at": now - timedelta(days=1),
+        "created_at": now - timedelta(days=30),
+        "token": "t",
+        "handed_back": 4,
+        "claimed_by": "host:1",
         "claimed_at": now - timedelta(minutes=1),
-    }  # fmt: skip
+    }
     return table.dead(number, **{**row, **columns})
 
 

@@ -32,9 +32,15 @@ class Live:
     """An application with short intervals. `job` and `runtime` are settings, and `url` can name a proxy."""
 
     def __init__(
-        self, app_factory: Callable[..., App], database: Database, *, runtime: dict[str, Any] | None = None,
-        url: str | None = None, pool: int | None = None, **job: Any,
-    ) -> None:  # fmt: skip
+        self,
+        app_factory: Callable[..., App],
+        database: Database,
+        *,
+        runtime: dict[str, Any] | None = None,
+        url: str | None = None,
+        pool: int | None = None,
+        **job: Any,
+    ) -> None:
         self.database = database
         self.jobs = JobGroup()
         self.app = app_factory(

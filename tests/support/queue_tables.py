@@ -40,15 +40,24 @@ from support.waiting import BOUND, wait_until_async
 FORMS = ("row lock", "lease", "advisory")
 Instant = sa.DateTime(timezone=True).with_variant(mysql.DATETIME(fsp=6), "mysql", "mariadb")
 WHOLE_SECONDS: dict[str, Any] = {
-    "sqlite": sqlite.DATETIME(truncate_microseconds=True), "postgresql": postgresql.TIMESTAMP(precision=0),
+    "sqlite": sqlite.DATETIME(truncate_microseconds=True),
+    "postgresql": postgresql.TIMESTAMP(precision=0),
     "mariadb": mysql.DATETIME(),
     "mysql": mysql.DATETIME(),
-}  # fmt: skip
+}
 TYPES: dict[str, Any] = {
-    "group": sa.String(50), "priority": sa.Integer, "run_at": Instant, "attempt": sa.Integer, "processed_at": Instant,
+    "group": sa.String(50),
+    "priority": sa.Integer,
+    "run_at": Instant,
+    "attempt": sa.Integer,
+    "processed_at": Instant,
     "status": sa.String(20),
-    "lease": Instant, "token": sa.String(32), "headers": sa.Text, "payload": sa.Text, "partition": sa.String(50),
-}  # fmt: skip
+    "lease": Instant,
+    "token": sa.String(32),
+    "headers": sa.Text,
+    "payload": sa.Text,
+    "partition": sa.String(50),
+}
 NAMES = {"group": "kind", "payload": "body", "lease": "locked_until"}
 """Column names that differ from their roles, as in real tables."""
 
@@ -78,11 +87,21 @@ class Queue:
     """A queue table, made in the test's database. It has `id`, `payload` and the given roles; `types` by role."""
 
     def __init__(
-        self, live: Live, form: str, *roles: str, name: str = "mail", seconds: float | None = None,
-        key: str | None = None, types: dict[str, Any] | None = None, payload: bool = True, id_type: Any = sa.Integer,
-        extra: Sequence[sa.Column[Any]] = (), schema: str | None = None, attempt_from: Any = 1,
+        self,
+        live: Live,
+        form: str,
+        *roles: str,
+        name: str = "mail",
+        seconds: float | None = None,
+        key: str | None = None,
+        types: dict[str, Any] | None = None,
+        payload: bool = True,
+        id_type: Any = sa.Integer,
+        extra: Sequence[sa.Column[Any]] = (),
+        schema: str | None = None,
+        attempt_from: Any = 1,
         words: Any = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.live = live
         self.form = form
         played = [*roles, *(["payload"] if payload else []), *(["lease"] if form == "lease" else [])]
@@ -90,10 +109,13 @@ class Queue:
         key_column = sa.Column("id", id_type, primary_key=True)
         self.table = sa.Table(name, self.metadata, key_column, *columns_of(played, types), *extra, schema=schema)
         self.described = QueueTable(
-            self.table, id="id", claim=claim_of(form, seconds, key or f"{name}-{{id}}"), attempt_from=attempt_from,
+            self.table,
+            id="id",
+            claim=claim_of(form, seconds, key or f"{name}-{{id}}"),
+            attempt_from=attempt_from,
             status_words=words,
             **{role: self.table.c[NAMES.get(role, role)] for role in played},
-        )  # fmt: skip
+        )
         self.make(self.table)
 
     def make(self, table: sa.Table) -> sa.Table:
@@ -236,10 +258,16 @@ class Hand:
     def said(self, record: Claimed, end: End) -> Settlement:
         subscription = self.table_queue.subscription
         return decide_row(
-            end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=record.max_attempts,
-            backoff=Backoff(1, 300), jitter=0, gives_up=subscription.gives_up,
+            end,
+            id=record.id,
+            token=record.token,
+            attempt=record.attempt,
+            max_attempts=record.max_attempts,
+            backoff=Backoff(1, 300),
+            jitter=0,
+            gives_up=subscription.gives_up,
             on_decode_error=subscription.on_decode_error,
-        )  # fmt: skip
+        )
 
     def set_aside(self, limit: int = 200) -> list[Rescued]:
         if self._held is not None:

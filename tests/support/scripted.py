@@ -98,9 +98,13 @@ class Lane:
         self.loop = asyncio.get_running_loop()
         self.stuck: list[str] = []
         self.floor = WorkerResources(
-            self.loop, Threads(self.loop, slots), self.events, self.health, jitter=lambda: 0.0,
+            self.loop,
+            Threads(self.loop, slots),
+            self.events,
+            self.health,
+            jitter=lambda: 0.0,
             on_stuck=self.stuck.append,
-        )  # fmt: skip
+        )
         self.roster = JobRegistry(self.app, self.db)
         self.outage = Outage(self.db, self.events)
         self.settler = settler or Settled()
@@ -125,12 +129,22 @@ class Lane:
     def record(self, job: Job[Any, Any], payload: str = "{}", /, **changes: Any) -> Claimed:
         id_ = next(self._ids)
         record = Claimed(
-            id=id_, job=job.name, fingerprint=job._parameters.fingerprint, payload=payload.encode(), key=None,
+            id=id_,
+            job=job.name,
+            fingerprint=job._parameters.fingerprint,
+            payload=payload.encode(),
+            key=None,
             queue="default",
-            priority=100, run_at=NOW, attempt=1, max_attempts=job.max_attempts,
-            timeout_ms=round(job.timeout.total_seconds() * 1000), headers=None, token=f"token-{id_}", lease_ms=60_000,
+            priority=100,
+            run_at=NOW,
+            attempt=1,
+            max_attempts=job.max_attempts,
+            timeout_ms=round(job.timeout.total_seconds() * 1000),
+            headers=None,
+            token=f"token-{id_}",
+            lease_ms=60_000,
             cancelled=False,
-        )  # fmt: skip
+        )
         return record._replace(**changes)
 
     def start(self, *records: Claimed) -> list[Any]:

@@ -226,8 +226,11 @@ def test_databases_are_given_in_code_in_settings_or_partly_in_each(monkeypatch: 
     )
     monkeypatch.setenv("D_URL", "sqlite:///d.db")  # looked up when it is used, not on import
     assert {name: db.url.database for name, db in app.databases.items()} == {
-        "default": "a.db", "b": "b.db", "c": "c.db", "d": "d.db",
-    }  # fmt: skip
+        "default": "a.db",
+        "b": "b.db",
+        "c": "c.db",
+        "d": "d.db",
+    }
     assert app.databases["default"].pool == 3
     assert {db.wait_ms for db in app.databases.values()} == {5}
 

@@ -120,8 +120,12 @@ def test_no_part_of_the_library_reads_the_environment_but_for_references_and_the
     supervised = {"worker/process_name.py", "worker/process/supervision/child.py"}  # what a supervisor tells a process
     libpq = {"store/dialects/postgresql/connecting.py"}  # picks a driver that obeys PGSSLMODE and the like
     assert readers <= supervised | libpq | {
-        "model/settings/url.py", "model/settings/reader.py", "cli/lookup.py", "testing/servers.py", "testing/plugin.py",
-    }, readers  # fmt: skip
+        "model/settings/url.py",
+        "model/settings/reader.py",
+        "cli/lookup.py",
+        "testing/servers.py",
+        "testing/plugin.py",
+    }, readers
 
 
 def test_flags_choose_what_runs_and_configure_nothing(cli: Cli) -> None:

@@ -187,8 +187,15 @@ def test_two_restricted_day_fields_are_an_or() -> None:
     # contract: T2
     found = days("0 9 1 * 1", count=8)
     assert found == [
-        "2026-01-01", "2026-01-05", "2026-01-12", "2026-01-19", "2026-01-26", "2026-02-01", "2026-02-02", "2026-02-09",
-    ]  # fmt: skip
+        "2026-01-01",
+        "2026-01-05",
+        "2026-01-12",
+        "2026-01-19",
+        "2026-01-26",
+        "2026-02-01",
+        "2026-02-02",
+        "2026-02-09",
+    ]
     assert "one of the two is enough" in Cron("0 9 1 * 1").describe()
 
 
@@ -346,8 +353,10 @@ def test_several_occurrences_are_returned_as_a_list() -> None:
     # contract: T1
     daily = Cron("0 9 * * *")
     assert daily.next(at("2026-12-30 10:00"), n=3) == [
-        at("2026-12-31 09:00"), at("2027-01-01 09:00"), at("2027-01-02 09:00"),
-    ]  # fmt: skip
+        at("2026-12-31 09:00"),
+        at("2027-01-01 09:00"),
+        at("2027-01-02 09:00"),
+    ]
     assert daily.next(at("2026-12-30 10:00"), n=1) == [at("2026-12-31 09:00")]
     for n in (0, -1, 10_001):
         with pytest.raises(CronError, match=r"1\.\.10,000"):
@@ -405,18 +414,37 @@ def local(cron: Cron, after: str, count: int) -> list[str]:
     ("text", "march", "october"),
     [
         # In Berlin, 02:00 to 03:00 is skipped on 28 March 2027, and occurs twice on 31 October.
-        ("30 2 * * *", ["27 02:30 01:30Z", "28 03:00 01:00Z", "29 02:30 00:30Z"],
-                       ["30 02:30 00:30Z", "31 02:30 00:30Z", "01 02:30 01:30Z"]),
-        ("0,30 2,3 28,31 * *", ["28 03:00 01:00Z", "28 03:30 01:30Z", "31 02:00 00:00Z"],
-                               ["31 02:00 00:00Z", "31 02:30 00:30Z", "31 03:00 02:00Z"]),
-        ("0 * 28,31 * *", ["28 00:00 23:00Z", "28 01:00 00:00Z", "28 03:00 01:00Z"],
-                          ["31 00:00 22:00Z", "31 01:00 23:00Z", "31 02:00 00:00Z", "31 02:00 01:00Z"]),
-        ("*/30 2 * * *", ["27 02:00 01:00Z", "27 02:30 01:30Z", "29 02:00 00:00Z"],
-                         ["30 02:00 00:00Z", "30 02:30 00:30Z", "31 02:00 00:00Z", "31 02:30 00:30Z",
-                          "31 02:00 01:00Z", "31 02:30 01:30Z", "01 02:00 01:00Z"]),
+        (
+            "30 2 * * *",
+            ["27 02:30 01:30Z", "28 03:00 01:00Z", "29 02:30 00:30Z"],
+            ["30 02:30 00:30Z", "31 02:30 00:30Z", "01 02:30 01:30Z"],
+        ),
+        (
+            "0,30 2,3 28,31 * *",
+            ["28 03:00 01:00Z", "28 03:30 01:30Z", "31 02:00 00:00Z"],
+            ["31 02:00 00:00Z", "31 02:30 00:30Z", "31 03:00 02:00Z"],
+        ),
+        (
+            "0 * 28,31 * *",
+            ["28 00:00 23:00Z", "28 01:00 00:00Z", "28 03:00 01:00Z"],
+            ["31 00:00 22:00Z", "31 01:00 23:00Z", "31 02:00 00:00Z", "31 02:00 01:00Z"],
+        ),
+        (
+            "*/30 2 * * *",
+            ["27 02:00 01:00Z", "27 02:30 01:30Z", "29 02:00 00:00Z"],
+            [
+                "30 02:00 00:00Z",
+                "30 02:30 00:30Z",
+                "31 02:00 00:00Z",
+                "31 02:30 00:30Z",
+                "31 02:00 01:00Z",
+                "31 02:30 01:30Z",
+                "01 02:00 01:00Z",
+            ],
+        ),
         ("0 9 * * *", ["27 09:00 08:00Z", "28 09:00 07:00Z"], ["30 09:00 07:00Z", "31 09:00 08:00Z"]),
     ],
-)  # fmt: skip
+)
 def test_both_daylight_saving_transitions(text: str, march: list[str], october: list[str]) -> None:
     # contract: T1
     cron = Cron(text, timezone="Europe/Berlin")
@@ -425,9 +453,18 @@ def test_both_daylight_saving_transitions(text: str, march: list[str], october: 
 
 
 ZONES = [
-    "Europe/Berlin", "America/New_York", "America/Havana", "Australia/Lord_Howe", "Asia/Kolkata", "Africa/Cairo",
-    "America/Santiago", "Asia/Beirut", "Pacific/Chatham", "Africa/Casablanca", "UTC",
-]  # fmt: skip
+    "Europe/Berlin",
+    "America/New_York",
+    "America/Havana",
+    "Australia/Lord_Howe",
+    "Asia/Kolkata",
+    "Africa/Cairo",
+    "America/Santiago",
+    "Asia/Beirut",
+    "Pacific/Chatham",
+    "Africa/Casablanca",
+    "UTC",
+]
 
 
 @pytest.mark.parametrize("zone", ZONES)
@@ -488,9 +525,17 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
 
 @pytest.mark.parametrize(
     ("zone", "says"),
-    [("Europe/Berln", "did you mean Europe/Berlin"), ("Europe", "unknown"), ("", "unknown"), ("/etc/passwd", "unknown"),
-     ("../UTC", "unknown"), ("\0", "unknown"), (None, "not a string"), (5, "not a string")],
-)  # fmt: skip
+    [
+        ("Europe/Berln", "did you mean Europe/Berlin"),
+        ("Europe", "unknown"),
+        ("", "unknown"),
+        ("/etc/passwd", "unknown"),
+        ("../UTC", "unknown"),
+        ("\0", "unknown"),
+        (None, "not a string"),
+        (5, "not a string"),
+    ],
+)
 def test_an_unknown_zone_is_refused(zone: Any, says: str) -> None:
     # contract: T1
     with pytest.raises(CronError, match=says):

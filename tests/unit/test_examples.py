@@ -32,8 +32,12 @@ def start(name: str, folder: Path, **environment: str) -> subprocess.Popen[str]:
     env = {key: value for key, value in os.environ.items() if key not in {"DATABASE_URL", "HOOK_URL", "SMTP_HOST"}}
     return subprocess.Popen(
         [sys.executable, EXAMPLES / f"{name}.py"],
-        cwd=folder, env=env | environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-    )  # fmt: skip
+        cwd=folder,
+        env=env | environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
 
 
 def test_the_programs_run(database: Database, dialect: str, tmp_path: Path) -> None:
@@ -75,21 +79,29 @@ def test_a_program_says_what_it_shows_and_how_it_is_run(name: str) -> None:
 
 
 WEB = {
-    "flask_blog": ("flask --app blog db upgrade", "blog:create_app()", """
+    "flask_blog": (
+        "flask --app blog db upgrade",
+        "blog:create_app()",
+        """
 from blog import create_app
 client = create_app().test_client()
 client.post("/authors/ann/posts", data={"body": "Hello"})
 client.post("/authors/ann/exports")
 wait_until(lambda: client.get("/exports/1").json.get("text") == "Your posts\\n- Hello")
-"""),
-    "fastapi_shop": ("alembic upgrade head", "webshop.tasks:jobs", """
+""",
+    ),
+    "fastapi_shop": (
+        "alembic upgrade head",
+        "webshop.tasks:jobs",
+        """
 from fastapi.testclient import TestClient
 from webshop.api import api
 with TestClient(api) as client:
     client.post("/purchases", json={"email": "ann@example.org", "cents": 1250})
     wait_until(lambda: client.post("/purchases/1/reminder").status_code == 202)
-"""),
-}  # fmt: skip
+""",
+    ),
+}
 
 
 @mostly_slow("postgresql")

@@ -311,11 +311,22 @@ class LabelledBranch:
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        (int, int | None), (int, float), (int, int | str), (int | str, int | str | None), (set[int], list[int]),
-        (Literal["a"], Literal["a", "b"]), (Literal["a"], str), (list[To], tuple[Plain, ...]), (Any, UUID), (Any, To),
-        (dict[int, To], dict[int, Plain]), (str | UUID, str | UUID | bytes), (Branch, LabelledBranch), (To, Absent),
+        (int, int | None),
+        (int, float),
+        (int, int | str),
+        (int | str, int | str | None),
+        (set[int], list[int]),
+        (Literal["a"], Literal["a", "b"]),
+        (Literal["a"], str),
+        (list[To], tuple[Plain, ...]),
+        (Any, UUID),
+        (Any, To),
+        (dict[int, To], dict[int, Plain]),
+        (str | UUID, str | UUID | bytes),
+        (Branch, LabelledBranch),
+        (To, Absent),
     ],
-)  # fmt: skip
+)
 def test_a_type_fits_a_wider_one_and_not_the_reverse(old: Any, new: Any) -> None:
     # contract: J10
     assert (fits(old, new), fits(new, old)) == (True, False)
@@ -324,11 +335,21 @@ def test_a_type_fits_a_wider_one_and_not_the_reverse(old: Any, new: Any) -> None
 @pytest.mark.parametrize(
     ("one", "other"),
     [
-        (Id[To], Id[Plain]), (Id[To], int), (list[Id[To]], list[Id[Plain] | None]), (int, str), (bool, int),
-        (str, bytes), (str, UUID), (Any, bytes), (Any, list[bytes]), (Any, str | UUID), (str, str | UUID),
-        (dict[str, int], dict[int, int]), (tuple[int, int], tuple[int, int, int]),
+        (Id[To], Id[Plain]),
+        (Id[To], int),
+        (list[Id[To]], list[Id[Plain] | None]),
+        (int, str),
+        (bool, int),
+        (str, bytes),
+        (str, UUID),
+        (Any, bytes),
+        (Any, list[bytes]),
+        (Any, str | UUID),
+        (str, str | UUID),
+        (dict[str, int], dict[int, int]),
+        (tuple[int, int], tuple[int, int, int]),
     ],
-)  # fmt: skip
+)
 def test_types_with_the_same_json_and_another_meaning_never_fit(one: Any, other: Any) -> None:
     # contract: J9 J10
     assert (fits(one, other), fits(other, one)) == (False, False)

@@ -125,9 +125,18 @@ def test_every_option_is_kept(jobs: JobGroup) -> None:
     backoff = Backoff(base=1, cap=2)
 
     @jobs.job(
-        max_attempts=100, timeout=timedelta(hours=1), name="a", aliases=["b", "c"], database="other", queue="q",
-        priority=0, backoff=backoff, lease=7200, overrun=0.001, dedupe_for=timedelta(days=3_650),
-    )  # fmt: skip
+        max_attempts=100,
+        timeout=timedelta(hours=1),
+        name="a",
+        aliases=["b", "c"],
+        database="other",
+        queue="q",
+        priority=0,
+        backoff=backoff,
+        lease=7200,
+        overrun=0.001,
+        dedupe_for=timedelta(days=3_650),
+    )
     def job() -> None: ...
 
     assert (job.names, job.database, job.queue, job.priority) == (("a", "b", "c"), "other", "q", 0)
@@ -429,11 +438,19 @@ def test_types_may_come_from_the_handlers_closure() -> None:
 @pytest.mark.parametrize(
     "annotation",
     [
-        None, Ack, Retry, Outcome, Retry | None, Retry | Dead | Drop | None, Optional[Dead],  # noqa: UP045 - users still write it
-        NoReturn, Never,
-        Annotated[Retry | None, "why"], "Retry | None",
+        None,
+        Ack,
+        Retry,
+        Outcome,
+        Retry | None,
+        Retry | Dead | Drop | None,
+        Optional[Dead],  # noqa: UP045 - users still write it
+        NoReturn,
+        Never,
+        Annotated[Retry | None, "why"],
+        "Retry | None",
     ],
-)  # fmt: skip
+)
 def test_a_handler_may_return_none_or_outcomes(annotation: Any) -> None:
     # contract: J3 R6
     def handler() -> None: ...

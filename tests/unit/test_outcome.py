@@ -439,8 +439,17 @@ def test_outcomes_compare_by_value() -> None:  # contract: R6
 
     at = datetime(2027, 1, 1, tzinfo=UTC)
     kinds = [Ack(), Drop(), Retry(), Retry(after=60), Retry(at=at), Snooze(60), Dead("no"), Dead("never"), Mine()]
-    again = [Ack(), Drop(), Retry(), Retry(60), Retry(at=at), Snooze(timedelta(minutes=1)), Dead("no"), Dead("never"),
-             Mine()]  # fmt: skip
+    again = [
+        Ack(),
+        Drop(),
+        Retry(),
+        Retry(60),
+        Retry(at=at),
+        Snooze(timedelta(minutes=1)),
+        Dead("no"),
+        Dead("never"),
+        Mine(),
+    ]
     assert kinds == again
     assert len(set(kinds + again)) == len(kinds)
     assert all(one != other for n, one in enumerate(kinds) for other in kinds[:n])

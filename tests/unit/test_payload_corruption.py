@@ -58,10 +58,27 @@ class Everything:
 
 WIRE: WireType[Everything] = wire_type(Everything, where="job t")
 VALUE = Everything(
-    True, 1, 1.5, "téxt", b"raw", Decimal("1.10"), uuid.UUID(int=7), datetime(2024, 1, 2, 3, 4, 5, 6, UTC),
-    date(2024, 1, 2), time(1, 2, 3), timedelta(seconds=1), Colour.RED, 1, Leaf(1), None, [Leaf(2)], (1, "x"),
-    (1, 2), {"a": 1}, {"word": "w"},
-)  # fmt: skip
+    True,
+    1,
+    1.5,
+    "téxt",
+    b"raw",
+    Decimal("1.10"),
+    uuid.UUID(int=7),
+    datetime(2024, 1, 2, 3, 4, 5, 6, UTC),
+    date(2024, 1, 2),
+    time(1, 2, 3),
+    timedelta(seconds=1),
+    Colour.RED,
+    1,
+    Leaf(1),
+    None,
+    [Leaf(2)],
+    (1, "x"),
+    (1, 2),
+    {"a": 1},
+    {"word": "w"},
+)
 TEXT = WIRE.encode(VALUE)
 FIELDS: dict[str, Any] = json.loads(TEXT)
 

@@ -52,10 +52,19 @@ def test_every_role_can_be_given_in_each_way() -> None:
     # contract: Q1
     c = Mail.__table__.c
     names = {
-        "id": "id", "group": "kind", "priority": "rank", "run_at": "not_before", "attempt": "tries",
-        "processed_at": "done_at", "status": "state", "lease": "locked_until", "token": "locked_by", "headers": "extra",
-        "payload": "body", "partition": "account",
-    }  # fmt: skip
+        "id": "id",
+        "group": "kind",
+        "priority": "rank",
+        "run_at": "not_before",
+        "attempt": "tries",
+        "processed_at": "done_at",
+        "status": "state",
+        "lease": "locked_until",
+        "token": "locked_by",
+        "headers": "extra",
+        "payload": "body",
+        "partition": "account",
+    }
     assert tuple(names) == ROLES
     attributes: dict[str, Any] = {
         role: getattr(Mail, "text" if name == "body" else name) for role, name in names.items()

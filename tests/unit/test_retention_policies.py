@@ -30,11 +30,19 @@ FLOOR = MinimumRetention(DAY, "the mailer", "it looks back a day", "make the win
 @pytest.mark.parametrize(
     ("text", "span"),
     [
-        ("1h", timedelta(hours=1)), ("48h", 2 * DAY), ("7d", 7 * DAY), ("2w", 14 * DAY), ("1y", 365 * DAY),
-        ("007d", 7 * DAY), ("100y", 36_500 * DAY), (timedelta(milliseconds=1), timedelta(milliseconds=1)),
-        (timedelta(microseconds=1), timedelta(microseconds=1)), (86_400, DAY), ("1d12h", 1.5 * DAY),
+        ("1h", timedelta(hours=1)),
+        ("48h", 2 * DAY),
+        ("7d", 7 * DAY),
+        ("2w", 14 * DAY),
+        ("1y", 365 * DAY),
+        ("007d", 7 * DAY),
+        ("100y", 36_500 * DAY),
+        (timedelta(milliseconds=1), timedelta(milliseconds=1)),
+        (timedelta(microseconds=1), timedelta(microseconds=1)),
+        (86_400, DAY),
+        ("1d12h", 1.5 * DAY),
     ],
-)  # fmt: skip
+)
 def test_a_window_is_any_duration(text: Any, span: timedelta) -> None:
     # contract: N1
     assert window(text, what="max_age") == span
@@ -45,10 +53,27 @@ def test_a_window_is_any_duration(text: Any, span: timedelta) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "", "7", "d", 7, 7.0, "7D", "7m", "7days", "-7d", "+7d", "0d", "0h", "٧d",
-        "101y", "999999999y", "9" * 30 + "d", timedelta(0), timedelta(days=-1), timedelta(days=36_501),
+        "",
+        "7",
+        "d",
+        7,
+        7.0,
+        "7D",
+        "7m",
+        "7days",
+        "-7d",
+        "+7d",
+        "0d",
+        "0h",
+        "٧d",
+        "101y",
+        "999999999y",
+        "9" * 30 + "d",
+        timedelta(0),
+        timedelta(days=-1),
+        timedelta(days=36_501),
     ],
-)  # fmt: skip
+)
 def test_an_invalid_window_is_refused_with_its_value(text: Any) -> None:
     # contract: N1
     for declare in (Retention, lambda value: Ttl("at", value), lambda value: Archive("old", value)):
@@ -79,8 +104,10 @@ def test_each_class_permits_what_the_contract_says() -> None:
     legal = {
         "record": {"nothing"},
         "audit": {"retention", "archive", "retention and archive"},
-        "transient": others, "telemetry": others, "event": others,
-    }  # fmt: skip
+        "transient": others,
+        "telemetry": others,
+        "event": others,
+    }
     assert set(legal) == set(CLASSES)
     for kind in CLASSES:
         for name, policy in policies.items():
@@ -174,11 +201,17 @@ def test_a_window_below_a_floor_is_refused_with_both_numbers_and_equal_is_legal(
 @pytest.mark.parametrize(
     ("text", "runs", "why"),
     [
-        (None, 7, None), ("14d", 14, None), ("1d", 1, None), ("24h", 1, None),
-        ("23h", 7, "the mailer"), ("", 7, "a number"), ("nonsense", 7, "a number"), ("0d", 7, "bounds"),
+        (None, 7, None),
+        ("14d", 14, None),
+        ("1d", 1, None),
+        ("24h", 1, None),
+        ("23h", 7, "the mailer"),
+        ("", 7, "a number"),
+        ("nonsense", 7, "a number"),
+        ("0d", 7, "bounds"),
         ("101y", 7, "bounds"),
     ],
-)  # fmt: skip
+)
 def test_an_override_is_taken_or_rejected_and_never_clamped(text: str | None, runs: int, why: str | None) -> None:
     # contract: N5
     span, violation = overridden("message", 7 * DAY, text, [FLOOR])

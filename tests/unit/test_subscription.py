@@ -141,9 +141,19 @@ def test_every_option_is_kept() -> None:
     # contract: Q5 M2
     backoff = Backoff(1, 2)
     send = subscribed(
-        group="welcome", workers=256, max_attempts=100, dead_letter="failed", timeout=0.001, backoff=backoff, poll=60,
-        on_decode_error="retry", transactional=True, fifo=True, overrun=timedelta(hours=2), database="other",
-    )  # fmt: skip
+        group="welcome",
+        workers=256,
+        max_attempts=100,
+        dead_letter="failed",
+        timeout=0.001,
+        backoff=backoff,
+        poll=60,
+        on_decode_error="retry",
+        transactional=True,
+        fifo=True,
+        overrun=timedelta(hours=2),
+        database="other",
+    )
     assert (send.name, send.group, send.workers, send.max_attempts) == ("mail/welcome", "welcome", 256, 100)
     assert (send.timeout, send.backoff, send.poll) == (timedelta(milliseconds=1), backoff, timedelta(minutes=1))
     assert (send.on_decode_error, send.transactional, send.fifo) == ("retry", True, True)
@@ -252,9 +262,13 @@ def test_a_string_dead_letter_names_a_group_if_there_are_groups() -> None:
 def test_a_string_dead_letter_names_a_table_without_groups() -> None:
     # contract: Q6
     work = Table(
-        "work", MetaData(), Column("id", Integer, primary_key=True), Column("kind", sa.Enum(Kind), key="k"),
-        Column("owner", sa.ForeignKey("nowhere.id")), schema="jobs",
-    )  # fmt: skip
+        "work",
+        MetaData(),
+        Column("id", Integer, primary_key=True),
+        Column("kind", sa.Enum(Kind), key="k"),
+        Column("owner", sa.ForeignKey("nowhere.id")),
+        schema="jobs",
+    )
     dead = taking(dict[str, Any], QueueTable(work, id="id"), max_attempts=1, dead_letter="failed.work").dead_letter
     assert dead is not None
     assert dead.group is None
@@ -395,8 +409,13 @@ def test_a_handler_takes_input_and_context_in_either_order(jobs: JobGroup) -> No
     def many_at_once(ctx: Context, input: list[Annotated[Mail, "annotated"]]) -> list[Drop] | Retry | None: ...
 
     assert [each.arguments("input", "context") for each in jobs.subscriptions] == [
-        ("input", "context"), ("context", "input"), ("context",), (), ("input", "context"), ("context", "input"),
-    ]  # fmt: skip
+        ("input", "context"),
+        ("context", "input"),
+        ("context",),
+        (),
+        ("input", "context"),
+        ("context", "input"),
+    ]
     assert [each.is_async for each in jobs.subscriptions] == [False, True, False, False, True, False]
     assert [each.wants_context for each in jobs.subscriptions] == [True, True, True, False, True, True]
     assert many.read('{"to": "ann"}') == many_at_once.read('{"to": "ann"}') == Mail("ann")

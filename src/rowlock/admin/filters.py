@@ -71,9 +71,14 @@ def checked_filter(
         raise ArgumentError(f"state is {shown(state)}; the states are {', '.join(State)}")
     age = None if older_than is None else _age(older_than)
     return Filter(
-        state=None if state is None else State(state), job=job, queue=queue, category=category, key=key, error=error,
+        state=None if state is None else State(state),
+        job=job,
+        queue=queue,
+        category=category,
+        key=key,
+        error=error,
         older_than=age,
-    )  # fmt: skip
+    )
 
 
 def _age(older_than: Duration) -> timedelta:

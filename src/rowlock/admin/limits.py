@@ -39,9 +39,14 @@ class Limits:
         return await pick(self._program.databases, database).aread(in_snapshot(limits.list_))
 
     def set(
-        self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Sync | None = None,
+        self,
+        name: str,
+        *,
+        concurrency: int | None = None,
+        rate: int | None = None,
+        connection: Sync | None = None,
         **options: Unpack[ActionOptions],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """Override a limit's concurrency or rate. With 0, no job starts.
 
         The override applies from each worker's next claim, and survives deploys, until `reset`.
@@ -60,9 +65,14 @@ class Limits:
         run(*self._set(name, concurrency, rate, **options), connection, who="limits.set")
 
     async def aset(
-        self, name: str, *, concurrency: int | None = None, rate: int | None = None, connection: Async | None = None,
+        self,
+        name: str,
+        *,
+        concurrency: int | None = None,
+        rate: int | None = None,
+        connection: Async | None = None,
         **options: Unpack[ActionOptions],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`set` for async code, with the same arguments, result and errors."""
         await arun(*self._set(name, concurrency, rate, **options), connection, who="limits.aset")
 

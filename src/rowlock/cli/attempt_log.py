@@ -54,12 +54,20 @@ class AttemptLog:
         now_is = "" if event.state == "succeeded" else f"; the job is {event.state}"
         log.info(
             "job %s (%r): attempt %s %s%s%s",
-            event.id, event.job, event.attempt, _ENDS.get(event.outcome or "", event.outcome), took, now_is,
+            event.id,
+            event.job,
+            event.attempt,
+            _ENDS.get(event.outcome or "", event.outcome),
+            took,
+            now_is,
             extra={
-                "rowlock_job": event.job, "rowlock_job_id": event.id, "attempt": event.attempt,
-                "outcome": event.outcome, "seconds": event.seconds,
+                "rowlock_job": event.job,
+                "rowlock_job_id": event.id,
+                "attempt": event.attempt,
+                "outcome": event.outcome,
+                "seconds": event.seconds,
             },
-        )  # fmt: skip
+        )
 
     def sum_up(self) -> None:
         """Log how many attempts were omitted because of the log's rate limit."""

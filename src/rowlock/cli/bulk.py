@@ -67,9 +67,14 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
     ) -> None:
         id, app = named(record, app)
         filter: JobFilter = {
-            "state": state, "job": job, "queue": queue, "category": category, "error": error,
-            "key": key, "older_than": age(older_than),
-        }  # fmt: skip
+            "state": state,
+            "job": job,
+            "queue": queue,
+            "category": category,
+            "error": error,
+            "key": key,
+            "older_than": age(older_than),
+        }
         filtered = any(value is not None for value in filter.values())
         if id is not None and (filtered or limit is not None):
             raise CommandError("an ID and filters are given; give one or the other")

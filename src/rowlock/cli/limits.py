@@ -60,9 +60,14 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
 
 @sentences
 def set_(
-    name: Name, app: Application = None, concurrency: Concurrency = None, rate: Rate = None, by: By = None,
-    database: DatabaseOption = None, json: Json = False,
-) -> None:  # fmt: skip
+    name: Name,
+    app: Application = None,
+    concurrency: Concurrency = None,
+    rate: Rate = None,
+    by: By = None,
+    database: DatabaseOption = None,
+    json: Json = False,
+) -> None:
     """Change a limit for all workers. This survives deploys, until `rowlock limits reset`. 0 lets no job start.
 
     \b

@@ -37,9 +37,11 @@ class JsonLines(Lines):
     def format(self, record: logging.LogRecord) -> str:
         """Return the line as a JSON object."""
         told: dict[str, Any] = {
-            "time": self.formatTime(record), "level": record.levelname, "logger": record.name,
+            "time": self.formatTime(record),
+            "level": record.levelname,
+            "logger": record.name,
             "message": record.getMessage(),
-        }  # fmt: skip
+        }
         fields = {name: value for name, value in record.__dict__.items() if name not in self._known}
         for name in ("job", "job_id"):
             if (value := fields.pop(f"rowlock_{name}", None)) is not None:

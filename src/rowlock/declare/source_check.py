@@ -12,10 +12,22 @@ from typing import Any, cast
 from rowlock.model.error_text import is_library
 from rowlock.model.job import Job
 
-CALLS_LATER = frozenset({
-    "Process", "Thread", "Timer", "add_task", "call_later", "call_soon", "call_soon_threadsafe", "run_in_executor",
-    "run_in_threadpool", "start_soon", "submit", "to_thread",
-})  # fmt: skip
+CALLS_LATER = frozenset(
+    {
+        "Process",
+        "Thread",
+        "Timer",
+        "add_task",
+        "call_later",
+        "call_soon",
+        "call_soon_threadsafe",
+        "run_in_executor",
+        "run_in_threadpool",
+        "start_soon",
+        "submit",
+        "to_thread",
+    }
+)
 """Functions that call their argument. Passing a job to any other function may be correct."""
 OTHER_WORDS = frozenset({"apply_async", "defer", "defer_async", "delay", "send"})
 """The names of the enqueue methods in other libraries."""

@@ -61,9 +61,23 @@ class Context:
     """
 
     __slots__ = (
-        "_headers", "_is_held", "_on_attach", "_stop_reason", "_stopping", "_transaction", "attempt",
-        "database", "deadline", "id", "job", "key", "max_attempts", "queue", "run_at", "state",
-    )  # fmt: skip
+        "_headers",
+        "_is_held",
+        "_on_attach",
+        "_stop_reason",
+        "_stopping",
+        "_transaction",
+        "attempt",
+        "database",
+        "deadline",
+        "id",
+        "job",
+        "key",
+        "max_attempts",
+        "queue",
+        "run_at",
+        "state",
+    )
 
     id: int
     """The job's id."""

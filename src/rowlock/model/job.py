@@ -246,14 +246,22 @@ class ConfiguredJob(Generic[P]):
 
     @overload
     def enqueue_many(
-        self: _TakesOne[In], items: Iterable[In | Call], *, connection: SyncConnection | None = None,
-        detached: bool = False, batch: Batch | None = None,
-    ) -> list[Enqueued]: ...  # fmt: skip
+        self: _TakesOne[In],
+        items: Iterable[In | Call],
+        *,
+        connection: SyncConnection | None = None,
+        detached: bool = False,
+        batch: Batch | None = None,
+    ) -> list[Enqueued]: ...
     @overload
     def enqueue_many(
-        self, items: Iterable[Call | None], *, connection: SyncConnection | None = None,
-        detached: bool = False, batch: Batch | None = None,
-    ) -> list[Enqueued]: ...  # fmt: skip
+        self,
+        items: Iterable[Call | None],
+        *,
+        connection: SyncConnection | None = None,
+        detached: bool = False,
+        batch: Batch | None = None,
+    ) -> list[Enqueued]: ...
     def enqueue_many(
         self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
     ) -> list[Enqueued]:
@@ -276,14 +284,22 @@ class ConfiguredJob(Generic[P]):
 
     @overload
     async def aenqueue_many(
-        self: _TakesOne[In], items: Iterable[In | Call], *, connection: AnyAsyncConnection | None = None,
-        detached: bool = False, batch: Batch | None = None,
-    ) -> list[Enqueued]: ...  # fmt: skip
+        self: _TakesOne[In],
+        items: Iterable[In | Call],
+        *,
+        connection: AnyAsyncConnection | None = None,
+        detached: bool = False,
+        batch: Batch | None = None,
+    ) -> list[Enqueued]: ...
     @overload
     async def aenqueue_many(
-        self, items: Iterable[Call | None], *, connection: AnyAsyncConnection | None = None,
-        detached: bool = False, batch: Batch | None = None,
-    ) -> list[Enqueued]: ...  # fmt: skip
+        self,
+        items: Iterable[Call | None],
+        *,
+        connection: AnyAsyncConnection | None = None,
+        detached: bool = False,
+        batch: Batch | None = None,
+    ) -> list[Enqueued]: ...
     async def aenqueue_many(
         self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
     ) -> list[Enqueued]:

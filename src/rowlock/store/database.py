@@ -52,9 +52,17 @@ class Database(SqlContext):
     wrong_database_advice = "pass a connection to that database"
 
     def __init__(
-        self, name: str, target: Target, *, clock: Clock = SYSTEM, pool: int | None = None, wait_ms: int = 2_000,
-        pooler: bool = False, notify: bool = False, features: Sequence[StoreFeature] = (),
-    ) -> None:  # fmt: skip
+        self,
+        name: str,
+        target: Target,
+        *,
+        clock: Clock = SYSTEM,
+        pool: int | None = None,
+        wait_ms: int = 2_000,
+        pooler: bool = False,
+        notify: bool = False,
+        features: Sequence[StoreFeature] = (),
+    ) -> None:
         super().__init__(name, url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
         self.target = target
         self.features: Sequence[StoreFeature] = features

@@ -60,9 +60,15 @@ def save_settled(conn: Connection, db: SqlContext, settlements: Sequence[Settlem
 
 
 def save(
-    conn: Connection, db: SqlContext, ids: Sequence[int], outcome: str,
-    category: str | None = None, error_class: str | None = None, place: str | None = None, kept: str | None = None,
-) -> None:  # fmt: skip
+    conn: Connection,
+    db: SqlContext,
+    ids: Sequence[int],
+    outcome: str,
+    category: str | None = None,
+    error_class: str | None = None,
+    place: str | None = None,
+    kept: str | None = None,
+) -> None:
     """Insert a row for each job's latest attempt. All rows get the same outcome and error."""
     if not ids:
         return

@@ -83,8 +83,10 @@ def save_for_enqueue(db: SqlContext, schemas: Mapping[str, str], caller: Connect
         db.pause_schema_saves(RETRY_S)
         log.warning(
             "database %r: can't write to rowlock_payload_schema (%s). Jobs are still enqueued, but until a worker or a "
-            "later enqueue stores their schema, they run only under the same signature", db.name, type(error).__name__,
-        )  # fmt: skip
+            "later enqueue stores their schema, they run only under the same signature",
+            db.name,
+            type(error).__name__,
+        )
     else:
         db.payload_schemas.update(schemas)
 

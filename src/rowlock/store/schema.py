@@ -296,22 +296,48 @@ wait_list = Table(
 
 INDEXES = (
     # For claiming due jobs.
-    Index(job.name, "due", "queue, wait_key, priority, run_at, id", where="state = 'pending'",
-          mysql="state, queue, wait_key, priority, run_at, id"),
+    Index(
+        job.name,
+        "due",
+        "queue, wait_key, priority, run_at, id",
+        where="state = 'pending'",
+        mysql="state, queue, wait_key, priority, run_at, id",
+    ),
     # For finding pending jobs whose version no worker can run.
     Index(job.name, "version", "job, fingerprint, run_at", where=BY_VERSION, mysql="pending_version, run_at"),
     # For finding expired leases, and pending jobs without attempts left.
     Index(job.name, "expired", "lease_expires_at", where="state = 'running'", mysql="state, lease_expires_at"),
-    Index(job.name, "exhausted", "state, attempt", where="state = 'pending' AND attempt >= max_attempts",
-          mysql="exhausted"),
+    Index(
+        job.name,
+        "exhausted",
+        "state, attempt",
+        where="state = 'pending' AND attempt >= max_attempts",
+        mysql="exhausted",
+    ),
     # Unique keys, and `dedupe_for`.
-    Index(job.name, "active_key", "job, key", where="state IN ('pending', 'running') AND key IS NOT NULL",
-          mysql="active_key", unique=True),
-    Index(job.name, "done_key", "job, key, created_at", where="state = 'succeeded' AND key IS NOT NULL",
-          mysql="done_key, created_at"),
+    Index(
+        job.name,
+        "active_key",
+        "job, key",
+        where="state IN ('pending', 'running') AND key IS NOT NULL",
+        mysql="active_key",
+        unique=True,
+    ),
+    Index(
+        job.name,
+        "done_key",
+        "job, key, created_at",
+        where="state = 'succeeded' AND key IS NOT NULL",
+        mysql="done_key, created_at",
+    ),
     # For retention, and listing jobs by state. MySQL omits the `letters` index, which would slow every write.
-    Index(job.name, "ended", "state, created_at, id", where="state NOT IN ('pending', 'running')",
-          mysql="state, created_at, id"),
+    Index(
+        job.name,
+        "ended",
+        "state, created_at, id",
+        where="state NOT IN ('pending', 'running')",
+        mysql="state, created_at, id",
+    ),
     Index(job.name, "letters", "state, id, queue", where="state IN ('dead', 'blocked', 'cancelled')"),
     Index(attempt.name, "job_id", "job_id, id"),
     Index(result.name, "expires_at", "expires_at"),
@@ -327,7 +353,7 @@ INDEXES = (
     Index(rate.name, "until", "until"),
     Index(wait_list.name, "opens", "queue, opens_at"),
     Index(wait_list.name, "reserved", "opens_at", where="waiting_since IS NOT NULL", mysql="opens_at"),
-)  # fmt: skip
+)
 
 # A caller's `schema_translate_map` is for the application's tables. SQLAlchemy has no public way to exempt a Table.
 for _table in metadata.tables.values():

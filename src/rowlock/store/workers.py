@@ -85,11 +85,16 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
             running[name][job] = int(count)
     return [
         WorkerInfo(
-            row.name, row.version, json.loads(row.queues), running[row.name], row.started_at, row.seen_at,
+            row.name,
+            row.version,
+            json.loads(row.queues),
+            running[row.name],
+            row.started_at,
+            row.seen_at,
             is_alive=now - row.seen_at <= LIVELY,
         )
         for row in found
-    ]  # fmt: skip
+    ]
 
 
 def serving(conn: Connection, db: SqlContext, queue: str) -> list[WorkerInfo] | None:

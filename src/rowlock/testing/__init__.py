@@ -7,6 +7,12 @@ from rowlock.testing.handlers import context, fault
 from rowlock.testing.idempotent import assert_idempotent
 
 __all__ = [
-    "EnqueuedJob", "Failure", "KitError", "KitValueError", "TestApp", "assert_idempotent", "context",
+    "EnqueuedJob",
+    "Failure",
+    "KitError",
+    "KitValueError",
+    "TestApp",
+    "assert_idempotent",
+    "context",
     "fault",
-]  # fmt: skip
+]

@@ -18,9 +18,13 @@ MAX_SHOWN = 10
 
 
 def wrong_number(
-    job: Job[Any, Any], wanted: Wanted, count: int | None, found: Sequence[EnqueuedJob],
-    numbers: Mapping[str, int], now: datetime,
-) -> str:  # fmt: skip
+    job: Job[Any, Any],
+    wanted: Wanted,
+    count: int | None,
+    found: Sequence[EnqueuedJob],
+    numbers: Mapping[str, int],
+    now: datetime,
+) -> str:
     """Return the message of `assert_enqueued`. A `count` of None means at least one. `numbers` counts jobs by name."""
     matches = [record for record in found if not wanted.differences(record)]
     misses = [record for record in found if wanted.differences(record)]

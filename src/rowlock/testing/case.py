@@ -78,9 +78,15 @@ class TestApp:
     __test__ = False  # keeps pytest from collecting this class
 
     def __init__(
-        self, app: App, *, now: datetime | None = None, leases: Literal["largest", "declared"] = "largest",
-        engine: Engines | None = None, connection: Connection | None = None, allow_failures: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        app: App,
+        *,
+        now: datetime | None = None,
+        leases: Literal["largest", "declared"] = "largest",
+        engine: Engines | None = None,
+        connection: Connection | None = None,
+        allow_failures: bool = False,
+    ) -> None:
         if not isinstance(app, App):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
             raise KitValueError(f"TestApp takes a rowlock.App, not {shown(app)}")
         if leases not in ("largest", "declared"):
@@ -293,9 +299,15 @@ class TestApp:
         return finding.of_job(self._of(job), job)
 
     def assert_enqueued(
-        self, job: Job[Any, Any], *, where: Mapping[str, Any] | None = None, count: int | None = None,
-        key: str | None = None, queue: str | None = None, state: State | str | None = None,
-    ) -> list[EnqueuedJob]:  # fmt: skip
+        self,
+        job: Job[Any, Any],
+        *,
+        where: Mapping[str, Any] | None = None,
+        count: int | None = None,
+        key: str | None = None,
+        queue: str | None = None,
+        state: State | str | None = None,
+    ) -> list[EnqueuedJob]:
         """Assert that matching jobs were enqueued.
 
         Args:
@@ -320,9 +332,14 @@ class TestApp:
         raise AssertionError(asserts.wrong_number(job, wanted, count, found, finding.numbers(db), self.now))
 
     def refute_enqueued(
-        self, job: Job[Any, Any], *, where: Mapping[str, Any] | None = None, key: str | None = None,
-        queue: str | None = None, state: State | str | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        job: Job[Any, Any],
+        *,
+        where: Mapping[str, Any] | None = None,
+        key: str | None = None,
+        queue: str | None = None,
+        state: State | str | None = None,
+    ) -> None:
         """Assert that no matching job was enqueued.
 
         Args:

@@ -50,9 +50,12 @@ class StandingClock:
             )
         try:
             step = check_span(
-                timedelta(**parts) if delta is None else delta, what="the step of a clock that moves only forward",
-                low=timedelta(0), high=LONGEST, error_class=KitValueError,
-            )  # fmt: skip
+                timedelta(**parts) if delta is None else delta,
+                what="the step of a clock that moves only forward",
+                low=timedelta(0),
+                high=LONGEST,
+                error_class=KitValueError,
+            )
         except KitError:
             raise
         except TypeError as error:

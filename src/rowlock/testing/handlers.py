@@ -18,11 +18,22 @@ from rowlock.worker import fault_points
 
 
 def context(
-    job: Job[Any, Any] | Subscription[Any] | str = "test", *, id: Any = 1, key: str | None = None, attempt: int = 1,
-    max_attempts: int | None = None, deadline: datetime | None = None, queue: str | None = None,
-    run_at: datetime | None = None, headers: Mapping[str, str] | None = None, stop_reason: StopReason | None = None,
-    stopping: bool = False, connection: Given | None = None, state: Any = None, batch: Batch | None = None,
-) -> Context:  # fmt: skip
+    job: Job[Any, Any] | Subscription[Any] | str = "test",
+    *,
+    id: Any = 1,
+    key: str | None = None,
+    attempt: int = 1,
+    max_attempts: int | None = None,
+    deadline: datetime | None = None,
+    queue: str | None = None,
+    run_at: datetime | None = None,
+    headers: Mapping[str, str] | None = None,
+    stop_reason: StopReason | None = None,
+    stopping: bool = False,
+    connection: Given | None = None,
+    state: Any = None,
+    batch: Batch | None = None,
+) -> Context:
     """Create a `Context`, to call the `handler` of a job or a subscription in a unit test.
 
     Args:
@@ -58,10 +69,18 @@ def context(
     if batch is not None:
         headers = {**(headers or {}), HEADER: str(batch.id)}
     made = Context(
-        id=id, job=job if isinstance(job, str) else job.name, key=key, attempt=attempt, max_attempts=max_attempts,
-        deadline=deadline or now + timeout, queue=queue, run_at=run_at or now, headers=headers, state=state,
+        id=id,
+        job=job if isinstance(job, str) else job.name,
+        key=key,
+        attempt=attempt,
+        max_attempts=max_attempts,
+        deadline=deadline or now + timeout,
+        queue=queue,
+        run_at=run_at or now,
+        headers=headers,
+        state=state,
         database="default" if batch is None else batch.database,
-    )  # fmt: skip
+    )
     if connection is not None:
         made._join(GivenTransaction(connection))  # noqa: SLF001 - normally the worker's job
     if stopping or stop_reason is not None:

@@ -61,11 +61,14 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
     if points:
         more = [f"  … and {len(points) - MAX_SHOWN} more"] if len(points) > MAX_SHOWN else []
         raise AssertionError(
-            "\n".join([
-                f"job {job.name!r} doesn't survive every crash. Without one: {_told(expected)}. After a crash",
-                *points[:MAX_SHOWN], *more,
-            ])
-        )  # fmt: skip
+            "\n".join(
+                [
+                    f"job {job.name!r} doesn't survive every crash. Without one: {_told(expected)}. After a crash",
+                    *points[:MAX_SHOWN],
+                    *more,
+                ]
+            )
+        )
 
 
 def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:

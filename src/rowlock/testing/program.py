@@ -61,8 +61,15 @@ def program_of(case: routing.OpenCase, at_work: AtWork) -> CaseProgram:
         app._hooks, middleware=[in_case, *app._hooks.middleware], on_failure=[*app._hooks.on_failure, at_work.fail]
     )
     return CaseProgram(
-        declared_jobs=app.declared_jobs, subscriptions=app.subscriptions, declared_queues=app.declared_queues,
-        declared_limits=app.declared_limits, databases=case.databases,
-        settings=routing.settings_of(app), _meter=app._meter, _hooks=hooks, _lifecycles=app._lifecycles,
-        _open_state=app._open_state, _features=app._features,
-    )  # fmt: skip
+        declared_jobs=app.declared_jobs,
+        subscriptions=app.subscriptions,
+        declared_queues=app.declared_queues,
+        declared_limits=app.declared_limits,
+        databases=case.databases,
+        settings=routing.settings_of(app),
+        _meter=app._meter,
+        _hooks=hooks,
+        _lifecycles=app._lifecycles,
+        _open_state=app._open_state,
+        _features=app._features,
+    )

@@ -80,9 +80,12 @@ def other_parts(app: App, databases: Mapping[str, Database], settings: Settings)
     """Let an application run on other databases and settings, and start no workers, during the block."""
     own = app._parts  # noqa: SLF001 - shared with the test kit
     app._parts = Parts(  # noqa: SLF001 - shared with the test kit
-        settings, Databases(own.databases.names, lambda: databases), worker=_refuse, worker_thread=_refuse,
+        settings,
+        Databases(own.databases.names, lambda: databases),
+        worker=_refuse,
+        worker_thread=_refuse,
         lifespan=lambda _: nullcontext(),
-    )  # fmt: skip
+    )
     try:
         yield
     finally:

@@ -71,15 +71,27 @@ def failed_row(
         sa.select(queue.id, sa.null() if run_at is None else run_at).where(queue.id == context.id, *queue.open)
     ).first()
     return JobRecord(
-        id=context.id, job=context.job, fingerprint="", key=context.key, queue=context.queue, priority=0,
+        id=context.id,
+        job=context.job,
+        fingerprint="",
+        key=context.key,
+        queue=context.queue,
+        priority=0,
         state=State.DEAD if found is None else State.PENDING,
         run_at=(None if found is None else aware(found[1])) or context.run_at,
-        attempt=context.attempt, max_attempts=context.max_attempts, timeout_ms=whole_ms(subscription.timeout),
-        headers=None, lease_expires_at=None, claimed_by=None,
+        attempt=context.attempt,
+        max_attempts=context.max_attempts,
+        timeout_ms=whole_ms(subscription.timeout),
+        headers=None,
+        lease_expires_at=None,
+        claimed_by=None,
         error_category=ErrorCategory.TIMED_OUT if isinstance(error, TimeoutError) else ErrorCategory.FAILED,
-        error_class=error_class(error), error_summary=None, created_at=context.run_at, claimed_at=None,
+        error_class=error_class(error),
+        error_summary=None,
+        created_at=context.run_at,
+        claimed_at=None,
         finished_at=None,
-    )  # fmt: skip
+    )
 
 
 def _queue(db: Database, subscription: Subscription[Any]) -> TableQueue:

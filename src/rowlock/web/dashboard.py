@@ -60,9 +60,12 @@ class _Dashboard:
     def __init__(self, program: AppView, authorize: Authorize) -> None:
         self._authorize = authorize
         environment = Environment(
-            loader=FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=StrictUndefined,
-            trim_blocks=True, lstrip_blocks=True,
-        )  # fmt: skip
+            loader=FileSystemLoader(_HERE / "templates"),
+            autoescape=True,
+            undefined=StrictUndefined,
+            trim_blocks=True,
+            lstrip_blocks=True,
+        )
         named = (words.ago, words.since, words.exact, about, words.number, words.job_count)
         environment.filters.update({function.__name__: function for function in named})
         environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})

@@ -114,9 +114,14 @@ class Page:
     def set_cookie(self, response: Response, name: str, value: str, max_age: int | None) -> None:
         """Set an HttpOnly, SameSite=Lax cookie."""
         response.set_cookie(
-            name, value, max_age=max_age, path=f"{self.base}/", httponly=True, samesite="lax",
+            name,
+            value,
+            max_age=max_age,
+            path=f"{self.base}/",
+            httponly=True,
+            samesite="lax",
             secure=self._request.url.scheme == "https",
-        )  # fmt: skip
+        )
 
     # --- what the frame of each page shows ----------------------------------------------------------------
 

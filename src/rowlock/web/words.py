@@ -33,9 +33,14 @@ OUTCOMES = {
 }
 ACTIONS = {"replay": "Replay", "release": "Release", "purge": "Purge", "cancel": "Cancel"}
 FIELDS = {
-    "state": "State", "job": "Job", "queue": "Queue", "category": "Reason", "error": "Error", "key": "Key",
+    "state": "State",
+    "job": "Job",
+    "queue": "Queue",
+    "category": "Reason",
+    "error": "Error",
+    "key": "Key",
     "older_than": "Older than",
-}  # fmt: skip
+}
 
 
 def ago(then: datetime) -> str:

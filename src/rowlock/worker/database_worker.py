@@ -45,9 +45,15 @@ class DatabaseWorker:
     """
 
     def __init__(
-        self, app: AppView, resources: WorkerResources, registry: JobRegistry, queues: Mapping[str, int],
-        consumers: Mapping[Consumer, Mapping[str, int]], handlers: Handlers, suffix: str,
-    ) -> None:  # fmt: skip
+        self,
+        app: AppView,
+        resources: WorkerResources,
+        registry: JobRegistry,
+        queues: Mapping[str, int],
+        consumers: Mapping[Consumer, Mapping[str, int]],
+        handlers: Handlers,
+        suffix: str,
+    ) -> None:
         db = self.db = registry.db
         self.registry = registry
         self.held: dict[str, Attempt] = {}

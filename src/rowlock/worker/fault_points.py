@@ -3,9 +3,18 @@
 from __future__ import annotations
 
 POINTS = (
-    "claiming", "claimed", "cursor-advanced", "settling", "rescuer", "announcer", "scheduler", "sweeper", "renewer",
-    "listener", "batches",
-)  # fmt: skip
+    "claiming",
+    "claimed",
+    "cursor-advanced",
+    "settling",
+    "rescuer",
+    "announcer",
+    "scheduler",
+    "sweeper",
+    "renewer",
+    "listener",
+    "batches",
+)
 
 _armed: dict[str, list[BaseException]] = {}
 

@@ -66,9 +66,14 @@ class RenewedLeases(Service):
     """
 
     def __init__(
-        self, db: Database, health: ServiceHealth, held: dict[str, Attempt], shortest_lease_s: float,
-        source: LeaseSource, attachments: AttachmentBuffer | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        db: Database,
+        health: ServiceHealth,
+        held: dict[str, Attempt],
+        shortest_lease_s: float,
+        source: LeaseSource,
+        attachments: AttachmentBuffer | None = None,
+    ) -> None:
         super().__init__(db.twin(), health)
         self._attachments = attachments
         self._source = source

@@ -37,9 +37,14 @@ class JobHandler(HandlerSpec):
     __slots__ = ("backoff", "job", "lease_s")
 
     def __init__(
-        self, job: Job[Any, Any], fingerprint: str, lease: timedelta, backoff: Backoff, overrun_s: float,
+        self,
+        job: Job[Any, Any],
+        fingerprint: str,
+        lease: timedelta,
+        backoff: Backoff,
+        overrun_s: float,
         result_max: int,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.job = job
         self.name = job.name
         self.handler = job._caller(result_max)
@@ -138,8 +143,16 @@ class JobRegistry:
         backoff = self.backoff if own else self.specs[record.job, record.fingerprint].backoff
         final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
         max_attempts = record.attempt if final else record.max_attempts
-        return decide(end, id=record.id, token=record.token, attempt=record.attempt, max_attempts=max_attempts,
-                      backoff=backoff, jitter=jitter, keep_texts=self._keep_texts)  # fmt: skip
+        return decide(
+            end,
+            id=record.id,
+            token=record.token,
+            attempt=record.attempt,
+            max_attempts=max_attempts,
+            backoff=backoff,
+            jitter=jitter,
+            keep_texts=self._keep_texts,
+        )
 
     @property
     def shortest_lease_s(self) -> float:

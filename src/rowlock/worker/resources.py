@@ -21,12 +21,18 @@ class WorkerResources:
     """The state shared by all parts of one worker. Create it on the worker's event loop."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, threads: Threads, events: Events, health: Health, *,
-        jitter: Callable[[], float] = random.random, tally: Tally | None = None,
+        self,
+        loop: asyncio.AbstractEventLoop,
+        threads: Threads,
+        events: Events,
+        health: Health,
+        *,
+        jitter: Callable[[], float] = random.random,
+        tally: Tally | None = None,
         on_stuck: Callable[[str], None] = lambda _: None,
         state: Any = None,
         max_memory_mb: int | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.loop = loop
         self.pid = os.getpid()
         self.thread = threading.get_ident()

@@ -44,9 +44,14 @@ class Worker:
     """
 
     def __init__(
-        self, app: AppView, *, queues: Collection[str] | None = None, jitter: Callable[[], float] = random.random,
-        largest_lease: bool = False, handlers: Callable[[Database, int], Handlers] = Handlers,
-    ) -> None:  # fmt: skip
+        self,
+        app: AppView,
+        *,
+        queues: Collection[str] | None = None,
+        jitter: Callable[[], float] = random.random,
+        largest_lease: bool = False,
+        handlers: Callable[[Database, int], Handlers] = Handlers,
+    ) -> None:
         self._app = app
         self._jitter = jitter
         self._handlers = handlers
@@ -261,8 +266,10 @@ class Worker:
             if not drained:
                 log.warning(
                     "stopped with %d handlers that did not end and %d settlements not written; their jobs come "
-                    "back when their leases end", left, sum(p.backlog for p in self.pipelines),
-                )  # fmt: skip
+                    "back when their leases end",
+                    left,
+                    sum(p.backlog for p in self.pipelines),
+                )
         finally:
             await self._close(join_s=0.0 if self.running else 1.0)
             self._release_locks()

@@ -32,9 +32,14 @@ class Closer(Service):
     """
 
     def __init__(
-        self, db: Database, health: ServiceHealth, events: Events, meter: Meter, *,
+        self,
+        db: Database,
+        health: ServiceHealth,
+        events: Events,
+        meter: Meter,
+        *,
         on_made: Callable[[Collection[str]], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(db, health)
         self._events = events
         self._meter = meter

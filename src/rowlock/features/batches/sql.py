@@ -192,11 +192,18 @@ def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) ->
     ended = BatchEnded(id, *(counts[state].number if state in counts else 0 for state in (*ENDED, PURGED)))
     then = enqueue(conn, db, request, ended)
     conn.execute(
-        schema.batch.update().where(c.id == id).values(
-            ended_at=database_now(conn, db), waits_for=None, job_id=then.enqueued.id, succeeded=ended.succeeded,
-            dead=ended.dead, cancelled=ended.cancelled, purged=ended.purged,
+        schema.batch.update()
+        .where(c.id == id)
+        .values(
+            ended_at=database_now(conn, db),
+            waits_for=None,
+            job_id=then.enqueued.id,
+            succeeded=ended.succeeded,
+            dead=ended.dead,
+            cancelled=ended.cancelled,
+            purged=ended.purged,
         )
-    )  # fmt: skip
+    )
     return then
 
 
@@ -274,10 +281,19 @@ def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
     else:
         how |= {name: getattr(row, name) for name in (*ENDED, PURGED)}
     return BatchStatus(
-        row.id, row.job, row.created_at, row.ended_at,
-        how[State.SUCCEEDED], how[State.DEAD], how[State.CANCELLED], how[PURGED], how[State.BLOCKED],
-        how[State.PENDING] + how[State.RUNNING], waits_for, row.job_id,
-    )  # fmt: skip
+        row.id,
+        row.job,
+        row.created_at,
+        row.ended_at,
+        how[State.SUCCEEDED],
+        how[State.DEAD],
+        how[State.CANCELLED],
+        how[PURGED],
+        how[State.BLOCKED],
+        how[State.PENDING] + how[State.RUNNING],
+        waits_for,
+        row.job_id,
+    )
 
 
 class Summary(NamedTuple):

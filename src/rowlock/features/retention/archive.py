@@ -35,9 +35,14 @@ class Moved(NamedTuple):
 
 
 def move(
-    conn: Connection, db: Database, subject: SweptTable, branch: int, keys: Sequence[Key], turn: SweepLease,
+    conn: Connection,
+    db: Database,
+    subject: SweptTable,
+    branch: int,
+    keys: Sequence[Key],
+    turn: SweepLease,
     elsewhere: Database | None,
-) -> Moved:  # fmt: skip
+) -> Moved:
     """Move those rows that are still due. `elsewhere` is the archive's database, or None if it is the same one."""
     with db.transaction(conn):
         renew(conn, db, turn)

@@ -227,12 +227,14 @@ def _subject(
     if lifecycle.window is None:
         return SweptTable(database, table, lifecycle, tuple(table.primary_key.columns), None, None)
     return SweptTable(
-        database, table, lifecycle,
+        database,
+        table,
+        lifecycle,
         keys=keys_of(table, what=what),
         time=time_of(given, table, column or lifecycle.column, what=what),
         window=lifecycle.window,
         when=conditions_of(given, table, lifecycle.only_when, what=what),
-    )  # fmt: skip
+    )
 
 
 def _kept(source: SweptTable) -> SweptTable:
@@ -244,6 +246,10 @@ def _kept(source: SweptTable) -> SweptTable:
     lifecycle = Lifecycle("audit", retention=Retention(archive.keep))
     time = next(target for column, target in archive.columns if column is source.time)
     return SweptTable(
-        archive.database, archive.table, lifecycle, keys_of(archive.table, what="app.lifecycle: archive"), time,
+        archive.database,
+        archive.table,
+        lifecycle,
+        keys_of(archive.table, what="app.lifecycle: archive"),
+        time,
         archive.keep,
-    )  # fmt: skip
+    )

@@ -88,9 +88,16 @@ class Sweep:
     """One retention sweep of a database. `databases` is used to find archives. `until` is a monotonic deadline."""
 
     def __init__(
-        self, db: Database, subjects: Sequence[SweptTable], turn: SweepLease, *, databases: Mapping[str, Database],
-        blocking: Blocking, until: float, paced: bool = True,
-    ) -> None:  # fmt: skip
+        self,
+        db: Database,
+        subjects: Sequence[SweptTable],
+        turn: SweepLease,
+        *,
+        databases: Mapping[str, Database],
+        blocking: Blocking,
+        until: float,
+        paced: bool = True,
+    ) -> None:
         self._db = db
         self._turn = turn
         self._databases = databases

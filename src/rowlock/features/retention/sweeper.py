@@ -86,9 +86,14 @@ class Sweeper(Service):
         lifecycles, overrides = lifecycles_of(program), program.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, program.subscriptions)
         sweep = Sweep(
-            db, subjects, turn, databases=program.databases, blocking=self._blocking, until=begun + longest_s,
+            db,
+            subjects,
+            turn,
+            databases=program.databases,
+            blocking=self._blocking,
+            until=begun + longest_s,
             paced=self._paced,
-        )  # fmt: skip
+        )
         try:
             await sweep.run()
         except TurnLost:
@@ -124,18 +129,26 @@ class Sweeper(Service):
             where = ", ".join(f"{each.swept} of {each.table}" for each in report.tables if each.swept) or "nothing"
             log.info(
                 "database %r: swept %s in %.1f s%s%s%s%s",
-                self.db.name, where, report.seconds,
+                self.db.name,
+                where,
+                report.seconds,
                 f"; {report.skipped} due rows stay" if report.skipped else "",
                 f"; {report.reclaimed} bytes reclaimed" if report.reclaimed else "",
                 "" if report.finished else "; not finished, it goes on soon",
                 "".join(f"; {error}" for error in report.errors),
-            )  # fmt: skip
+            )
         if self._events.wanted("swept"):
             for table in report.tables:
                 if table.swept:
-                    self._events.emit(Event(
-                        "swept", outcome=table.table, seconds=report.seconds, database=self.db.name, count=table.swept
-                    ))  # fmt: skip
+                    self._events.emit(
+                        Event(
+                            "swept",
+                            outcome=table.table,
+                            seconds=report.seconds,
+                            database=self.db.name,
+                            count=table.swept,
+                        )
+                    )
 
 
 def sweepers(program: AppView, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:

@@ -39,9 +39,16 @@ class Scheduler(Service):
     """
 
     def __init__(
-        self, db: Database, health: ServiceHealth, events: Events, meter: Meter, jobs: Sequence[Job[Any, Any]], *,
-        on_made: Callable[[Collection[str]], None], is_draining: Callable[[], bool],
-    ) -> None:  # fmt: skip
+        self,
+        db: Database,
+        health: ServiceHealth,
+        events: Events,
+        meter: Meter,
+        jobs: Sequence[Job[Any, Any]],
+        *,
+        on_made: Callable[[Collection[str]], None],
+        is_draining: Callable[[], bool],
+    ) -> None:
         super().__init__(db, health)
         self._events = events
         self._meter = meter
@@ -97,8 +104,10 @@ class Scheduler(Service):
                 self._warned.add(job.name)
                 log.warning(
                     "job %r: somebody accepted another schedule than %r, so this program no longer enqueues it; "
-                    "restart it with the accepted schedule", job.name, str(job.schedule.cron),
-                )  # fmt: skip
+                    "restart it with the accepted schedule",
+                    job.name,
+                    str(job.schedule.cron),
+                )
             return None
         if not found or schedules.is_paused(found):
             return None
@@ -133,11 +142,19 @@ class Scheduler(Service):
     def _report(self, job: Job[Any, Any], made: Made) -> None:
         since = f"{made.since:%Y-%m-%d %H:%M}Z"
         if made.left_out:
-            log.warning("job %r: %d runs since %s were missed and are left out, as catch_up says",
-                        job.name, made.left_out, since)  # fmt: skip
+            log.warning(
+                "job %r: %d runs since %s were missed and are left out, as catch_up says",
+                job.name,
+                made.left_out,
+                since,
+            )
         if made.skipped:
-            log.info("job %r: %d runs since %s are skipped, because the previous one hasn't ended",
-                     job.name, made.skipped, since)  # fmt: skip
+            log.info(
+                "job %r: %d runs since %s are skipped, because the previous one hasn't ended",
+                job.name,
+                made.skipped,
+                since,
+            )
         if made.ids:
             self._events.enqueued(self._meter, job.name, self.db.name, made.requests, made.enqueued)
             self._on_made({job.queue})

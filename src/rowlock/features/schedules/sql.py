@@ -164,9 +164,13 @@ def _insert(conn: Connection, db: Database, rows: list[dict[str, Any]]) -> None:
 
 
 def materialise(
-    conn: Connection, db: Database, job: AnyJob, snapshot: CursorSnapshot, advanced: Callable[[], None] = lambda: None,
+    conn: Connection,
+    db: Database,
+    job: AnyJob,
+    snapshot: CursorSnapshot,
+    advanced: Callable[[], None] = lambda: None,
     with_hooks: Callable[[Call], EnqueueRequest] = lambda call: call.request,
-) -> Made | None:  # fmt: skip
+) -> Made | None:
     """Enqueue the due runs of one schedule. `snapshot` has its cursors, and `advanced` is called before the commit.
 
     Returns None if another process has locked a cursor, if it was changed or deleted, or if nothing is due.
@@ -210,9 +214,13 @@ def _enqueue(conn: Connection, db: Database, job: AnyJob, requests: Sequence[Enq
 
 
 def _advance(
-    conn: Connection, db: Database, cursors: Sequence[Cursor], minute: datetime, now: datetime,
+    conn: Connection,
+    db: Database,
+    cursors: Sequence[Cursor],
+    minute: datetime,
+    now: datetime,
     last: tuple[datetime, int] | None,
-) -> None:  # fmt: skip
+) -> None:
     values: dict[str, Any] = {"last_minute": minute, "updated_at": now}
     if last is not None:
         values |= {"last_run_at": last[0], "last_id": last[1]}

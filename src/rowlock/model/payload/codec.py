@@ -35,8 +35,14 @@ class WireType(Generic[T]):
     """
 
     def __init__(
-        self, payload_class: type | None, name: str, shape: Shape, *, recursive: bool = False, runs_code: bool = False,
-    ) -> None:  # fmt: skip
+        self,
+        payload_class: type | None,
+        name: str,
+        shape: Shape,
+        *,
+        recursive: bool = False,
+        runs_code: bool = False,
+    ) -> None:
         self.payload_class = payload_class
         self.name = name
         self.schema = canonical(shape.schema(()))

@@ -15,9 +15,14 @@ MARK_DEFAULTS = object()
 
 _PATH_SHOWN = 12
 _JSON_NAMES: dict[type, str] = {
-    dict: "an object", list: "an array", str: "a string", int: "an integer", float: "a number", bool: "a boolean",
+    dict: "an object",
+    list: "an array",
+    str: "a string",
+    int: "an integer",
+    float: "a number",
+    bool: "a boolean",
     type(None): "null",
-}  # fmt: skip
+}
 
 
 @dataclass(frozen=True, slots=True)

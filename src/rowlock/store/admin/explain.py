@@ -279,9 +279,11 @@ def _before(conn: Connection, record: JobRecord, now: datetime) -> int:
 
 def _failure(record: JobRecord) -> dict[str, object]:
     told = {
-        "category": record.error_category, "error_class": record.error_class, "summary": record.error_summary,
+        "category": record.error_category,
+        "error_class": record.error_class,
+        "summary": record.error_summary,
         "place": record.error_location,
-    }  # fmt: skip
+    }
     return {name: value for name, value in told.items() if value is not None}
 
 

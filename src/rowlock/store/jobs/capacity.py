@@ -39,10 +39,13 @@ class InWork(NamedTuple):
 def in_work(conn: Connection, db: SqlContext) -> list[InWork]:
     """Return the running records that have a lock or a limit."""
     hint = db.dialect.index_hints.by_state.get("running", "")
-    rows = fetch(conn, text(
-        f"SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint} WHERE state = 'running'"
-        " AND (lock_name IS NOT NULL OR limit_name IS NOT NULL)"
-    ))  # fmt: skip
+    rows = fetch(
+        conn,
+        text(
+            f"SELECT id, queue, lock_name, limit_name FROM rowlock_job {hint} WHERE state = 'running'"
+            " AND (lock_name IS NOT NULL OR limit_name IS NOT NULL)"
+        ),
+    )
     return [InWork(row.id, row.queue, row.lock_name, row.limit_name) for row in rows]
 
 
@@ -98,11 +101,16 @@ class Capacity:
         self._starts |= dict.fromkeys(new, (0, None))
         for start in range(0, len(hashes), self._db.dialect.max_batch):
             part = list(hashes)[start : start + self._db.dialect.max_batch]
-            counted = fetch(self._conn, text(
-                "SELECT limit_hash, SUM(starts), MIN(until) FROM rowlock_rate"
-                f" WHERE limit_hash IN ({','.join(map(repr, part))}) AND until > {self._db.dialect.scan_now(self._db)}"
-                " GROUP BY limit_hash"
-            ), self._db.now_params())  # fmt: skip
+            counted = fetch(
+                self._conn,
+                text(
+                    "SELECT limit_hash, SUM(starts), MIN(until) FROM rowlock_rate"
+                    f" WHERE limit_hash IN ({','.join(map(repr, part))})"
+                    f" AND until > {self._db.dialect.scan_now(self._db)}"
+                    " GROUP BY limit_hash"
+                ),
+                self._db.now_params(),
+            )
             self._starts |= {hashes[limit_hash]: (int(starts), until) for limit_hash, starts, until in counted}
 
     def left(self, lock: str | None, limit: str | None) -> int:

@@ -43,9 +43,12 @@ class HandlerTransaction:
     """
 
     def __init__(
-        self, db: SqlContext, source: RecordSource, sync: Connection,
+        self,
+        db: SqlContext,
+        source: RecordSource,
+        sync: Connection,
         aconnection: AsyncConnection | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._source = source
         self.sync = sync
         self.aconnection = aconnection
@@ -97,9 +100,11 @@ class HandlerTransaction:
         self._require(what, is_async=True)
         if self._asession is None:
             self._asession = _AsyncSession(
-                self.aconnection, sync_session_class=_Session, join_transaction_mode="rollback_only",
+                self.aconnection,
+                sync_session_class=_Session,
+                join_transaction_mode="rollback_only",
                 info={_OWNER: self},
-            )  # fmt: skip
+            )
         return self._asession
 
     def for_savepoint(self) -> AsyncSession | Session | AsyncConnection | Connection:

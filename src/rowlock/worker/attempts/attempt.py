@@ -428,8 +428,11 @@ class Attempt:
             return False
         log.warning(
             "job %s (%r): attempt %d was undone, and isn't counted: %s",
-            self.record.id, self.record.job, self.record.attempt, unavailable(self.owner.db, error),
-        )  # fmt: skip
+            self.record.id,
+            self.record.job,
+            self.record.attempt,
+            unavailable(self.owner.db, error),
+        )
         return True
 
     def begin_commit(self) -> bool:
@@ -534,12 +537,17 @@ class Attempt:
         last = self._cause.logged
         state = {"rowlock_state": "dead"} if last else {}
         log_failure(
-            error, "job %s (%r): attempt %d%s failed%s%s",
-            record.id, record.job, record.attempt, of_max, ", and its handler still runs" if still_runs else "",
+            error,
+            "job %s (%r): attempt %d%s failed%s%s",
+            record.id,
+            record.job,
+            record.attempt,
+            of_max,
+            ", and its handler still runs" if still_runs else "",
             "; the job is dead" if last else "",
             level=logging.ERROR if last else logging.WARNING,
             extra={"rowlock_job": record.job, "rowlock_job_id": record.id, **state},
-        )  # fmt: skip
+        )
         for hook in resources.failure:
             try:
                 hook(error, self.context())
@@ -562,8 +570,12 @@ class Attempt:
         why = "another worker can have the job" if self.lost else "it had been settled as timed out"
         log.warning(
             "job %s (%r): the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
-            record.id, record.job, record.attempt, monotonic() - self.begun, why,
-        )  # fmt: skip
+            record.id,
+            record.job,
+            record.attempt,
+            monotonic() - self.begun,
+            why,
+        )
 
 
 class Owner(Protocol):

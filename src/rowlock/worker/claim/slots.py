@@ -169,8 +169,12 @@ class Slots:
                         self._run(MultiRowAttempt(members, sent))
                     started += size
         except BaseException as error:  # noqa: BLE001 - requeue now, instead of waiting for lease expiry
-            log.error("queue %r: %d claimed jobs could not be started, and are requeued (%s)",
-                      self.queue, len(attempts) - started, brief(error))  # fmt: skip
+            log.error(
+                "queue %r: %d claimed jobs could not be started, and are requeued (%s)",
+                self.queue,
+                len(attempts) - started,
+                brief(error),
+            )
             for attempt in attempts[started:]:
                 self._give_back(attempt)
             return 0
@@ -341,16 +345,24 @@ class Slots:
         log.warning(
             "job %s (%r): attempt %d lost its claim, since %s; another worker can have the job, and this "
             "attempt's result is discarded",
-            record.id, record.job, record.attempt, why,
-        )  # fmt: skip
+            record.id,
+            record.job,
+            record.attempt,
+            why,
+        )
         attempt.series.count_lost()
         if self.resources.events.wanted("lost"):
             self._emit("lost", attempt)
 
     def _emit(
-        self, name: str, attempt: Attempt, outcome: str | None = None, *, seconds: float | None = None,
+        self,
+        name: str,
+        attempt: Attempt,
+        outcome: str | None = None,
+        *,
+        seconds: float | None = None,
         state: str | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         record = attempt.record
         if seconds is None and attempt.begun is not None:
             seconds = (attempt.ended or monotonic()) - attempt.begun

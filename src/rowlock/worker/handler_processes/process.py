@@ -52,8 +52,10 @@ class HandlerProcess:
             self._threads.grow()
             self._process = subprocess.Popen(  # noqa: S603 - the same Python, by the same user
                 [sys.executable, "-c", _COMMAND.format(theirs.fileno())],
-                stdin=subprocess.DEVNULL, pass_fds=[theirs.fileno()], start_new_session=True,
-            )  # fmt: skip
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
             undo.pop_all()
         forbid(self._socket.fileno())
         self._from_process = self._socket.makefile("rb")

@@ -40,9 +40,15 @@ class Announcer(Service):
     """
 
     def __init__(
-        self, registry: JobRegistry, health: ServiceHealth, resources: WorkerResources, *, unknown_ms: int,
-        poll_s: float, on_learned: Callable[[], None] = lambda: None,
-    ) -> None:  # fmt: skip
+        self,
+        registry: JobRegistry,
+        health: ServiceHealth,
+        resources: WorkerResources,
+        *,
+        unknown_ms: int,
+        poll_s: float,
+        on_learned: Callable[[], None] = lambda: None,
+    ) -> None:
         super().__init__(registry.db, health)
         self._registry = registry
         self._on_learned = on_learned
@@ -67,8 +73,10 @@ class Announcer(Service):
                 if others and self._listed:
                     log.warning(
                         "database %r: another running program declares other numbers for %s; each overwrites them "
-                        "once a minute", db.name, ", ".join(f"limit {name!r}" for name in others),
-                    )  # fmt: skip
+                        "once a minute",
+                        db.name,
+                        ", ".join(f"limit {name!r}" for name in others),
+                    )
             await self._warn_of_removed_limits()
             self._announced_at = monotonic() - 0.001  # the timer may fire slightly early
             await self.ask(db.arun_if_due(delete_abandoned, registry.versions))
@@ -86,8 +94,10 @@ class Announcer(Service):
                 log.warning(
                     "database %r: blocked %s, because no running program has known their name and signature for %g s; "
                     "deploy a program that does, then run `rowlock jobs release`",
-                    db.name, counted(len(blocked), "job"), self._unknown_ms / 1000,
-                )  # fmt: skip
+                    db.name,
+                    counted(len(blocked), "job"),
+                    self._unknown_ms / 1000,
+                )
                 self._resources.events.emit_moved(blocked, db.name, self._resources.tally)
         return min(self._pause_s, POLL_S) if monotonic() - self._began_at < DEPLOY_S else self._pause_s
 
@@ -123,15 +133,18 @@ class Announcer(Service):
             log.warning(
                 "database %r: this program no longer uses limit %r, but it still applies to the jobs that were "
                 "enqueued with it; to let them run faster, raise it with `rowlock limits set %s`",
-                self.db.name, name, name,
-            )  # fmt: skip
+                self.db.name,
+                name,
+                name,
+            )
 
     def _say_runnable(self, count: int) -> None:
         if count:
             log.warning(
-                "database %r: %s can run again, because this program knows them; `rowlock jobs release` requeues "
-                "them", self.db.name, counted(count, "blocked job"),
-            )  # fmt: skip
+                "database %r: %s can run again, because this program knows them; `rowlock jobs release` requeues them",
+                self.db.name,
+                counted(count, "blocked job"),
+            )
 
     def _warn(self, left: Mapping[str, str]) -> None:
         for job in sorted(left.keys() - self._warned, key=repr)[: MAX_WARNED - len(self._warned)]:

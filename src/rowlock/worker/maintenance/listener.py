@@ -35,9 +35,12 @@ class Listener(Service):
     """
 
     def __init__(
-        self, db: Database, health: ServiceHealth, resources: WorkerResources,
+        self,
+        db: Database,
+        health: ServiceHealth,
+        resources: WorkerResources,
         wake: Callable[[Collection[str] | None], object],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(db, health)
         self._resources = resources
         self._wake = wake

@@ -31,9 +31,14 @@ class Rescuer(Service):
     """
 
     def __init__(
-        self, db: Database, health: ServiceHealth, resources: WorkerResources, *, shortest_lease_s: float,
+        self,
+        db: Database,
+        health: ServiceHealth,
+        resources: WorkerResources,
+        *,
+        shortest_lease_s: float,
         on_found: Callable[[Collection[str]], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(db, health)
         self._resources = resources
         self._pause_s = min(LONGEST_PAUSE_S, shortest_lease_s / 4)
@@ -48,15 +53,19 @@ class Rescuer(Service):
         crashed = not self.health.outage.is_recent
         rescued = await self.ask(self.db.arun_if_due(partial(rescue, crashed=crashed), MAX_BATCH))
         if rescued:
-            log.warning("database %r: %s of workers that are gone can run again",
-                        self.db.name, counted(len(rescued), "job"))  # fmt: skip
+            log.warning(
+                "database %r: %s of workers that are gone can run again", self.db.name, counted(len(rescued), "job")
+            )
             self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
         # The events above are emitted first, so that a failure here can't lose them.
         buried = await self.ask(self.db.arun_if_due(bury, MAX_BATCH))
         if buried:
-            log.warning("database %r: gave up %s with no attempts left or with invalid limits",
-                        self.db.name, counted(len(buried), "job"))  # fmt: skip
+            log.warning(
+                "database %r: gave up %s with no attempts left or with invalid limits",
+                self.db.name,
+                counted(len(buried), "job"),
+            )
             self._emit(buried)
         return 0.0 if more or MAX_BATCH in (len(rescued), len(buried)) else self._pause_s
 

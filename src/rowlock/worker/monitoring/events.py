@@ -129,10 +129,16 @@ class Events:
         """Emit the event for a dead or blocked job, and log an ERROR unless `logged` is true."""
         if not logged:
             log_failure(
-                event.error, "job %s (%r) is %s (%s): %s%s", event.id, event.job, event.name, event.outcome,
-                _REASONS.get(event.outcome, "it can't run"), f": {detail}" if detail else "",
+                event.error,
+                "job %s (%r) is %s (%s): %s%s",
+                event.id,
+                event.job,
+                event.name,
+                event.outcome,
+                _REASONS.get(event.outcome, "it can't run"),
+                f": {detail}" if detail else "",
                 extra={"rowlock_job": event.job, "rowlock_job_id": event.id, "rowlock_state": event.name},
-            )  # fmt: skip
+            )
         self.emit(event)
 
     def enqueuing(self, call: Call) -> EnqueueRequest:
@@ -170,4 +176,4 @@ class Events:
         name = getattr(hook, "__qualname__", type(hook).__name__)
         log_failure(
             error, "the %s %s failed; this doesn't affect the job, and further failures aren't logged", what, name
-        )  # fmt: skip
+        )

@@ -29,9 +29,13 @@ class LoopMonitor:
     """
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, thread: int, beat: Beat, shortest_lease_s: float,
+        self,
+        loop: asyncio.AbstractEventLoop,
+        thread: int,
+        beat: Beat,
+        shortest_lease_s: float,
         job_of: Callable[[asyncio.Task[Any]], str | None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._loop = loop
         self._thread = thread
         self._beat = beat

@@ -88,8 +88,17 @@ class Series:
     """The counts of one job in one queue."""
 
     __slots__ = (
-        "blocked", "claimed", "duplicates", "enqueued", "labels", "latency", "lost", "rescued", "seconds", "settled",
-    )  # fmt: skip
+        "blocked",
+        "claimed",
+        "duplicates",
+        "enqueued",
+        "labels",
+        "latency",
+        "lost",
+        "rescued",
+        "seconds",
+        "settled",
+    )
 
     def __init__(self, queue: str, job: str) -> None:
         self.labels = {"queue": queue, "job_name": job}  # Prometheus reserves the label `job`
@@ -228,12 +237,16 @@ class Meter:
             counter("rowlock_lost", "Attempts that lost their lease or lock", lambda s: s.lost),
             counter("rowlock_rescued", "Jobs taken over from workers that are gone", lambda s: s.rescued),
             counters("rowlock_blocked", "Jobs blocked", "category", lambda s: s.blocked),
-            metric("rowlock_outages", "counter", "Database outages", ("database",),
-                    (({"database": name}, count) for name, count in outages.items())),
-            histogram("rowlock_queue_latency_seconds", "Time from due and committed to claimed",
-                      lambda s: s.latency),
+            metric(
+                "rowlock_outages",
+                "counter",
+                "Database outages",
+                ("database",),
+                (({"database": name}, count) for name, count in outages.items()),
+            ),
+            histogram("rowlock_queue_latency_seconds", "Time from due and committed to claimed", lambda s: s.latency),
             histogram("rowlock_handler_seconds", "Handler run time", lambda s: s.seconds),
-        ]  # fmt: skip
+        ]
         return {metric.name: metric for metric in found}
 
     def _every(self) -> list[Series]:
@@ -261,8 +274,11 @@ def gauge(name: str, help: str, label: str, values: Mapping[str, float]) -> Metr
 
 
 def metric(
-    name: str, kind: Literal["counter", "gauge"], help: str, labels: tuple[str, ...],
+    name: str,
+    kind: Literal["counter", "gauge"],
+    help: str,
+    labels: tuple[str, ...],
     values: Iterable[tuple[Mapping[str, str], float]],
-) -> Metric:  # fmt: skip
+) -> Metric:
     """Create a metric from (labels, value) pairs."""
     return Metric(name, kind, help, labels, tuple(Sample(each, value) for each, value in values))

@@ -34,9 +34,13 @@ _live: weakref.WeakKeyDictionary[AppView, list[_Live]] = weakref.WeakKeyDictiona
 
 
 def main(
-    app: AppView, *, mode: str | None = None, queues: Collection[str] | None = None, wait: bool = True,
+    app: AppView,
+    *,
+    mode: str | None = None,
+    queues: Collection[str] | None = None,
+    wait: bool = True,
     uvloop: bool = False,
-) -> int:  # fmt: skip
+) -> int:
     """Call `run` in a new event loop, and return the exit code. `uvloop` uses that library if it is installed.
 
     If a handler can't be stopped, this doesn't return: the process ends here with 1, because nothing may wait for it.

@@ -98,13 +98,16 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
         log.warning(
             "database %r is one SQLite file, and its writers take turns; the leases of %s are shorter than their "
             "timeouts, so a write transaction that is open for longer than such a lease makes the job run again",
-            db.name, ", ".join(map(repr, short)),
-        )  # fmt: skip
+            db.name,
+            ", ".join(map(repr, short)),
+        )
     if paused_queues:  # a forgotten pause makes the worker look broken
         log.warning(
             "database %r has %s (%s); no worker claims from there until `rowlock queues resume`",
-            db.name, counted(len(paused_queues), "paused queue"), ", ".join(map(repr, paused_queues[:MAX_NAMED])),
-        )  # fmt: skip
+            db.name,
+            counted(len(paused_queues), "paused queue"),
+            ", ".join(map(repr, paused_queues[:MAX_NAMED])),
+        )
 
 
 def planned(app: AppView, *, queues: Collection[str] | None = None) -> Worker:

@@ -23,9 +23,14 @@ def _own_settings(wait_ms: int, *, local: bool) -> str:
     # read the whole index range despite a LIMIT. Disable sequential scans, which the planner picks when a table has
     # outgrown its statistics.
     values = {
-        "default_transaction_isolation": "read committed", "timezone": "UTC", "plan_cache_mode": "force_generic_plan",
-        "enable_bitmapscan": "off", "enable_seqscan": "off", "jit": "off", "lock_timeout": f"{wait_ms}ms",
-    }  # fmt: skip
+        "default_transaction_isolation": "read committed",
+        "timezone": "UTC",
+        "plan_cache_mode": "force_generic_plan",
+        "enable_bitmapscan": "off",
+        "enable_seqscan": "off",
+        "jit": "off",
+        "lock_timeout": f"{wait_ms}ms",
+    }
     return "SELECT " + ", ".join(f"set_config('{name}', '{value}', {local})" for name, value in values.items())
 
 
@@ -33,8 +38,9 @@ def _of_handlers(*, local: bool) -> str:
     """Return the statement that configures a session that runs handlers or holds claims."""
     # The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its
     # locks. The TCP keepalives detect a dead worker host after 25 s instead of the default two hours.
-    settings = dict.fromkeys(("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"),
-                             f"{LONGEST_HOLD_S}s")  # fmt: skip
+    settings = dict.fromkeys(
+        ("idle_in_transaction_session_timeout", "idle_session_timeout", "transaction_timeout"), f"{LONGEST_HOLD_S}s"
+    )
     settings |= {"timezone": "UTC", "tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5"}
     settings["tcp_keepalives_count"] = "3"
     changes = (  # older servers lack some of these settings

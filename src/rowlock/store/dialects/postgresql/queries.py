@@ -94,9 +94,22 @@ RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.
 
 
 CLAIMED_COLUMNS = (
-    "id", "job", "fingerprint", "payload", "key", "priority", "run_at", "attempt", "max_attempts", "timeout_ms",
-    "headers", "token", "waited", "suspect", "cancelled",
-)  # fmt: skip
+    "id",
+    "job",
+    "fingerprint",
+    "payload",
+    "key",
+    "priority",
+    "run_at",
+    "attempt",
+    "max_attempts",
+    "timeout_ms",
+    "headers",
+    "token",
+    "waited",
+    "suspect",
+    "cancelled",
+)
 """The columns that a claim statement returns, in order."""
 
 

@@ -91,9 +91,11 @@ class Process:
         try:
             # Use a new session, so that its subprocesses can be killed as a group.
             self._process = subprocess.Popen(  # noqa: S603 - the same command, by the same user
-                command, env=environ | {VARIABLE: json.dumps(orders), process_name.VARIABLE: id},
-                pass_fds=[theirs.fileno()], start_new_session=not keeps_terminal,
-            )  # fmt: skip
+                command,
+                env=environ | {VARIABLE: json.dumps(orders), process_name.VARIABLE: id},
+                pass_fds=[theirs.fileno()],
+                start_new_session=not keeps_terminal,
+            )
         except OSError:
             self._socket.close()
             raise
@@ -182,9 +184,14 @@ class Supervisor:
     """Keeps `number` processes running that execute `command`."""
 
     def __init__(
-        self, command: Sequence[str], number: int, *, max_jobs: int | None = None, max_memory_mb: int | None = None,
+        self,
+        command: Sequence[str],
+        number: int,
+        *,
+        max_jobs: int | None = None,
+        max_memory_mb: int | None = None,
         reload: bool = False,
-    ) -> None:  # fmt: skip
+    ) -> None:
         self._command = command
         self._number = number
         self._limits = max_jobs, max_memory_mb
