@@ -45,6 +45,8 @@ class Db:
         """Whether the settings name a transaction pooler. One that was only found may keep a client in its session."""
         self.payload_schemas: dict[str, str] = {}
         """The schemas of payloads that are known to be committed, by fingerprint."""
+        self.saves_schemas = True
+        """False in a test case that is one transaction: it only caches them, since other cases would wait for a row."""
         self.save_schemas_after = 0.0
         """Until then (monotonic), enqueues don't try to store a schema, because the last try failed."""
         self.dialect: Dialect = dialect_for(url)

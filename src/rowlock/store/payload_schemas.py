@@ -58,6 +58,8 @@ def with_schemas(db: Db, operation: Operation[T]) -> Operation[T]:
 
 def save(conn: Connection, db: Db, schemas: Mapping[str, str]) -> None:
     """Write the schemas that aren't stored yet."""
+    if not db.saves_schemas:
+        return
     c = schema.payload_schema.c
     stored = set(conn.execute(select(c.fingerprint).where(c.fingerprint.in_(schemas))).scalars())
     for fingerprint in sorted(schemas.keys() - stored):

@@ -107,6 +107,7 @@ class ConnectionDatabase(Database):
         super().__init__(name, connection.engine, clock=clock)
         self.schema = self.dialect.test_schema(self.url, schema)
         self.connection = connection
+        self.saves_schemas = False
         self._turn = threading.RLock()
         if not connection.in_transaction():
             connection.begin()
