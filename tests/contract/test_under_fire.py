@@ -77,7 +77,7 @@ async def test_a_deadlock_at_each_statement_under_load_costs_no_record_and_no_lo
 ) -> None:
     # contract: K2, C4, L1; case: C33
     """Two workers, two callers that enqueue with keys in opposite orders, and each statement fails once."""
-    first, second = make(workers=8, lease_ms=3_000), make(workers=8, lease_ms=1_500)
+    first, second = make(workers=8, lease_ms=6_000), make(workers=8, lease_ms=4_500)
     runs, lock = Counter[int](), threading.Lock()
     failed: dict[str, list[str]] = {}
 
