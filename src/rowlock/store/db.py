@@ -48,6 +48,8 @@ class SqlContext:
         """Whether the settings declare a transaction pooler. An auto-detected pooler may be in session mode."""
         self.payload_schemas: dict[str, str] = {}
         """The schemas of payloads that are known to be committed, by fingerprint."""
+        self.saves_schemas = True
+        """False in a test case that is one transaction: it only caches them, since other cases would wait for a row."""
         self.save_schemas_after = 0.0
         """The monotonic time before which enqueues skip storing payload schemas, after a failed write."""
         self.dialect: Dialect = dialect_for(url)

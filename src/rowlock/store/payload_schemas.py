@@ -58,6 +58,8 @@ def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:
 
 def save(conn: Connection, db: SqlContext, schemas: Mapping[str, str]) -> None:
     """Write the schemas that aren't stored yet."""
+    if not db.saves_schemas:
+        return
     c = schema.payload_schema.c
     stored = set(conn.execute(select(c.fingerprint).where(c.fingerprint.in_(schemas))).scalars())
     for fingerprint in sorted(schemas.keys() - stored):

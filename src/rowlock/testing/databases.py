@@ -108,6 +108,7 @@ class ConnectionDatabase(Database):
         super().__init__(name, connection.engine, clock=clock, features=FEATURES)
         self.schema = self.dialect.catalog.test_schema(self.url, schema)
         self.connection = connection
+        self.saves_schemas = False
         self._turn = threading.RLock()
         if not connection.in_transaction():
             connection.begin()
