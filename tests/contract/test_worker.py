@@ -174,6 +174,7 @@ async def test_two_workers_share_a_queue_without_running_anything_twice(
 
 
 @pytest.mark.parametrize("what", CODES)
+@pytest.mark.rest
 async def test_failing_statements_are_tried_again_and_an_outage_is_reported_once(
     make: Callable[..., Live], what: str, dialect: str, caplog: pytest.LogCaptureFixture
 ) -> None:
