@@ -16,7 +16,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError
 
 from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S, Dialect, fetch
-from rowlock.store.dialects.claim_queries import claimed_from, parameters
+from rowlock.store.dialects.claim_queries import claimed_from, named_tuples, parameters
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.types import Candidate, Claimed, Level, Source
 
@@ -60,7 +60,7 @@ class ClaimHooks(Dialect):
             rows = run(conn, sql.lock_due(self.in_ids(part), needed, self.scan_now(db)), db.now_params())
             claimed += [
                 claimed_from(row, source, token=f"{nonce}{row.id:x}", waited=row.waited_us / 1e6, suspect=row.suspect)
-                for row in rows.all()
+                for row in named_tuples(rows)
                 if (row.job, row.fingerprint) in source.versions.lease_ms
             ]
         params = {"nonce": nonce, "claimed_by": source.claimed_by} | db.now_params()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import Dialect
-from rowlock.store.dialects.claim_queries import claimed_from, parameters
+from rowlock.store.dialects.claim_queries import claimed_from, named_tuples, parameters
 from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.dialects.sqlite.catalog import SQLiteCatalog
 from rowlock.store.dialects.sqlite.connector import SQLiteConnector
@@ -88,7 +88,7 @@ class SQLite(Dialect):
         while part := list(islice(ids, min(limit - len(claimed), self.max_batch))):
             room = sql.places(len(part))
             named = {f"id{n}": id_ for n, id_ in zip_longest(range(room), part)}
-            for row in conn.exec_driver_sql(sql.take(room), params | named).all():
+            for row in named_tuples(conn.exec_driver_sql(sql.take(room), params | named)):
                 waited = (now - from_text(row.run_at)).total_seconds()
                 claimed.append(claimed_from(row, source, token=row.token, waited=waited, suspect=row.id in suspects))
         return claimed
