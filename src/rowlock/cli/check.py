@@ -73,7 +73,7 @@ def _of_start(app: App, found: list[Finding]) -> Iterator[Finding]:
 
     settings = app.settings
     if not (startup.has_work(app) or app._lifecycles or settings.runtime.mode or settings.http.app):
-        return  # a program that only enqueues is not run by this command
+        return  # an application that only enqueues starts no worker, so these checks don't apply
     try:
         startup.asgi_of(app, startup.mode_of(app, None))
         if not found:

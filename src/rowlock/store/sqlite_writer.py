@@ -80,7 +80,7 @@ class WriterThread:
         if threading.current_thread() is not self._thread:
             self._thread.join(timeout=10)
 
-    # --- on the thread ------------------------------------------------------------------------------------
+    # --- methods of the writer thread ---------------------------------------------------------------------
 
     def _serve(self) -> None:
         conn: Connection | None = None

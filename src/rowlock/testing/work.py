@@ -84,7 +84,7 @@ class AtWork:
         attempt, db = running.attempt, running.attempt.owner.db
         settler = cast("Slots", attempt.owner).settler
         if not isinstance(settler, Settler) or not isinstance(settler.source, JobLeases | LeasedRows):
-            return []  # nothing is leased
+            return []  # the row is held by a lock, so there is no lease to renew
         # A handler that blocks all other writers also blocks lease renewal. Its lease covers its timeout instead.
         writes_alone = db.writes_alone and attempt.spec.transactional
         due_ms = attempt.record.lease_ms / (1 if writes_alone else 3)

@@ -57,7 +57,10 @@ class EnqueueHooks(ABC):
     def find_active_waiting(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str]
     ) -> Found:
-        """Like `find_active`, but first wait with a timeout for uncommitted enqueues. Use Rowlock's own connection."""
+        """Like `find_active`, but first wait with a timeout for uncommitted enqueues of these keys.
+
+        `conn` must be Rowlock's own connection, not the caller's.
+        """
         return self.find_active(conn, jobs, keys)
 
     def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:

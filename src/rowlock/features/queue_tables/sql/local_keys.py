@@ -15,7 +15,7 @@ class LocalKeys:
         self._parts: list[KeysInWork] = []
 
     def part(self, held: Container[str]) -> KeysInWork:
-        """Create the key set for a queue table. `held` has the tokens of its running records."""
+        """Start tracking one queue table's locked keys. `held` contains the claim tokens of its running rows."""
         self._parts.append(part := KeysInWork(self, held))
         return part
 
