@@ -43,9 +43,9 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
             return
         if len(missing) <= 500:
             statement = statement.where(c.fingerprint.in_(missing))
-    for fingerprint, definition in conn.execute(statement):
-        if fingerprint_of(str(definition)) == fingerprint:  # an edited row is ignored
-            db.payload_schemas[fingerprint] = definition
+    for row in conn.execute(statement):
+        if fingerprint_of(str(row.definition)) == row.fingerprint:  # an edited row is ignored
+            db.payload_schemas[row.fingerprint] = row.definition
 
 
 def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:

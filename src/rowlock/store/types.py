@@ -62,10 +62,17 @@ class DialectContext(Protocol):
         ...
 
 
+class KeyedJob(NamedTuple):
+    """A job that was found by its deduplication key."""
+
+    key: str
+    id: int
+    state: str
+
+
 Records = Sequence[Mapping[str, Any]]
 """One mapping per job, with `id`, `token`, and the `PARAMETERS` that the SET clause uses."""
-Found = list[tuple[str, int, str]]
-"""The (deduplication key, id, state) of each job found by a key lookup."""
+Found = list[KeyedJob]
 R = TypeVar("R")
 
 

@@ -77,12 +77,13 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
     found = list(rows)
     hint = db.dialect.index_hints.by_state.get("running", "")
     in_work = text(
-        f"SELECT claimed_by, job, count(*) FROM rowlock_job {hint} WHERE state = 'running' GROUP BY claimed_by, job"
+        f"SELECT claimed_by, job, count(*) AS jobs FROM rowlock_job {hint}"
+        " WHERE state = 'running' GROUP BY claimed_by, job"
     )
     running: dict[str, dict[str, int]] = {row.name: {} for row in found}
-    for name, job, count in fetch(conn, in_work):
-        if name in running:
-            running[name][job] = int(count)
+    for row in fetch(conn, in_work):
+        if row.claimed_by in running:
+            running[row.claimed_by][row.job] = int(row.jobs)
     return [
         WorkerInfo(
             row.name,

@@ -142,7 +142,7 @@ SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for
  ORDER BY b.id LIMIT {PAGE}"""
 
 _COUNTS = """
-SELECT coalesce(j.state, m.outcome, 'purged'), count(*), max(m.job_id)
+SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, max(m.job_id) AS newest
   FROM rowlock_batch_job m LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE m.batch = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
 """Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
@@ -236,7 +236,7 @@ def _adopt_children(conn: Connection, id: int) -> bool:
 
 def _counts(conn: Connection, id: int) -> dict[str, _Count]:
     """Count a batch's jobs by state."""
-    return {state: _Count(number, newest) for state, number, newest in fetch(conn, text(_COUNTS), {"id": id})}
+    return {row.job_state: _Count(row.jobs, row.newest) for row in fetch(conn, text(_COUNTS), {"id": id})}
 
 
 def let_go(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:

@@ -53,12 +53,15 @@ def find_many(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[in
     for start in range(0, len(wanted), dialect.max_batch):
         these = dialect.in_ids(wanted[start : start + dialect.max_batch])
         statement = (
-            f"SELECT id, job, state, NULL FROM rowlock_job WHERE id {these} UNION ALL"
+            f"SELECT id, job, state, NULL AS result FROM rowlock_job WHERE id {these} UNION ALL"
             f" SELECT job_id, NULL, NULL, {dialect.raw('value')} FROM rowlock_result"
             f" WHERE job_id {these} AND expires_at > {dialect.callers_now(db)}"
         )
-        for id, job, state, value in fetch(conn, text(statement), db.now_params()):
-            found[id] = found[id]._replace(value=value) if state is None else Found(job, State(state), found[id].value)
+        for row in fetch(conn, text(statement), db.now_params()):
+            if row.state is None:
+                found[row.id] = found[row.id]._replace(value=row.result)
+            else:
+                found[row.id] = Found(row.job, State(row.state), found[row.id].value)
     return found
 
 

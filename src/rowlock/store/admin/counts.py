@@ -77,8 +77,14 @@ def _pending(conn: Connection, db: SqlContext) -> list[Count]:
         f" FROM {table_of(db, State.PENDING)} GROUP BY queue"
     ).columns(column("queue"), column("records"), column("future"), column("first", Instant))
     return [
-        Count(queue, State.PENDING, int(count), int(future), oldest=first if count > future else None)
-        for queue, count, future, first in fetch(conn, statement, db.now_params())
+        Count(
+            row.queue,
+            State.PENDING,
+            int(row.records),
+            int(row.future),
+            oldest=row.first if row.records > row.future else None,
+        )
+        for row in fetch(conn, statement, db.now_params())
     ]
 
 

@@ -47,7 +47,8 @@ def declare(conn: Connection, db: SqlContext, limits: Iterable[Limit]) -> list[s
     """Store the application's limits, and return the names of those that changed. Overrides are kept."""
     changed: list[str] = []
     c = schema.limit.c
-    known = {name: tuple(values) for name, *values in conn.execute(select(c.name, c.concurrency, c.rate, c.every_ms))}
+    stored = conn.execute(select(c.name, c.concurrency, c.rate, c.every_ms))
+    known = {row.name: (row.concurrency, row.rate, row.every_ms) for row in stored}
     for limit in limits:
         every_ms = None if limit.every is None else whole_ms(limit.every)
         numbers = {"concurrency": limit.concurrency, "rate": limit.rate, "every_ms": every_ms}

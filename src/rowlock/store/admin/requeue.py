@@ -19,7 +19,7 @@ from rowlock.model.settlement import State
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.operation import On, Operation, Step
-from rowlock.store.types import UNPARK
+from rowlock.store.types import UNPARK, Found
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -36,7 +36,6 @@ class Row(NamedTuple):
 
 Holders = dict[tuple[str, str], int]
 """A map from (job name, deduplication key) to the id of the active job with that key."""
-_Active = list[tuple[str, int, str]]
 UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
 
@@ -61,14 +60,14 @@ def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
     """Return the active jobs with these keys that aren't visible in the caller's snapshot."""
     held: Holders = {}
     for names, keys in _by_names(rows).items():
-        seen: _Active = yield Step(partial(db.dialect.enqueue.find_active, jobs=names, keys=keys))
-        rest = sorted(set(keys) - {key for key, _, _ in seen})
+        seen: Found = yield Step(partial(db.dialect.enqueue.find_active, jobs=names, keys=keys))
+        rest = sorted(set(keys) - {job.key for job in seen})
         if rest:
-            found: _Active = yield Step(
+            found: Found = yield Step(
                 partial(db.dialect.enqueue.find_active_waiting, db=db, jobs=names, keys=rest), On.BESIDE
             )
-            gone: set[int] = yield Step(partial(freed, db=db, ids=[id_ for _, id_, _ in found]))
-            held |= {(names[0], key): id_ for key, id_, _ in found if id_ not in gone}
+            gone: set[int] = yield Step(partial(freed, db=db, ids=[job.id for job in found]))
+            held |= {(names[0], job.key): job.id for job in found if job.id not in gone}
     return held
 
 
@@ -98,7 +97,7 @@ class Requeue:
         for names, keys in _by_names(rows).items():
             if not self._dry_run:
                 self._db.dialect.enqueue.reserve_keys(conn, self._db, names[0], keys)
-            held |= {(names[0], key): id_ for key, id_, _ in self._db.dialect.enqueue.find_active(conn, names, keys)}
+            held |= {(names[0], job.key): job.id for job in self._db.dialect.enqueue.find_active(conn, names, keys)}
         free: list[Row] = []
         for row in sorted(rows):
             key = None if row.key is None else (row.names[0], row.key)
@@ -117,7 +116,7 @@ class Requeue:
             return
         assert row.key is not None
         found = self._db.dialect.enqueue.find_active(conn, row.names, [row.key])
-        self._made.conflicts[row.id] = next((id_ for _, id_, _ in found), UNSEEN)
+        self._made.conflicts[row.id] = next((job.id for job in found), UNSEEN)
 
     def _update(self, conn: Connection, rows: Sequence[Row]) -> bool:
         """Make the jobs pending. Return False and change nothing if a deduplication key conflicts."""

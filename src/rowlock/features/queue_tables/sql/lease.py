@@ -182,16 +182,18 @@ class LeasedRows:
             self.queue.id.label("rl_id"),
             self._lease.label("rl_lease"),
             token.label("rl_token"),
-            attempt,
+            attempt.label("rl_attempt"),
             self.queue.clock.label("rl_now"),
         )
         return sa.select(*columns).where(candidates.still(db, self.queue, ids, self.queue.open))
 
     def _among(self, rows: Sequence[Any], tokens: dict[Any, str], now: datetime) -> set[Any]:
         return {
-            id_
-            for id_, lease, token, attempt, _ in rows
-            if (until := aware(lease)) is not None and until > now and self._is_mine(tokens[id_], until, token, attempt)
+            row.rl_id
+            for row in rows
+            if (until := aware(row.rl_lease)) is not None
+            and until > now
+            and self._is_mine(tokens[row.rl_id], until, row.rl_token, row.rl_attempt)
         }
 
     def _is_mine(self, token: str, lease: datetime, stored: Any, attempt: Any) -> bool:

@@ -18,7 +18,7 @@ from rowlock.store.dialects.enqueue import EnqueueHooks
 from rowlock.store.dialects.mysql import queries as sql
 from rowlock.store.dialects.mysql import server
 from rowlock.store.dialects.mysql.claim import run
-from rowlock.store.types import Found, Inserted, Row
+from rowlock.store.types import Found, Inserted, KeyedJob, Row
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
@@ -112,7 +112,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
                 tuple(active),
             )
             # Decode the binary column. In an older character set, the text column would contain question marks.
-            found += [(server.key_of(key), id_, state) for key, id_, state in rows]
+            found += [KeyedJob(server.key_of(row.active_key), row.id, row.state) for row in rows]
         return found
 
     def find_recent(
@@ -124,7 +124,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             part = wanted[start : start + MAX_PROBES]
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}
             rows = run(conn, sql.find_recent(len(part), self.dialect.now(db)), params | db.now_params())
-            found += [(server.key_of(key), id_, state) for key, id_, state in rows]
+            found += [KeyedJob(server.key_of(row.done_key), row.id, row.state) for row in rows]
         return found
 
     def find_active_waiting(
@@ -146,7 +146,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
 
     def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
         found = self.find_active(conn, jobs, keys)
-        missing = sorted(set(keys) - {key for key, _, _ in found})
+        missing = sorted(set(keys) - {job.key for job in found})
         active = [server.active_key(jobs[0], key) for key in missing]
         for start in range(0, len(active), MAX_VALUES):
             if self._enqueued_elsewhere(conn, active[start : start + MAX_VALUES]):

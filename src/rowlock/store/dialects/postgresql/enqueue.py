@@ -15,6 +15,7 @@ from rowlock.store.dialects.postgresql.notifications import channel_of
 from rowlock.store.types import (
     Found,
     Inserted,
+    KeyedJob,
     Row,
 )
 
@@ -47,18 +48,18 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
                 columns.append("count")
                 params |= {"notify": sql.array_text(queues), "channel": channel_of(db)}
             made = fetch(conn, sql.cached_text(statement, *columns), params)
-        return [Inserted(nonce, id_) for nonce, id_, *_ in made]
+        return [Inserted(row.token, row.id) for row in made]
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         rows = fetch(conn, sql.cached_text(sql.FIND_ACTIVE), {"jobs": list(jobs), "keys": list(keys)})
-        return [(key, id_, state) for key, id_, state in rows]
+        return [KeyedJob(row.key, row.id, row.state) for row in rows]
 
     def find_recent(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
         params = {"jobs": list(jobs), "keys": list(keys), "window_ms": window_ms} | db.now_params()
         rows = fetch(conn, sql.cached_text(sql.find_recent(self.dialect.now(db))), params)
-        return [(key, id_, state) for key, id_, state in rows]
+        return [KeyedJob(row.key, row.id, row.state) for row in rows]
 
     def is_blind(self, conn: Connection) -> bool:
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}

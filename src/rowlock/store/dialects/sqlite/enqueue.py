@@ -13,6 +13,7 @@ from rowlock.store.dialects.sqlite import queries as sql
 from rowlock.store.types import (
     Found,
     Inserted,
+    KeyedJob,
     Row,
 )
 from rowlock.store.utc_datetime import to_text
@@ -65,7 +66,7 @@ class SQLiteEnqueue(EnqueueHooks):
         # In autocommit mode, another process's rows may be interleaved with these.
         mine = {row.nonce for row in rows}
         made_rows = conn.exec_driver_sql("SELECT token, id FROM rowlock_job WHERE id > ?", (before,))
-        return [Inserted(nonce, id_) for nonce, id_ in made_rows if nonce in mine]
+        return [Inserted(row.token, row.id) for row in made_rows if row.token in mine]
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         found: Found = []
@@ -77,7 +78,7 @@ class SQLiteEnqueue(EnqueueHooks):
                 " AND state IN ('pending', 'running') AND key IS NOT NULL",
                 (*jobs, *part),
             )
-            found += [(key, id_, state) for key, id_, state in rows]
+            found += [KeyedJob(row.key, row.id, row.state) for row in rows]
         return found
 
     def find_recent(
@@ -89,7 +90,7 @@ class SQLiteEnqueue(EnqueueHooks):
             for start in range(0, len(keys), 500):
                 part = keys[start : start + 500]
                 rows = conn.exec_driver_sql(sql.find_recent(len(part)), (*part, job, after))
-                found += [(key, id_, "succeeded") for key, id_ in rows if id_ is not None]
+                found += [KeyedJob(row.wanted_key, row.id, "succeeded") for row in rows if row.id is not None]
         return found
 
     def is_autocommit(self, conn: Connection) -> bool:

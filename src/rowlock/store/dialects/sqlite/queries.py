@@ -101,7 +101,7 @@ VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?{", ?, ?, ?" if limited 
 def find_recent(keys: int) -> str:
     """Find the last succeeded record of each key, with a probe for each."""
     return f"""
-SELECT wanted.column1, (SELECT id FROM rowlock_job INDEXED BY rowlock_job_done_key
+SELECT wanted.column1 AS wanted_key, (SELECT id FROM rowlock_job INDEXED BY rowlock_job_done_key
                     WHERE job = ?{keys + 1} AND key = wanted.column1 AND state = 'succeeded' AND key IS NOT NULL
-                      AND created_at > ?{keys + 2} ORDER BY created_at DESC LIMIT 1)
+                      AND created_at > ?{keys + 2} ORDER BY created_at DESC LIMIT 1) AS id
   FROM (VALUES {", ".join(f"(?{n})" for n in range(1, keys + 1))}) wanted"""

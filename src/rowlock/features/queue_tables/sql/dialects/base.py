@@ -86,7 +86,7 @@ class TableDialect:
             f"{STARTS} VALUES {values} ON CONFLICT (place) DO UPDATE"
             " SET starts = rowlock_row_start.starts + 1, started_at = excluded.started_at RETURNING place, starts"
         )
-        return {place: starts - 1 for place, starts in conn.execute(statement, params | db.now_params())}
+        return {row.place: row.starts - 1 for row in conn.execute(statement, params | db.now_params())}
 
 
 STARTS = "INSERT INTO rowlock_row_start (place, source, row_id, starts, started_at)"
