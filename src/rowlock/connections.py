@@ -42,6 +42,9 @@ class _Bound:
         self.outer = outer
         self.ended = False
 
+    def end(self) -> None:
+        self.ended = True
+
 
 class Binding:
     """The connection that `app.bind` has bound, kept in a context variable for each application."""
@@ -67,7 +70,7 @@ class Binding:
         try:
             yield
         finally:
-            bound.ended = True
+            bound.end()
             # Avoid `ContextVar.reset`, because a fixture may exit in a copy of its original context. Also, a generator
             # can be closed inside another `bind` block, whose binding must stay.
             if self._variable.get() is bound:

@@ -95,8 +95,8 @@ def _database(name: str, target: Target | None, settings: Settings, features: Se
         pooler=pooler,
         notify=entry.notify,
         features=features,
+        schema=entry.schema,
     )
-    db.schema = entry.schema
     if entry.schema is not None and not db.dialect.catalog.has_schemas:
         raise SettingsError(
             f"{settings.origin}: database.{name}.schema is given, but {db.dialect.label} has no schemas; "

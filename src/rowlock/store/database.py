@@ -62,9 +62,11 @@ class Database(SqlContext):
         pooler: bool = False,
         notify: bool = False,
         features: Sequence[StoreFeature] = (),
+        schema: str | None = None,
     ) -> None:
         super().__init__(name, url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
         self.target = target
+        self.schema = schema
         self.features: Sequence[StoreFeature] = features
         self.pool = pool
         self.telemetry: Database | None = None
@@ -76,6 +78,14 @@ class Database(SqlContext):
         self.notify = notify
         self._lock = ProcessLock()
         self._forget()
+
+    def remember_installation(self, installation: str | None) -> None:
+        """Cache the installation id that was just read from the database."""
+        self.installation = installation
+
+    def use_telemetry_database(self, telemetry: Database | None) -> None:
+        """Store telemetry, events and the audit log in that database. None keeps them in this one."""
+        self.telemetry = telemetry
 
     def reserve_for_handlers(self, slots: int) -> None:
         """Plan for one connection per slot that runs transactional handlers."""
@@ -129,8 +139,10 @@ class Database(SqlContext):
             wait_ms=self.wait_ms,
             pooler=self.pooler,
             features=self.features,
+            schema=self.schema,
         )
-        twin.schema, twin.build_checked = self.schema, self.build_checked
+        if self.build_checked:
+            twin.confirm_build()
         return twin
 
     # --- running functions of the store -------------------------------------------------------------------

@@ -70,6 +70,14 @@ class SqlContext:
         """Replace the dialect that the URL suggested with that of the connected server."""
         self.dialect = dialect
 
+    def note_pooler(self, *, detected: bool) -> None:
+        """Record whether a new connection turned out to go through a pooler."""
+        self.pooler = detected
+
+    def confirm_version_set(self, set_id: str, at: datetime) -> None:
+        """Record when this version set was found in the database."""
+        self.version_sets[set_id] = at
+
     def confirm_build(self) -> None:
         """Record that the tables are compatible, so that later connections skip the check."""
         self.build_checked = True

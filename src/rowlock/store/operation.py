@@ -114,7 +114,8 @@ def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
     """Check that the caller's connection points to `db`, then run the operation. Raises `WrongDatabase`."""
     if not (yield Step(lambda conn: leads_to(conn, db))):
         try:  # the cached id is stale if the tables were recreated
-            db.installation = yield Step(lambda conn: migrations.verify(conn, db), On.BESIDE)
+            installation = yield Step(lambda conn: migrations.verify(conn, db), On.BESIDE)
+            db.remember_installation(installation)
         except DBAPIError as error:
             # A SQLite file that isn't in WAL mode yet can't be read while the caller writes to it.
             if db.installation is None and db.dialect.errors.is_lock_timeout(error):

@@ -49,6 +49,10 @@ class DialectContext(Protocol):
         """Whether wake-ups between processes are enabled."""
         ...
 
+    def note_pooler(self, *, detected: bool) -> None:
+        """Record whether a new connection turned out to go through a pooler."""
+        ...
+
     def now_params(self) -> dict[str, Any]:
         """Return the bind parameter for the current time, or `{}` if the database's clock is used."""
         ...

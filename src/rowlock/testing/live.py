@@ -33,8 +33,7 @@ def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
         if isinstance(db, ConnectionDatabase):
             raise KitError("a worker needs connections of its own, and this case lives in one; give the case an engine")
         db.engine()  # creates the file and its tables
-        databases[name] = Database(name, db.target, features=db.features)
-        databases[name].schema = db.schema
+        databases[name] = Database(name, db.target, features=db.features, schema=db.schema)
         ending.callback(databases[name].close)
     return replace(case, databases=attach_telemetry(databases))
 

@@ -85,10 +85,10 @@ def _enqueue(conn: Connection, db: SqlContext, stored: str, ended: BatchEnded) -
     request, counts = callback.request, asdict(ended)
     if callback.ended_parameter is not None:
         arguments = msgspec.json.decode(request.payload) | {callback.ended_parameter: counts}
-        request.payload = msgspec.json.encode(arguments).decode()
+        request = msgspec.structs.replace(request, payload=msgspec.json.encode(arguments).decode())
     for name, template in callback.templates.items():
         if filled := fill(template, counts | callback.values):
-            setattr(request, name, filled)
+            request = msgspec.structs.replace(request, **{name: filled})
     insertion = Insertion(db, callback, [request])
     insertion.join(conn)
     return Then(ended.id, callback.name, request, insertion.results()[0])

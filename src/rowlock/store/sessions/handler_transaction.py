@@ -7,7 +7,8 @@ handler calls these functions one after the other.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -59,7 +60,7 @@ class HandlerTransaction:
         self._ours = False
         """Whether Rowlock is ending the transaction, so that commit and rollback are allowed."""
         self._ended = False
-        self.flushes = 0
+        self._flushes = 0
         """The number of ORM flushes in progress. A failed flush may roll back, which `finish` detects."""
         self.dropped = False
         """Whether a cancelled handler may have left a query in flight, which makes the connection unusable."""
@@ -278,8 +279,17 @@ class HandlerTransaction:
         if not self._ours:
             _refuse("commit")
 
+    @contextmanager
+    def flushing(self) -> Generator[None]:
+        """Allow a failed ORM flush to roll back, so that the handler sees the real error."""
+        self._flushes += 1
+        try:
+            yield
+        finally:
+            self._flushes -= 1
+
     def _refuse_rollback(self, _conn: Connection) -> None:
-        if not self._ours and not self.flushes:
+        if not self._ours and not self._flushes:
             _refuse("rollback")
 
 
@@ -306,11 +316,8 @@ class _Session(Session):
 
     def flush(self, objects: Sequence[Any] | None = None) -> None:
         owner: HandlerTransaction = self.info[_OWNER]
-        owner.flushes += 1  # allow a failed flush to roll back, so the handler sees the real error
-        try:
+        with owner.flushing():
             super().flush(objects)
-        finally:
-            owner.flushes -= 1
 
     def __exit__(
         self, type_: type[BaseException] | None, value: BaseException | None, traceback: TracebackType | None

@@ -57,7 +57,7 @@ async def prepare(
             )
         await _refuse_two_places(db, installation)
         installations[installation] = db.name
-        db.installation = installation
+        db.remember_installation(installation)
     for db in databases:
         queues = await _until_it_can(partial(_check_database, app, db, worker, dead), wait=wait)
         _warn(db, worker, sorted(queues))

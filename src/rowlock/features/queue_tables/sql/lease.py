@@ -72,7 +72,8 @@ class LeasedRows:
             if self._token is not None:
                 nonce = nonce[: getattr(self._token.type, "length", None)]
                 changes[self._token] = _as_token(self._token, nonce)
-            ids = self.queue.trying = [row.rl_id for row in rows]
+            ids = [row.rl_id for row in rows]
+            self.queue.note_claiming(ids)
             changes |= settle.claim_changes(self.queue)
             conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
         records = [claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows]

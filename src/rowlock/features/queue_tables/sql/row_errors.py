@@ -90,7 +90,7 @@ def claimed(
 ) -> list[Claimed]:
     """Return the records that `take` claims. If the table rejects an update, find that row and skip it."""
     while True:
-        queue.trying = ()
+        queue.note_claiming(())
         try:
             return take(limit, queue.without_refused(skip))
         except DBAPIError as error:

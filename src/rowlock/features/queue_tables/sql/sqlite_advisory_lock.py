@@ -49,7 +49,8 @@ class ProcessLockedRows:
             rows, suspects = self._limit_suspects(conn, rows, skip)
             changes = settle.claim_changes(self.queue)
             if rows and changes:
-                ids = self.queue.trying = [row.rl_id for row in rows]
+                ids = [row.rl_id for row in rows]
+                self.queue.note_claiming(ids)
                 conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
         now = database_now(conn, db)
         records = [

@@ -65,6 +65,10 @@ class TableQueue:
         self.trying: Sequence[Any] = ()
         """The rows that the current claim writes to."""
 
+    def note_claiming(self, ids: Sequence[Any]) -> None:
+        """Remember the rows that a claim is about to update, so that an error can be traced to one of them."""
+        self.trying = ids
+
     def column(self, role: str) -> Column[Any] | None:
         """Return the column that plays `role`, or None."""
         return self._roles.get(role)

@@ -37,11 +37,11 @@ def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
     if not db.pooler:
         statement = f"{settings} WHERE pg_backend_pid() = {greeting(connection).session}"
         if hasattr(raw, "get_server_pid"):  # asyncpg would leave a prepared statement in the session
-            db.pooler = connection.run_async(partial(_execute, statement)) == "SELECT 0"
+            db.note_pooler(detected=connection.run_async(partial(_execute, statement)) == "SELECT 0")
         else:
             cursor = connection.cursor()
             cursor.execute(statement)
-            db.pooler = cursor.fetchone() is None
+            db.note_pooler(detected=cursor.fetchone() is None)
             cursor.close()
     if db.pooler and hasattr(raw, "prepare_threshold"):
         raw.prepare_threshold = None  # disable prepared statements, because the pooler switches sessions
