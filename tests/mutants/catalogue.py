@@ -87,11 +87,11 @@ _MY_LEASE = (
     Change(MY, " = 'running' AND lease_expires_at <= {now}", " = 'none'"),
 )
 _MY_TOKEN = (
-    Change(MYSQL, "held = {id_ for id_, token in rows if wanted[id_] == token}", "held = {id_ for id_, token in rows}"),
+    Change(MYSQL, "held = {row.id for row in rows if wanted[row.id] == row.token}", "held = {row.id for row in rows}"),
     Change(MY, "AND (id, token) IN ({pairs}) AND", "AND"),
 )
 _MY_PAIRS = (
-    Change(MYSQL, "if wanted[id_] == token}", "if token in wanted.values()}"),
+    Change(MYSQL, "if wanted[row.id] == row.token}", "if row.token in wanted.values()}"),
     Change(MARIADB, "if not wait and not db.in_transaction(conn):", "if False:"),
 )
 _MY_CLOCK = (

@@ -56,8 +56,17 @@ def failures(conn: Connection, db: SqlContext) -> list[Failure]:
         found += fetch(conn, statement.columns(*columns))
     records = {record.id: record for record in listed(conn, db, [row.id for row in found])}
     groups = [
-        Failure(job, State(state), category, error, int(count), first, last, records[id])
-        for job, state, category, error, count, first, last, id in found
-        if id in records
+        Failure(
+            row.job,
+            State(row.state),
+            row.error_category,
+            row.error_class,
+            int(row.records),
+            row.first,
+            row.last,
+            records[row.id],
+        )
+        for row in found
+        if row.id in records
     ]
     return sorted(groups, key=lambda group: group.latest.finished_at or group.latest.created_at, reverse=True)

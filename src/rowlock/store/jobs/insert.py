@@ -18,7 +18,7 @@ from rowlock.errors import EnqueueBusy, RowlockError
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.store.jobs.freed_keys import freed
-from rowlock.store.types import Row
+from rowlock.store.types import KeyedJob, Row
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -171,17 +171,17 @@ class Insertion:
         self._learn(self._db.dialect.enqueue.find_active(conn, self._job.names, sorted(self._keyed)))
         self._learn(self._recent(conn, sorted(self._keyed)))
 
-    def _learn(self, active: Sequence[tuple[str, int, str]]) -> None:
-        for key, id_, state in active:
-            if self._keyed.pop(key, None) is not None:
-                self._found[key] = (id_, State(state))
+    def _learn(self, active: Sequence[KeyedJob]) -> None:
+        for job in active:
+            if self._keyed.pop(job.key, None) is not None:
+                self._found[job.key] = (job.id, State(job.state))
 
-    def _learn_outside(self, conn: Connection, active: Sequence[tuple[str, int, str]]) -> None:
+    def _learn_outside(self, conn: Connection, active: Sequence[KeyedJob]) -> None:
         """Record these jobs as duplicates, except those that the caller's transaction has cancelled."""
-        own = freed(conn, self._db, [id_ for _, id_, _ in active])
-        self._learn([(key, id_, state) for key, id_, state in active if id_ not in own])
+        own = freed(conn, self._db, [job.id for job in active])
+        self._learn([job for job in active if job.id not in own])
 
-    def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[tuple[str, int, str]]:
+    def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[KeyedJob]:
         """Return the succeeded records that still count as duplicates."""
         if not self.windowed or not keys:
             return ()
@@ -213,17 +213,17 @@ class Insertion:
             self._found[key] = (self._ids[self._keyed.pop(key).nonce], State.PENDING)
         self._take_back(conn, self._recent(looks, made))
 
-    def _take_back(self, conn: Connection, recent: Sequence[tuple[str, int, str]]) -> None:
+    def _take_back(self, conn: Connection, recent: Sequence[KeyedJob]) -> None:
         """Delete new records whose key turned out to belong to a succeeded record.
 
         Between the lookup and the insert, another job with the key can be enqueued and succeed. After the insert our
         row holds the key, so a second lookup finds every such job.
         """
         ours = {row.key: row.nonce for row in self._rows if row.nonce in self._ids} if recent else {}
-        again = [(key, id_, state) for key, id_, state in recent if key in ours]
-        self._delete(conn, [self._ids.pop(ours[key]) for key, _, _ in again])
-        for key, id_, state in again:
-            self._found[key] = (id_, State(state))
+        again = [job for job in recent if job.key in ours]
+        self._delete(conn, [self._ids.pop(ours[job.key]) for job in again])
+        for job in again:
+            self._found[job.key] = (job.id, State(job.state))
 
     def leaves_part(self, error: Exception) -> bool:
         """Return whether a call that ends with this error leaves records behind in the caller's transaction."""
