@@ -49,6 +49,10 @@ class DialectContext(Protocol):
         """Whether wake-ups between processes are enabled."""
         ...
 
+    def note_pooler(self, *, detected: bool) -> None:
+        """Record whether a new connection turned out to go through a pooler."""
+        ...
+
     def now_params(self) -> dict[str, Any]:
         """Return the bind parameter for the current time, or `{}` if the database's clock is used."""
         ...
@@ -62,10 +66,17 @@ class DialectContext(Protocol):
         ...
 
 
+class KeyedJob(NamedTuple):
+    """A job that was found by its deduplication key."""
+
+    key: str
+    id: int
+    state: str
+
+
 Records = Sequence[Mapping[str, Any]]
 """One mapping per job, with `id`, `token`, and the `PARAMETERS` that the SET clause uses."""
-Found = list[tuple[str, int, str]]
-"""The (deduplication key, id, state) of each job found by a key lookup."""
+Found = list[KeyedJob]
 R = TypeVar("R")
 
 
