@@ -37,8 +37,11 @@ class SweepLease:
     position: Mapping[str, Any]
 
 
-def peek(conn: Connection, db: SqlContext, every: timedelta) -> tuple[float, datetime | None]:
-    """Return the seconds until the next sweep (0 if it is due), and its scheduled time. Read-only."""
+def peek(conn: Connection, db: SqlContext, every: timedelta, token: str | None = None) -> tuple[float, datetime | None]:
+    """Return the seconds until the next sweep (0 if it is due), and its scheduled time. Read-only.
+
+    The sweeper with `token` doesn't wait for its own lease, which it still has after a failed sweep.
+    """
     row = conn.execute(select(schema.sweep).where(schema.sweep.c.name == NAME)).first()
     if row is None:
         return 0.0, None
@@ -47,7 +50,8 @@ def peek(conn: Connection, db: SqlContext, every: timedelta) -> tuple[float, dat
     # A time too far ahead was written by a clock that was wrong: ignore it.
     if row.next_at is not None and now < row.next_at <= now + every:
         waits.append((row.next_at - now).total_seconds())
-    if row.lease_expires_at is not None and now < row.lease_expires_at <= now + 2 * LEASE:
+    is_own = token is not None and row.token == token
+    if not is_own and row.lease_expires_at is not None and now < row.lease_expires_at <= now + 2 * LEASE:
         waits.append((row.lease_expires_at - now).total_seconds())
     return max(waits), row.next_at
 

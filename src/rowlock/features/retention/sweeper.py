@@ -66,9 +66,9 @@ class Sweeper(Service):
 
     async def work(self) -> float:
         """Sweep if it is time. Return the seconds until the next poll."""
-        wait, _ = await self.ask(self.db.aread(peek, EVERY))
+        wait, _ = await self.ask(self.db.aread(peek, EVERY, self._token))
         if not wait and await self.sweep(early=False) is not None:
-            wait, _ = await self.ask(self.db.aread(peek, EVERY))
+            wait, _ = await self.ask(self.db.aread(peek, EVERY, self._token))
         return min(max(wait, 0.05), LONGEST_PAUSE_S)
 
     async def sweep(self, *, early: bool = True) -> SweepReport | None:
