@@ -309,7 +309,9 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
     looks = sum(number for _, number in kinds.most_common(2))
     # Two queues, one read each a poll; of the rescuer and the announcer at most a round (every 5 s, every minute).
     assert looks >= len(sent) - 8
-    assert len(sent) <= 2 * polls + 10
+    # MySQL and MariaDB need up to one read for each priority that has only future jobs.
+    reads = 3 + 1 if database.dialect in {"mariadb", "mysql"} else 2
+    assert len(sent) <= reads * polls + 10
     assert not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", statement) for statement in sent)
 
 

@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Enqueued, JobGroup, State
-from rowlock.store import schema
+from rowlock.store import payload_schemas, schema
 from support.databases import Database
 from support.waiting import barrier, in_threads, wait_until
 
@@ -38,6 +38,8 @@ class Passing:
     def __init__(self, engine: sa.Engine, app: App, charge: Any, patch: pytest.MonkeyPatch, times: int = 1) -> None:
         self.made: dict[str, int] = {}
         self.left = times
+        # Otherwise the first enqueue stores the schema, and holds SQLite's write lock before the race begins.
+        app.databases["default"].run(payload_schemas.save, {charge._parameters.fingerprint: charge._parameters.schema})
         hooks = type(app.databases["default"].dialect.enqueue)
         look = hooks.find_recent
 
