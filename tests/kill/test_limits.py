@@ -104,7 +104,7 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
             module.app.jobs.replay(state="dead")
 
     for worker in workers:
-        worker.term()
+        worker.ready(60).term()  # a worker that has only just started doesn't handle signals yet
     assert [worker.wait() for worker in workers] == [0] * 4
     assert not [line for line in logged(kit.workers, "WARNING") if "fails" in line]  # no claim has met an error
     effects = kit.effects()

@@ -25,6 +25,7 @@ from rowlock.features.installed import FEATURES
 from rowlock.store import schema
 from rowlock.store.database import Arguments, Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
+from rowlock.store.dialects.enqueue import driver_autocommits
 from rowlock.store.driver_errors import translated
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.qualify import qualifying
@@ -115,7 +116,7 @@ class ConnectionDatabase(Database):
         raw: Any = connection.connection.dbapi_connection
         begun = getattr(raw, "in_transaction", False)
         # A SQLite driver in autocommit mode is fine if one of SQLAlchemy's events has sent BEGIN.
-        if connection.dialect.detect_autocommit_setting(raw) and not begun:
+        if driver_autocommits(connection) and not begun:
             raise KitError("the connection is in autocommit mode, so it has no transaction to roll back")
         if self.dialect.one_writer and not begun:
             # Begin explicitly. The SQLite driver only begins at the first write, so an earlier savepoint would become a

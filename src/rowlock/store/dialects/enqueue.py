@@ -42,8 +42,7 @@ class EnqueueHooks(ABC):
 
     def is_autocommit(self, conn: Connection) -> bool:
         """Return whether each statement on a caller's connection is a transaction of its own."""
-        raw: Any = conn.connection.dbapi_connection
-        return conn.dialect.detect_autocommit_setting(raw)
+        return driver_autocommits(conn)
 
     checks_keys_on_own_connection: ClassVar[bool] = False
     """Whether to look up keys on Rowlock's own connection, because the caller's snapshot may hide committed jobs."""
@@ -82,3 +81,16 @@ class EnqueueHooks(ABC):
     def place(self, conn: Connection, db: DialectContext) -> object:
         """Return a cheap identifier of the tables that the caller's session resolves to, to detect a schema switch."""
         return None
+
+
+def driver_autocommits(conn: Connection) -> bool:
+    """Return whether the driver's connection is in autocommit mode."""
+    raw: Any = conn.connection.dbapi_connection
+    if hasattr(conn.dialect, "detect_autocommit_setting"):  # since SQLAlchemy 2.0.43
+        return conn.dialect.detect_autocommit_setting(raw)
+    if conn.dialect.name == "sqlite":
+        return raw.isolation_level is None
+    if callable(raw.autocommit):  # in most MySQL drivers, this is the setter
+        driver: Any = conn.connection.driver_connection
+        return bool(driver.get_autocommit())
+    return bool(raw.autocommit)
