@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -360,7 +360,9 @@ async def test_a_start_whose_session_is_ended_begins_again(
 
     def cut_off(conn: Any, db: Any) -> Any:
         while ends:
-            conn.exec_driver_sql(ends.pop())
+            # MySQL answers a session's own KILL with "interrupted". The next statement finds the connection closed.
+            with suppress(sa.exc.OperationalError) if dialect == "mysql" else nullcontext():
+                conn.exec_driver_sql(ends.pop())
         return paused(conn, db)
 
     monkeypatch.setattr(startup, "paused", cut_off)

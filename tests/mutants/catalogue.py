@@ -219,7 +219,8 @@ MUTANTS: list[Mutant] = [
         "claim: exhausted records are taken",
         EVERY,
         CLAIM,
-        (Change(SHARED, "t.attempt < t.max_attempts", "1 = 1"),),
+        # MySQL and MariaDB check again when they lock the row.
+        (Change(SHARED, "t.attempt < t.max_attempts", "1 = 1"), Change(MY, "t.attempt < t.max_attempts", "1 = 1")),
     ),
     Mutant(
         "claim: jobs of another version are taken",
