@@ -60,7 +60,7 @@ def test_commits_are_durable_even_if_the_given_engines_are_not(database: Databas
 def test_a_file_without_write_ahead_logging_is_refused_by_name(database: Database) -> None:
     # contract: E8, Z1
     class Cursor:
-        """Of a file system that can not do it: the mode stays what it was."""
+        """If the file system has no WAL support, the journal mode stays unchanged."""
 
         def execute(self, sql: str) -> Cursor:
             self.answer = {"PRAGMA journal_mode = WAL": ["delete"]}.get(sql, [0, "main", "/mnt/share/jobs.db"])

@@ -420,7 +420,7 @@ def test_is_gone_detects_ended_processes() -> None:
 
 
 # contract: J3, J10
-@pytest.mark.databases("sqlite", reason="what the process is told doesn't depend on the database")
+@pytest.mark.databases("sqlite", reason="the messages to the process don't depend on the database")
 def test_the_process_runs_a_job_of_an_earlier_signature(
     kill_kit: Any, engine: sa.Engine, app_factory: Any, jobs: Any
 ) -> None:

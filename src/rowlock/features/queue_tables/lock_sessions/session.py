@@ -38,7 +38,7 @@ class Session:
         """The settlements to write once every record has an outcome."""
         self.lost = False
         self.apart = False
-        """Whether this session reserved the worker's only slot for a row suspected of causing a crash."""
+        """Whether this connection reserved the worker's only slot for a row suspected of causing a crash."""
         self.since = monotonic()
         """When the connection was checked out, and so last known to work."""
 

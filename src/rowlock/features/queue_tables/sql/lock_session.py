@@ -47,7 +47,7 @@ class LockSession(HandlerTransaction):
         self.number: Any = None
         """The server's id of the session. With it, other connections can check that the session still exists."""
         self.records: Mapping[Any, Claimed] = {}
-        """The records that this session has locked, by id."""
+        """The records that this connection has locked, by id."""
         self.source: str | None = None
         """The source name in `start_log`, or None if starts aren't logged."""
         self.before: Mapping[Any, int] = {}

@@ -20,7 +20,7 @@ def changes_sessions(db: Database) -> bool:
         mine = table_dialect(db).session_id(one)
         for _ in range(MAX_PROBES):
             other = stack.enter_context(db.engine().connect())
-            other.exec_driver_sql("BEGIN")  # pin this session, so the next connection gets a different session
+            other.exec_driver_sql("BEGIN")  # pin this backend, so the next connection gets a different one
             stack.callback(other.exec_driver_sql, "COMMIT")
             if table_dialect(db).session_id(other) == mine:
                 return True
