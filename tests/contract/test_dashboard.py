@@ -21,7 +21,6 @@ from rowlock.store.admin import failures
 from rowlock.store.admin.limits import declare
 from rowlock.store.history import add, history
 from rowlock.store.workers import write_alive
-from rowlock.web import pages
 from rowlock.web.dashboard import dashboard
 from rowlock.web.guards import TokenGuard
 from support.databases import Database
@@ -133,7 +132,7 @@ def test_records_by_state_filter_and_page(shop: App, ada: Visitor, table: JobTab
 def test_a_filter_looks_at_the_newest_records_first(
     ada: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: D4
-    monkeypatch.setattr(pages, "SEARCHED", 3)
+    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCHED", 3)
     [old] = table.add(key="order:7")
     table.change(old, state="succeeded")
     assert "were searched" not in ada.text("/jobs?key=none")  # there are no others
@@ -464,9 +463,9 @@ def test_a_preview_of_many_records_counts_those_that_match(
     shop.declared_jobs["post"].using(key="one").enqueue("b")
     path = "/change?action=replay&state=dead&error=mail.Refused"
     assert "Replay 4 jobs?" in ada.text(path)
-    monkeypatch.setattr(pages, "TRIED", 3)
+    monkeypatch.setattr("rowlock.web.pages.actions.TRIED", 3)
     assert "Replay 5 jobs?" in ada.text(path)  # to look at each key would take too long
-    monkeypatch.setattr(pages, "MAX_CHANGED", 4)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 4)
     assert "Replay the oldest 4 jobs?" in ada.text("/change?action=replay&state=dead")
 
 

@@ -22,10 +22,23 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rowlock.errors import DatabaseError, DeclarationError, NotFound, NotMigrated, RowlockError, SettingsError
 from rowlock.model.durations import about
-from rowlock.web import pages, words
+from rowlock.web import words
 from rowlock.web.access import Access, Authorize
 from rowlock.web.guards import LOGIN, LOGIN_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import Page, Views
+from rowlock.web.pages import (
+    actions,
+    audit,
+    batches,
+    failures,
+    job,
+    jobs,
+    limits,
+    overview,
+    queues,
+    schedules,
+    workers,
+)
 from rowlock.worker.application import AppView
 
 FORM_BYTES = 250_000  # enough for the ids of the largest preview
@@ -76,18 +89,18 @@ class _Dashboard:
     def application(self) -> Starlette:
         """Return the application with its routes. Each page exists once for each database."""
         shown: dict[str, tuple[Show, Show | None]] = {
-            "/": (pages.overview, None),
-            "/jobs": (pages.jobs, None),
-            "/jobs/{id:int}": (pages.job, None),
-            "/change": (pages.preview, pages.change),
-            "/failures": (pages.failures, None),
-            "/batches": (pages.batches, None),
-            "/batches/{id:int}": (pages.batch, None),
-            "/queues": (pages.queues, pages.change_queue),
-            "/schedules": (pages.schedules, pages.change_schedule),
-            "/limits": (pages.limits, pages.change_limit),
-            "/workers": (pages.workers, None),
-            "/audit": (pages.audit, None),
+            "/": (overview.overview, None),
+            "/jobs": (jobs.jobs, None),
+            "/jobs/{id:int}": (job.job, None),
+            "/change": (actions.preview, actions.change),
+            "/failures": (failures.failures, None),
+            "/batches": (batches.batches, None),
+            "/batches/{id:int}": (batches.batch, None),
+            "/queues": (queues.queues, queues.change_queue),
+            "/schedules": (schedules.schedules, schedules.change_schedule),
+            "/limits": (limits.limits, limits.change_limit),
+            "/workers": (workers.workers, None),
+            "/audit": (audit.audit, None),
         }
         routes: list[Route | Mount] = [
             Mount("/static", StaticFiles(directory=_HERE / "static")),

@@ -1,0 +1,1 @@
+"""The dashboard's views and form handlers, one module for each page."""

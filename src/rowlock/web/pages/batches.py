@@ -1,0 +1,21 @@
+"""The pages of batches."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from rowlock.features.batches import sql as batch_store
+from rowlock.store.db import in_snapshot
+from rowlock.web.page import Page
+from rowlock.web.pages.parameters import PAGE, whole_number
+
+
+def batches(page: Page) -> Response:
+    """List the batches, the newest first."""
+    found = page.db.run(batch_store.newest, whole_number(page.asked("after")), PAGE + 1)
+    return page.draw("batches.html", batches=found[:PAGE], next=found[PAGE - 1].id if len(found) > PAGE else None)
+
+
+def batch(page: Page) -> Response:
+    """Show one batch, and how its records have ended."""
+    return page.draw("batch.html", batch=page.db.run(in_snapshot(batch_store.get), int(page.path["id"])))

@@ -1,0 +1,71 @@
+"""The page of one job."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from starlette.exceptions import HTTPException
+from starlette.responses import Response
+
+from rowlock.features.batches import sql as batch_store
+from rowlock.model.settlement import State
+from rowlock.store.admin.records import JobRecord
+from rowlock.store.failed_attempts import FailedAttempt
+from rowlock.web.page import Page
+from rowlock.web.pages.actions import ACTIONS
+from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
+from rowlock.web.words import explained, headers, readable
+
+
+@dataclass(frozen=True)
+class Step:
+    """An attempt in a record's timeline."""
+
+    number: int
+    state: State | None
+    """None for a failed attempt, whose details are in `failed`."""
+    at: datetime | None
+    took: timedelta | None
+    worker: str | None
+    failed: FailedAttempt | None = None
+
+
+def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Step]:
+    steps = [
+        Step(each.attempt, None, each.ended_at, each.started_at and each.ended_at - each.started_at, each.worker, each)
+        for each in failed
+    ]
+    if record.state in {State.RUNNING, State.SUCCEEDED} and record.claimed_at:
+        took = record.finished_at and record.finished_at - record.claimed_at
+        at = record.finished_at or record.claimed_at
+        steps.insert(0, Step(record.attempt, record.state, at, took, record.claimed_by))
+    return steps
+
+
+def job(page: Page) -> Response:
+    """Show one record: what happened, what happens next, and its attempts."""
+    id, records = int(page.path["id"]), page.views.jobs
+    record = visible_record(page.access, records.get(id, database=page.database))
+    why = records.explain(id, error_text=page.access.payloads, database=page.database)
+    said, more = explained(visible_explanation(page.access, why), record)
+    attempts = records.attempts(id, limit=100, database=page.database)
+    stored: dict[str, str] = {}
+    if page.asked("show") and not page.access.payloads:
+        raise HTTPException(403, f"{page.access.name} may not see arguments and results.")
+    if page.asked("show"):
+        stored["Arguments"] = readable(records.payload(id, database=page.database))
+        if (result := records.result(id, database=page.database)) is not None:
+            stored["Result"] = readable(result)
+    return page.draw(
+        "job.html",
+        record=record,
+        said=said,
+        more=more,
+        steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
+        stored=stored,
+        limit=timedelta(milliseconds=record.timeout_ms),
+        headers=headers(record),
+        batches=page.db.run(batch_store.of_record, id),
+        actions=ACTIONS.get(record.state, ()),
+    )
