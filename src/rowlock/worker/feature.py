@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.model.job import Job
+from rowlock.model.problems import Problem
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import AppView, SubscriptionView
@@ -47,6 +48,10 @@ class Feature(StoreFeature):
 
     def check_database(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
         """Return the reasons why no worker may start on this database. It must only read."""
+        return ()
+
+    def problems(self, conn: Connection, db: Database, app: AppView) -> Sequence[Problem]:
+        """Return this feature's findings for `app.status()`. It must only read, and take a few milliseconds."""
         return ()
 
     def job_services(self, context: ServiceContext) -> Sequence[Service]:

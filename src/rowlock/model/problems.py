@@ -1,0 +1,58 @@
+"""One finding of the diagnosis that `app.status()`, `rowlock status` and the dashboard's overview share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class ProblemKind(StrEnum):
+    """The kinds of problem, in the order in which they are reported: likely causes before their effects."""
+
+    UNREADABLE = "unreadable"
+    """A database or a queue table can't be read."""
+    CHANGED_SCHEDULE = "changed_schedule"
+    """Workers refuse to start until a changed schedule is accepted."""
+    NO_WORKERS = "no_workers"
+    """Jobs are due, and no worker is running."""
+    UNSERVED_QUEUE = "unserved_queue"
+    """Jobs are due in a queue that no running worker serves."""
+    UNKNOWN_JOB = "unknown_job"
+    """Jobs are due whose name or signature no running worker declares."""
+    HELD_LOCK = "held_lock"
+    """A job has held its lock for a long time, and others wait for it."""
+    FAILURE_RATE = "failure_rate"
+    """A large share of the recent attempts failed."""
+    RETRYING = "retrying"
+    """Jobs wait for another attempt after a failure."""
+    PAUSED_QUEUE = "paused_queue"
+    BACKLOG = "backlog"
+    """A queue's oldest due job has waited too long."""
+    BROKEN_SCHEDULE = "broken_schedule"
+    LATE_SCHEDULE = "late_schedule"
+    BLOCKED = "blocked"
+    DEAD = "dead"
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Something that is wrong, and what to do about it. It never contains arguments, lock names or error texts."""
+
+    kind: ProblemKind
+    summary: str
+    """What is wrong, as a headline."""
+    advice: str
+    """What to do, in full sentences."""
+    command: tuple[str, ...] = ()
+    """The arguments of the `rowlock` command that is the next step, without the application and the database."""
+    needs_attention: bool = True
+    """False for a notice, such as a few retrying jobs."""
+    count: int = 0
+    """The number of affected jobs, rows, attempts or schedules."""
+    database: str = ""
+    queue: str | None = None
+    table: str | None = None
+    """The queue table, if `queue` names a subscription."""
+    job: str | None = None
+    job_id: int | None = None
+    """A job that shows the cause."""
