@@ -21,7 +21,7 @@ from sqlalchemy.engine import make_url
 from bench.program import Calls, run
 from bench.sessions import MariaDB, among, connection
 
-REST_S = 0.02
+IDLE_HEARTBEAT_S = 0.02
 """How long the loop rests that found nothing."""
 TIMEOUT_S = 30
 LEASE_S = 60
@@ -190,7 +190,7 @@ class Loop:
                 self.attempts.add(task)
                 task.add_done_callback(self.attempts.discard)
             if not rows:
-                await asyncio.sleep(REST_S)
+                await asyncio.sleep(IDLE_HEARTBEAT_S)
 
     async def settlements(self) -> None:
         while True:

@@ -31,7 +31,7 @@ from rowlock.features.batches.operations import Batches
 from rowlock.features.installed import FEATURES
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.results.operations import Results
-from rowlock.features.retention.declarations import Retaining
+from rowlock.features.retention.declarations import RetentionDeclarations
 from rowlock.features.retention.operations import RetentionView
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.schedules.operations import Schedules
@@ -81,7 +81,7 @@ class Parts:
     lifespan: Callable[[App], AbstractAsyncContextManager[None]] = _worker_until_the_end
 
 
-class App(JobDecorators, HookDecorators, Retaining):
+class App(JobDecorators, HookDecorators, RetentionDeclarations):
     """An application: its jobs, its databases and its workers.
 
     A URL may be given here or in the settings, not in both. Rowlock connects to a database when it is first used.

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, scoped_session
 from rowlock.errors import ConnectionTypeError, EnqueueValueError, TransactionMisuse
 from rowlock.store import operation as operate
 from rowlock.store.database import Database
-from rowlock.store.driver_errors import not_in_order
+from rowlock.store.driver_errors import inactive_transaction_error
 from rowlock.store.operation import Operation
 
 T = TypeVar("T")
@@ -134,7 +134,7 @@ def sync_connection(given: Any, *, who: str) -> Connection:
     except UnboundExecutionError:
         raise _unbound(type(given).__name__, who) from None
     except InvalidRequestError as error:
-        raise not_in_order(error, who) from error
+        raise inactive_transaction_error(error, who) from error
 
 
 async def async_connection(given: Any, *, who: str) -> AsyncConnection:
@@ -159,7 +159,7 @@ async def async_connection(given: Any, *, who: str) -> AsyncConnection:
     except UnboundExecutionError:
         raise _unbound(type(given).__name__, who) from None
     except InvalidRequestError as error:
-        raise not_in_order(error, who) from error
+        raise inactive_transaction_error(error, who) from error
 
 
 def run(db: Database, operation: Operation[T], connection: Sync | None, *, who: str) -> T:

@@ -23,7 +23,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, QueueTable, RowLock
 from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
-from rowlock.store.dialects.postgresql.session import Greeting
+from rowlock.store.dialects.postgresql.session import StartupParameters
 from rowlock.testing import TestApp
 from rowlock.worker.maintenance.listener import Listener
 from support.databases import Database
@@ -242,7 +242,9 @@ async def test_async_calls_get_past_a_silent_host(dialect: str, monkeypatch: pyt
 
 @pytest.mark.parametrize("dialect", ["postgresql"])
 async def test_a_prerelease_server_is_accepted(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rowlock.store.dialects.postgresql.connector.greeting", lambda _: Greeting(1, "19beta1", False))
+    monkeypatch.setattr(
+        "rowlock.store.dialects.postgresql.connector.greeting", lambda _: StartupParameters(1, "19beta1", False)
+    )
     async with opened(database.url) as app:
         assert app.databases["default"].run(lambda conn, _: conn.scalar(sa.select(7))) == 7
 

@@ -302,8 +302,8 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
 async def test_idle_and_saturated_loops_are_healthy(make: Callable[..., Live], monkeypatch: pytest.MonkeyPatch) -> None:
     # contract: H1
     """Neither an idle settler nor a claimer whose slots are taken for hours is late."""
-    monkeypatch.setattr("rowlock.worker.claim.producer.REST_S", 0.05)
-    monkeypatch.setattr("rowlock.worker.settler.REST_S", 0.05)
+    monkeypatch.setattr("rowlock.worker.claim.producer.IDLE_HEARTBEAT_S", 0.05)
+    monkeypatch.setattr("rowlock.worker.settler.IDLE_HEARTBEAT_S", 0.05)
     monkeypatch.setattr("rowlock.worker.monitoring.outage.ServiceHealth.rests.__defaults__", (0.05,))
     live, go = make(workers=1), asyncio.Event()
 

@@ -392,8 +392,8 @@ async def test_mixing_sync_and_async_access_raises(
     def act(ctx: Context, attempt: int) -> None:
         for ask in ("connection", "session") if is_async else ("aconnection", "asession"):
             with pytest.raises(TransactionMisuse) as caught:
-                leads_to = getattr(ctx, ask)
-                leads_to()
+                is_same_installation = getattr(ctx, ask)
+                is_same_installation()
             said.append(str(caught.value))
 
     job = transactional(live, is_async, act)
@@ -662,7 +662,7 @@ async def test_a_lost_response_does_not_leak_the_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # contract: K2, L8: the only slot is free again, and what happened counts once
-    monkeypatch.setattr("rowlock.worker.monitoring.outage.FIRST_PATIENCE_S", 0.5)
+    monkeypatch.setattr("rowlock.worker.monitoring.outage.FIRST_TIMEOUT_S", 0.5)
     begins = where.startswith("SAVEPOINT")
     with Proxy(database.parsed) as proxy:
         live = Live(app_factory, database, url=proxy.url, workers=1, lease_ms=2_000)

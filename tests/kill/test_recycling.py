@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock.worker.handler_processes.guard import _below
-from rowlock.worker.process.signals import ECHO_S
+from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S
 from support.kill import Worker, is_gone
 from support.story import Table
 from support.waiting import wait_until
@@ -152,7 +152,7 @@ def convert() -> None:
     kit.wait_for("middle")
     wait_until(lambda: "converting" in supervisor.stderr)
     supervisor.term()
-    time.sleep(3 * ECHO_S)  # so the worker gets two separate signals
+    time.sleep(3 * DUPLICATE_SIGNAL_S)  # so the worker gets two separate signals
     for pid in _below(supervisor.pid):
         os.kill(pid, signal.SIGTERM)
     kit.release("middle")

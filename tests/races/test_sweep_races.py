@@ -112,6 +112,6 @@ def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     mine = turn_of(table)
     table.db.run(sweep_lease.give_back, mine, timedelta(0), {})
     assert table.another().run(sweep_lease.take, "two", EVERY, early=True) is not None
-    with pytest.raises(sweep_lease.TurnLost):
+    with pytest.raises(sweep_lease.SweepLeaseLost):
         remove(table.db, [(id_,) for id_ in ids], mine)()
     assert left(table) == ids

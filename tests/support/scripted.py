@@ -87,7 +87,7 @@ class Settled:
         return [settlement.outcome for settlement in self.given]
 
 
-class Lane:
+class SlotsHarness:
     """A queue's slots with their dependencies, on the running loop."""
 
     def __init__(self, *groups: JobGroup, db: Any = None, settler: Any = None, slots: int = 4, **settings: Any) -> None:
@@ -97,7 +97,7 @@ class Lane:
         self.events = Events(self.app._hooks)
         self.loop = asyncio.get_running_loop()
         self.stuck: list[str] = []
-        self.floor = WorkerResources(
+        self.resources = WorkerResources(
             self.loop,
             Threads(self.loop, slots),
             self.events,
@@ -105,23 +105,25 @@ class Lane:
             jitter=lambda: 0.0,
             on_stuck=self.stuck.append,
         )
-        self.roster = JobRegistry(self.app, self.db)
+        self.registry = JobRegistry(self.app, self.db)
         self.outage = Outage(self.db, self.events)
         self.settler = settler or Settled()
         self.held: dict[str, Any] = {}
         transactions: Any = SimpleNamespace(health=self.service_health("handlers"))
-        self.slots = Slots(self.floor, self.roster, self.held, self.settler, transactions, queue="default", size=slots)
+        self.slots = Slots(
+            self.resources, self.registry, self.held, self.settler, transactions, queue="default", size=slots
+        )
         self.job: Any = None  # the job under test, if there is only one
         self._ids = iter(range(1, 1_000_000))
 
     @property
     def outcomes(self) -> Counter[str]:
         """What was settled, by outcome."""
-        return sum((series.settled for series in self.floor.tally.every()), Counter[str]())
+        return sum((series.settled for series in self.resources.tally.every()), Counter[str]())
 
     @property
     def lost(self) -> int:
-        return sum(series.lost for series in self.floor.tally.every())
+        return sum(series.lost for series in self.resources.tally.every())
 
     def service_health(self, service: str) -> ServiceHealth:
         return ServiceHealth(self.outage, self.health.beat(service))
@@ -149,7 +151,7 @@ class Lane:
 
     def start(self, *records: Claimed) -> list[Any]:
         """Dispatch the records and return their attempts."""
-        self.slots.hand_over(records, monotonic())
+        self.slots.start_claimed(records, monotonic())
         return [self.held[record.token] for record in records]
 
     async def ended(self) -> None:
@@ -166,7 +168,7 @@ class Lane:
         return settlement
 
     def close(self) -> None:
-        assert self.floor.threads.close(5.0), "a handler's thread did not end"
+        assert self.resources.threads.close(5.0), "a handler's thread did not end"
 
 
 def all_of(verdict: SettleResult) -> Callable[..., list[SettleResult]]:

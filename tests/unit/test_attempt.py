@@ -18,7 +18,7 @@ from rowlock.model.settlement import ErrorCategory, State
 from rowlock.worker import clock, fault_points
 from rowlock.worker.attempts import attempt, stray_tasks
 from support.middleware import after, before
-from support.scripted import Lane
+from support.scripted import SlotsHarness
 from support.waiting import wait_until_async
 
 
@@ -48,13 +48,13 @@ async def test_a_sync_and_an_async_handler_succeed_and_free_their_slots() -> Non
     def in_thread(ctx: Context, input: Input) -> None:
         threads.append(threading.current_thread())
 
-    lane = Lane(jobs)
+    harness = SlotsHarness(jobs)
     for job in (in_loop, in_thread):
-        assert (await lane.run(job, '{"input":{"n":1}}')).state is State.SUCCEEDED
+        assert (await harness.run(job, '{"input":{"n":1}}')).state is State.SUCCEEDED
     assert threads[0] is threading.current_thread()
     assert threads[1].name.startswith("rowlock-job")
-    assert not lane.slots.running
-    lane.close()
+    assert not harness.slots.running
+    harness.close()
 
 
 @pytest.mark.parametrize("way", ["returned", "raised"])
@@ -76,11 +76,11 @@ async def test_outcomes_mean_the_same_returned_or_raised(way: str, kind: str) ->
     def in_thread() -> Retry | Snooze | Dead | Drop | Ack | None:
         return answer()
 
-    lane = Lane(jobs)
+    harness = SlotsHarness(jobs)
     got = []
     for said in (Ack(), Drop(), Retry(after=3), Snooze(60), Dead("no")):
         say[:] = [said]
-        settlement = await lane.run(in_loop if kind == "async" else in_thread)
+        settlement = await harness.run(in_loop if kind == "async" else in_thread)
         got.append((settlement.outcome, settlement.state, settlement.delay_ms, settlement.refund))
     assert got == [
         ("succeeded", State.SUCCEEDED, None, False),
@@ -89,7 +89,7 @@ async def test_outcomes_mean_the_same_returned_or_raised(way: str, kind: str) ->
         ("snooze", State.PENDING, 60_000, True),
         ("dead", State.DEAD, None, False),
     ]
-    lane.close()
+    harness.close()
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit, KeyboardInterrupt, GeneratorExit, asyncio.CancelledError])
@@ -106,12 +106,12 @@ async def test_whatever_a_handler_raises_is_a_failed_attempt(error: type[BaseExc
     def in_thread() -> None:
         raise error
 
-    lane = Lane(jobs)
-    settlement = await lane.run(in_loop if kind == "async" else in_thread)
+    harness = SlotsHarness(jobs)
+    settlement = await harness.run(in_loop if kind == "async" else in_thread)
     assert (settlement.state, settlement.category, settlement.delay_ms) == (State.PENDING, ErrorCategory.FAILED, 1_000)
     assert settlement.error_class is not None
     assert settlement.error_class.endswith(error.__name__)
-    lane.close()
+    harness.close()
 
 
 @pytest.mark.parametrize("error", [SystemExit, KeyboardInterrupt, GeneratorExit])
@@ -127,10 +127,10 @@ async def test_a_task_that_a_handler_started_cannot_end_the_loop(error: type[Bas
         task = asyncio.create_task(stray())
         await asyncio.wait({task})
 
-    lane = Lane(jobs)
-    lane.loop.set_exception_handler(lambda _loop, context: told.append(context))
+    harness = SlotsHarness(jobs)
+    harness.loop.set_exception_handler(lambda _loop, context: told.append(context))
     with contained():
-        settlement = await lane.run(starts_a_task)
+        settlement = await harness.run(starts_a_task)
     assert (settlement.state, settlement.error_class) == (State.DEAD, error.__name__)
 
 
@@ -144,8 +144,8 @@ async def test_a_cancel_that_the_library_did_not_send_is_a_failure() -> None:
         task.cancel()
         await task
 
-    lane = Lane(jobs)
-    assert (await lane.run(awaits_a_cancelled_task)).category is ErrorCategory.FAILED
+    harness = SlotsHarness(jobs)
+    assert (await harness.run(awaits_a_cancelled_task)).category is ErrorCategory.FAILED
 
 
 async def test_the_deadline_sets_the_reason_before_it_cancels() -> None:
@@ -159,8 +159,8 @@ async def test_the_deadline_sets_the_reason_before_it_cancels() -> None:
         finally:
             reasons.append((ctx.stopping, ctx.stop_reason))
 
-    lane = Lane(jobs)
-    settlement = await lane.run(slow)
+    harness = SlotsHarness(jobs)
+    settlement = await harness.run(slow)
     assert (settlement.state, settlement.category) == (State.DEAD, ErrorCategory.TIMED_OUT)
     assert reasons == [(True, StopReason.DEADLINE)]
 
@@ -176,8 +176,8 @@ async def test_what_a_late_handler_returns_does_not_count() -> None:
         except asyncio.CancelledError:
             return
 
-    lane = Lane(jobs)
-    assert (await lane.run(swallows)).category is ErrorCategory.TIMED_OUT
+    harness = SlotsHarness(jobs)
+    assert (await harness.run(swallows)).category is ErrorCategory.TIMED_OUT
 
 
 async def test_a_handler_that_blocks_the_loop_past_its_deadline_is_timed_out() -> None:
@@ -188,8 +188,8 @@ async def test_a_handler_that_blocks_the_loop_past_its_deadline_is_timed_out() -
     async def blocks() -> None:
         blocked.wait(0.05)
 
-    lane = Lane(jobs)
-    assert (await lane.run(blocks)).category is ErrorCategory.TIMED_OUT
+    harness = SlotsHarness(jobs)
+    assert (await harness.run(blocks)).category is ErrorCategory.TIMED_OUT
 
 
 async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(caplog: pytest.LogCaptureFixture) -> None:
@@ -200,18 +200,18 @@ async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(caplog: pytest.L
     def hangs() -> None:
         go_on.wait(20)
 
-    lane = Lane(jobs, slots=1)
-    lane.start(lane.record(hangs))
-    await wait_until_async(lambda: lane.settler.given)
-    assert lane.settler.given[0].category is ErrorCategory.TIMED_OUT
-    assert len(lane.slots.running) == 1
-    assert len(lane.stuck) == 1, "every slot of the queue is held by a handler past its overrun"
+    harness = SlotsHarness(jobs, slots=1)
+    harness.start(harness.record(hangs))
+    await wait_until_async(lambda: harness.settler.given)
+    assert harness.settler.given[0].category is ErrorCategory.TIMED_OUT
+    assert len(harness.slots.running) == 1
+    assert len(harness.stuck) == 1, "every slot of the queue is held by a handler past its overrun"
     with caplog.at_level(logging.WARNING, "rowlock"):
         go_on.set()
-        await lane.ended()
-    assert len(lane.settler.given) == 1, "what it returned is dropped"
+        await harness.ended()
+    assert len(harness.settler.given) == 1, "what it returned is dropped"
     assert sum("is dropped" in line.getMessage() for line in caplog.records) == 1
-    lane.close()
+    harness.close()
 
 
 async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
@@ -226,15 +226,15 @@ async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
         except asyncio.CancelledError:
             reasons.append(ctx.stop_reason)
 
-    lane = Lane(jobs)
-    [attempt] = lane.start(lane.record(works))
+    harness = SlotsHarness(jobs)
+    [attempt] = harness.start(harness.record(works))
     await started.wait()
     attempt.mark_lost()
     attempt.lose()
-    await lane.ended()
+    await harness.ended()
     assert reasons == [StopReason.LOST]
-    assert lane.settler.given == []
-    assert lane.lost == 1
+    assert harness.settler.given == []
+    assert harness.lost == 1
 
 
 async def test_the_first_check_after_a_freeze_reports_the_lost_hold(
@@ -251,14 +251,14 @@ async def test_the_first_check_after_a_freeze_reports_the_lost_hold(
         ctx.raise_if_lost()
         effects.append("after")
 
-    lane = Lane(jobs)
-    lane.start(lane.record(works))
-    await lane.ended()
+    harness = SlotsHarness(jobs)
+    harness.start(harness.record(works))
+    await harness.ended()
     assert effects == ["before"]
-    assert lane.settler.given == []
-    assert lane.lost == 1
+    assert harness.settler.given == []
+    assert harness.lost == 1
     assert {line.levelname for line in caplog.records} == {"WARNING"}, "it isn't the handler's failure"
-    lane.close()
+    harness.close()
 
 
 async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_process() -> None:
@@ -269,20 +269,20 @@ async def test_a_lost_record_is_not_started_beside_its_first_attempt_in_this_pro
     def works() -> None:
         go_on.wait(20)
 
-    lane = Lane(jobs)
-    record = lane.record(works)
-    [attempt] = lane.start(record)
+    harness = SlotsHarness(jobs)
+    record = harness.record(works)
+    [attempt] = harness.start(record)
     attempt.lose()
-    lane.start(record._replace(token="another", attempt=2))
-    [given] = lane.settler.given
+    harness.start(record._replace(token="another", attempt=2))
+    [given] = harness.settler.given
     assert (given.outcome, given.refund, given.token) == ("interrupted", True, "another")
     assert given.delay_ms, "not at once, or it would come straight back"
     go_on.set()
-    await lane.ended()
-    lane.start(record._replace(token="third", attempt=2))
-    await lane.ended()
-    assert lane.settler.outcomes() == ["interrupted", "succeeded"]
-    lane.close()
+    await harness.ended()
+    harness.start(record._replace(token="third", attempt=2))
+    await harness.ended()
+    assert harness.settler.outcomes() == ["interrupted", "succeeded"]
+    harness.close()
 
 
 async def test_a_record_that_cannot_be_run_is_blocked_and_keeps_its_attempt() -> None:
@@ -292,16 +292,16 @@ async def test_a_record_that_cannot_be_run_is_blocked_and_keeps_its_attempt() ->
     @jobs.job(max_attempts=2, timeout=5)
     async def takes(input: Input) -> None: ...
 
-    lane = Lane(jobs)
+    harness = SlotsHarness(jobs)
     cases = {
-        ErrorCategory.UNKNOWN_JOB: await lane.run(takes, job="another"),
-        ErrorCategory.SCHEMA_MISMATCH: await lane.run(takes, fingerprint="f" * 64),
-        ErrorCategory.CORRUPT_PAYLOAD: await lane.run(takes, '{"input":{"n":"one"}}'),
-        ErrorCategory.INVALID_POLICY: await lane.run(takes, '{"input":{"n":1}}', timeout_ms=4_000_000),
+        ErrorCategory.UNKNOWN_JOB: await harness.run(takes, job="another"),
+        ErrorCategory.SCHEMA_MISMATCH: await harness.run(takes, fingerprint="f" * 64),
+        ErrorCategory.CORRUPT_PAYLOAD: await harness.run(takes, '{"input":{"n":"one"}}'),
+        ErrorCategory.INVALID_POLICY: await harness.run(takes, '{"input":{"n":1}}', timeout_ms=4_000_000),
     }
     for category, settlement in cases.items():
         assert (settlement.state, settlement.category, settlement.refund) == (State.BLOCKED, category, True)
-    assert (await lane.run(takes, "[" * 100_000)).category is ErrorCategory.CORRUPT_PAYLOAD
+    assert (await harness.run(takes, "[" * 100_000)).category is ErrorCategory.CORRUPT_PAYLOAD
 
 
 async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
@@ -318,8 +318,8 @@ async def test_what_an_upgrade_function_raises_is_a_failed_attempt() -> None:
     @jobs.job(max_attempts=2, timeout=5, accepts=((Old, upgrade),))
     async def takes(input: Input) -> None: ...
 
-    lane = Lane(jobs)
-    settlement = await lane.run(takes, '{"input":{"text":"x"}}', fingerprint=takes.fingerprints[1])
+    harness = SlotsHarness(jobs)
+    settlement = await harness.run(takes, '{"input":{"text":"x"}}', fingerprint=takes.fingerprints[1])
     assert (settlement.category, settlement.error_class) == (ErrorCategory.FAILED, "SystemExit")
 
 
@@ -335,11 +335,11 @@ async def test_the_log_has_the_traceback_and_the_record_only_what_is_safe(caplog
     async def fails_safely() -> None:
         raise SafeError("the upstream said no\0")
 
-    lane = Lane(jobs)
-    lane.floor.failure = (lambda error, ctx: live.append((error, ctx.id)),)
+    harness = SlotsHarness(jobs)
+    harness.resources.failure = (lambda error, ctx: live.append((error, ctx.id)),)
     with caplog.at_level(logging.DEBUG):
-        settlement = await lane.run(fails, '{"input":{"n":4711}}')
-        safe = await lane.run(fails_safely)
+        settlement = await harness.run(fails, '{"input":{"n":4711}}')
+        safe = await harness.run(fails_safely)
     assert (settlement.error_class, settlement.summary) == ("ValueError", None)
     assert safe.summary == "the upstream said no\\x00"
     [line] = [each for each in caplog.records if each.exc_info and each.exc_info[1] is live[0][0]]
@@ -363,14 +363,14 @@ async def test_middleware_runs_on_the_handlers_thread() -> None:
     def leaves(ctx: Context) -> None:
         raise SystemExit(ctx.id)
 
-    lane = Lane(jobs)
-    lane.floor.middleware = (before(note), after(note))
-    assert (await lane.run(works)).outcome == "succeeded"
+    harness = SlotsHarness(jobs)
+    harness.resources.middleware = (before(note), after(note))
+    assert (await harness.run(works)).outcome == "succeeded"
     assert len(seen) == 3
     assert len(set(seen)) == 1
-    lane.floor.middleware = (before(leaves),)
-    assert (await lane.run(works)).category is ErrorCategory.FAILED, "R4 counts what would have ended the process"
-    lane.close()
+    harness.resources.middleware = (before(leaves),)
+    assert (await harness.run(works)).category is ErrorCategory.FAILED, "R4 counts what would have ended the process"
+    harness.close()
 
 
 async def test_a_handover_that_fails_gives_every_record_back_unspent() -> None:
@@ -380,12 +380,12 @@ async def test_a_handover_that_fails_gives_every_record_back_unspent() -> None:
     @jobs.job(max_attempts=2, timeout=5)
     async def works() -> None: ...
 
-    lane = Lane(jobs)
+    harness = SlotsHarness(jobs)
     fault_points.arm("claimed", RuntimeError("armed"))
-    assert not lane.slots.hand_over([lane.record(works) for _ in range(3)], lane.loop.time())
-    assert lane.settler.outcomes() == ["interrupted"] * 3
-    assert all(each.refund and each.delay_ms is None for each in lane.settler.given)
-    assert not lane.slots.running
+    assert not harness.slots.start_claimed([harness.record(works) for _ in range(3)], harness.loop.time())
+    assert harness.settler.outcomes() == ["interrupted"] * 3
+    assert all(each.refund and each.delay_ms is None for each in harness.settler.given)
+    assert not harness.slots.running
 
 
 async def test_a_drain_requeues_unstarted_jobs_without_spending_attempts() -> None:
@@ -396,14 +396,14 @@ async def test_a_drain_requeues_unstarted_jobs_without_spending_attempts() -> No
     async def in_loop() -> None:
         ran.append(1)
 
-    lane = Lane(jobs)
-    lane.start(lane.record(in_loop))  # its task has not taken its first step
-    lane.floor.begin_shutdown()
-    lane.start(lane.record(in_loop))
-    await lane.ended()
+    harness = SlotsHarness(jobs)
+    harness.start(harness.record(in_loop))  # its task has not taken its first step
+    harness.resources.begin_shutdown()
+    harness.start(harness.record(in_loop))
+    await harness.ended()
     assert ran == []
-    assert lane.settler.outcomes() == ["interrupted", "interrupted"]
-    assert not any(each.handed_back for each in lane.settler.given), "they were not running"
+    assert harness.settler.outcomes() == ["interrupted", "interrupted"]
+    assert not any(each.handed_back for each in harness.settler.given), "they were not running"
 
 
 async def test_at_the_end_of_the_shutdown_running_attempts_are_requeued() -> None:
@@ -437,19 +437,19 @@ async def test_at_the_end_of_the_shutdown_running_attempts_are_requeued() -> Non
             release.wait(0.001)
         raise ValueError
 
-    lane = Lane(jobs)
+    harness = SlotsHarness(jobs)
     every = (ends_when_cancelled, raises_when_cancelled, completes_when_cancelled, looks_at_the_context)
-    attempts = lane.start(*(lane.record(job) for job in every))
+    attempts = harness.start(*(harness.record(job) for job in every))
     await wait_until_async(lambda: all(attempt.begun is not None for attempt in attempts))
-    lane.floor.begin_shutdown()
-    lane.slots.drain()
+    harness.resources.begin_shutdown()
+    harness.slots.drain()
     assert attempts[0].context().stopping, "they see that the worker stops"
     assert attempts[0].context().stop_reason is None
-    lane.slots.cut_off()
-    await lane.ended()
-    by_id = {each.id: each for each in lane.settler.given}
+    harness.slots.cut_off()
+    await harness.ended()
+    by_id = {each.id: each for each in harness.settler.given}
     handed = [by_id[attempt.id].handed_back for attempt in attempts]
     assert handed == [True, True, False, True]
     assert by_id[attempts[2].id].outcome == "succeeded"
     assert reasons == [StopReason.SHUTDOWN]
-    lane.close()
+    harness.close()

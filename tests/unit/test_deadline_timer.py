@@ -13,7 +13,7 @@ import pytest
 
 from rowlock import JobGroup
 from rowlock.worker.attempts.deadlines import DeadlineTimer
-from support.scripted import Lane
+from support.scripted import SlotsHarness
 
 
 class Hand:
@@ -97,17 +97,17 @@ def test_an_attempt_and_its_task_are_freed_when_they_end_without_the_collector()
         raise ValueError
 
     async def main() -> None:
-        lane = Lane(jobs)
-        attempts = lane.start(lane.record(works), lane.record(fails))
+        harness = SlotsHarness(jobs)
+        attempts = harness.start(harness.record(works), harness.record(fails))
         seen = [weakref.ref(each.task) for each in attempts]
-        await lane.ended()
+        await harness.ended()
         del attempts
-        lane.held.clear()
-        lane.settler.__init__()  # type: ignore[misc]
+        harness.held.clear()
+        harness.settler.__init__()  # type: ignore[misc]
         await asyncio.sleep(0)
         assert [task() for task in seen] == [None, None]
-        lane.slots.deadline_timer.stop()
-        lane.close()
+        harness.slots.deadline_timer.stop()
+        harness.close()
 
     gc.disable()
     try:

@@ -18,7 +18,7 @@ from rowlock.worker import fault_points
 from rowlock.worker.attachments import AttachmentBuffer
 from rowlock.worker.clock import monotonic
 from rowlock.worker.lease_renewer import LeaseRenewer, RenewedLeases
-from support.scripted import Lane, ScriptedDatabase
+from support.scripted import ScriptedDatabase, SlotsHarness
 from support.waiting import wait_until_async
 
 
@@ -46,12 +46,12 @@ class Holds:
     def __init__(self, **answers: Any) -> None:
         jobs, self.job, self.go_on = group()
         self.db = ScriptedDatabase(**({"renew": all_renewed, "verify_holds": none_lost} | answers))
-        self.lane = Lane(jobs, db=self.db)
-        db, source = cast("Any", self.db), JobLeases(self.lane.roster.source("default"))
-        self.kept = RenewedLeases(db, self.lane.service_health("renewer"), self.lane.held, 60.0, source)
+        self.harness = SlotsHarness(jobs, db=self.db)
+        db, source = cast("Any", self.db), JobLeases(self.harness.registry.source("default"))
+        self.kept = RenewedLeases(db, self.harness.service_health("renewer"), self.harness.held, 60.0, source)
 
     async def begin(self, *ages: float) -> list[Any]:
-        attempts = self.lane.start(*(self.lane.record(self.job) for _ in ages))
+        attempts = self.harness.start(*(self.harness.record(self.job) for _ in ages))
         await wait_until_async(lambda: all(attempt.begun is not None for attempt in attempts))
         for attempt, age in zip(attempts, ages, strict=True):
             attempt.renewed_at = monotonic() - age
@@ -59,8 +59,8 @@ class Holds:
 
     async def end(self) -> None:
         self.go_on.set()
-        await self.lane.ended()
-        self.lane.close()
+        await self.harness.ended()
+        self.harness.close()
 
 
 async def test_due_leases_are_renewed_in_bulk_and_the_rest_verified_in_one_read() -> None:
@@ -73,7 +73,7 @@ async def test_due_leases_are_renewed_in_bulk_and_the_rest_verified_in_one_read(
     [(verified,)] = holds.db.called("verify_holds")
     assert verified == [(middle.id, middle.token)]
     assert monotonic() - one.renewed_at < 1
-    assert young.token in holds.lane.held
+    assert young.token in holds.harness.held
     await holds.end()
 
 
@@ -98,10 +98,10 @@ async def test_a_hold_that_the_database_does_not_confirm_is_reported_at_once() -
     for attempt in (due, verified):
         assert attempt.context().stop_reason is StopReason.LOST, "seen by the thread before the loop runs"
         await wait_until_async(lambda attempt=attempt: attempt.closed)
-    assert holds.lane.lost == 2
-    assert holds.lane.held == {}
+    assert holds.harness.lost == 2
+    assert holds.harness.held == {}
     await holds.end()
-    assert holds.lane.settler.given == []
+    assert holds.harness.settler.given == []
 
 
 async def test_a_locally_expired_lease_is_lost_without_a_query() -> None:
@@ -180,7 +180,7 @@ async def test_a_job_settled_during_renewal_is_not_lost() -> None:
     [attempt] = await holds.begin(5.0)
 
     def settled_meanwhile(pairs: Any) -> set[int]:
-        holds.lane.held.pop(attempt.token)
+        holds.harness.held.pop(attempt.token)
         return {id_ for id_, _ in pairs}
 
     holds.db.answers["verify_holds"] = settled_meanwhile
@@ -195,10 +195,10 @@ async def test_the_thread_survives_a_bug_and_stops_on_request() -> None:
     await holds.begin(25.0)
     holds.kept.pace_s = 0.01
     fault_points.arm("renewer", SystemExit(1))
-    renewer = LeaseRenewer(holds.lane.floor, [holds.kept], on_stuck=holds.lane.stuck.append)
+    renewer = LeaseRenewer(holds.harness.resources, [holds.kept], on_stuck=holds.harness.stuck.append)
     renewer.start()
     await wait_until_async(lambda: holds.db.called("renew"))
-    assert holds.lane.health.beat("renewer").failures == 1
+    assert holds.harness.health.beat("renewer").failures == 1
     renewer.stop()
     async with asyncio.timeout(20):
         await renewer.ended

@@ -13,7 +13,7 @@ from rowlock import JobGroup
 from rowlock.store.types import SettleResult
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.stray_tasks import current
-from support.scripted import Lane
+from support.scripted import SlotsHarness
 
 
 class Transaction:
@@ -41,7 +41,7 @@ async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(
         if seen_by == "the renewal":
             cast("Attempt", current.get()).parts[1].mark_lost()
 
-    lane = Lane(jobs)
+    harness = SlotsHarness(jobs)
     lost = SettleResult.LOST if seen_by == "the settlement" else SettleResult.SETTLED
     transaction: Any = Transaction(SettleResult.SETTLED, lost, SettleResult.SETTLED)
 
@@ -49,18 +49,20 @@ async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(
     def begun(_: Any) -> Generator[Any]:
         yield transaction
 
-    lane.slots.batch = 3
-    for spec in lane.slots.registry.specs.values():  # the job stands in for a subscription, which gets a list of rows
+    harness.slots.batch = 3
+    for (
+        spec
+    ) in harness.slots.registry.specs.values():  # the job stands in for a subscription, which gets a list of rows
         spec.handler = lambda _rows, _context: adds.handler()
-    lane.slots.transactions = SimpleNamespace(health=lane.service_health("handlers"), open=begun)  # type: ignore[assignment]
-    lane.start(*(lane.record(adds) for _ in range(3)))
-    await lane.ended()
+    harness.slots.transactions = SimpleNamespace(health=harness.service_health("handlers"), open=begun)  # type: ignore[assignment]
+    harness.start(*(harness.record(adds) for _ in range(3)))
+    await harness.ended()
     if seen_by == "nobody":
         assert transaction.committed
-        assert lane.outcomes == {"succeeded": 3}
-        assert lane.held == {}
+        assert harness.outcomes == {"succeeded": 3}
+        assert harness.held == {}
     else:
         assert not transaction.committed
-        assert [(each.id, each.outcome) for each in lane.settler.given] == [(1, "interrupted"), (3, "interrupted")]
-        assert lane.lost == 1
-    lane.close()
+        assert [(each.id, each.outcome) for each in harness.settler.given] == [(1, "interrupted"), (3, "interrupted")]
+        assert harness.lost == 1
+    harness.close()

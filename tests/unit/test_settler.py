@@ -18,26 +18,26 @@ from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import supervised
 from rowlock.worker.settler import Settler
-from support.scripted import Lane, ScriptedDatabase, all_of
+from support.scripted import ScriptedDatabase, SlotsHarness, all_of
 from support.waiting import wait_until_async
 
 
 @asynccontextmanager
-async def settling(**answers: Any) -> AsyncIterator[tuple[Lane, Settler]]:
+async def settling(**answers: Any) -> AsyncIterator[tuple[SlotsHarness, Settler]]:
     jobs, db = JobGroup(), ScriptedDatabase(**answers)
 
     @jobs.job(max_attempts=2, timeout=5)
     async def works() -> None: ...
 
-    lane = Lane(jobs, db=db, slots=1000)
-    lane.job = works
-    source: Any = JobLeases(lane.roster.source("default"))
-    settler = Settler(db, lane.service_health("settler"), source)
-    lane.settler = lane.slots.settler = settler
-    beat = lane.health.beat("settler")
-    task = asyncio.create_task(supervised(settler.run, beat, lane.stuck.append))
+    harness = SlotsHarness(jobs, db=db, slots=1000)
+    harness.job = works
+    source: Any = JobLeases(harness.registry.source("default"))
+    settler = Settler(db, harness.service_health("settler"), source)
+    harness.settler = harness.slots.settler = settler
+    beat = harness.health.beat("settler")
+    task = asyncio.create_task(supervised(settler.run, beat, harness.stuck.append))
     try:
-        yield lane, settler
+        yield harness, settler
     finally:
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -57,16 +57,16 @@ async def test_settlements_queued_during_a_statement_share_the_next() -> None:
         await go_on.wait()
         return [SettleResult.SETTLED] * len(settlements)
 
-    async with settling(settle=slow) as (lane, settler):
-        lane.start(lane.record(lane.job))
-        await wait_until_async(lambda: lane.db.called("settle"))
-        lane.start(*(lane.record(lane.job) for _ in range(700)))
-        await lane.ended()
+    async with settling(settle=slow) as (harness, settler):
+        harness.start(harness.record(harness.job))
+        await wait_until_async(lambda: harness.db.called("settle"))
+        harness.start(*(harness.record(harness.job) for _ in range(700)))
+        await harness.ended()
         go_on.set()
         await flushed(settler)
-        assert [len(args[0]) for args in lane.db.called("settle")] == [1, 500, 200]
-        assert lane.held == {}
-        assert lane.outcomes["succeeded"] == 701
+        assert [len(args[0]) for args in harness.db.called("settle")] == [1, 500, 200]
+        assert harness.held == {}
+        assert harness.outcomes["succeeded"] == 701
 
 
 async def test_a_lost_verdict_is_reported_for_that_record_alone() -> None:
@@ -76,14 +76,14 @@ async def test_a_lost_verdict_is_reported_for_that_record_alone() -> None:
         return [SettleResult.LOST if each.id == 2 else SettleResult.SETTLED for each in settlements]
 
     told = list[Any]()
-    async with settling(settle=second_is_lost) as (lane, settler):
-        lane.app.on("lost")(told.append)
-        lane.start(*(lane.record(lane.job) for _ in range(3)))
-        await lane.ended()
+    async with settling(settle=second_is_lost) as (harness, settler):
+        harness.app.on("lost")(told.append)
+        harness.start(*(harness.record(harness.job) for _ in range(3)))
+        await harness.ended()
         await flushed(settler)
         assert [event.id for event in told] == [2]
-        assert lane.outcomes["succeeded"] == 2
-        assert lane.held == {}
+        assert harness.outcomes["succeeded"] == 2
+        assert harness.held == {}
 
 
 async def test_a_failed_statement_is_repeated_and_recognises_its_own_effect(caplog: pytest.LogCaptureFixture) -> None:
@@ -97,11 +97,11 @@ async def test_a_failed_statement_is_repeated_and_recognises_its_own_effect(capl
         return [SettleResult.SETTLED] * len(settlements)
 
     with caplog.at_level(logging.WARNING, "rowlock"):
-        async with settling(settle=fails_twice) as (lane, settler):
-            lane.start(lane.record(lane.job))
-            await lane.ended()
+        async with settling(settle=fails_twice) as (harness, settler):
+            harness.start(harness.record(harness.job))
+            await harness.ended()
             await flushed(settler)
-            assert not lane.health.beat("settler").failing
+            assert not harness.health.beat("settler").failing
     assert tries == [False, True, True]
     assert [line.getMessage().split(" (")[0] for line in caplog.records] == [
         "database 'default' fails",
@@ -117,10 +117,10 @@ async def test_one_settlement_that_cannot_be_written_does_not_stop_the_others() 
             raise DatabaseUnavailable("a value that this database refuses")
         return [SettleResult.SETTLED] * len(settlements)
 
-    async with settling(settle=refuses_the_third) as (lane, _):
-        lane.start(*(lane.record(lane.job) for _ in range(8)))
-        await wait_until_async(lambda: lane.outcomes["succeeded"] == 7)
-        assert [attempt.id for attempt in lane.held.values()] == [3]
+    async with settling(settle=refuses_the_third) as (harness, _):
+        harness.start(*(harness.record(harness.job) for _ in range(8)))
+        await wait_until_async(lambda: harness.outcomes["succeeded"] == 7)
+        assert [attempt.id for attempt in harness.held.values()] == [3]
 
 
 async def test_a_locked_row_delays_only_its_own_settlement() -> None:
@@ -137,15 +137,15 @@ async def test_a_locked_row_delays_only_its_own_settlement() -> None:
         await unlocked.wait()
         return SettleResult.SETTLED
 
-    async with settling(settle=some_are_busy, settle_one=waits) as (lane, settler):
-        lane.start(*(lane.record(lane.job) for _ in range(6)))
-        await wait_until_async(lambda: lane.outcomes["succeeded"] == 2)
-        lane.start(lane.record(lane.job))
-        await wait_until_async(lambda: lane.outcomes["succeeded"] == 3)
-        assert len(lane.db.called("settle_one")) <= 2, "the others are tried again with the batch"
+    async with settling(settle=some_are_busy, settle_one=waits) as (harness, settler):
+        harness.start(*(harness.record(harness.job) for _ in range(6)))
+        await wait_until_async(lambda: harness.outcomes["succeeded"] == 2)
+        harness.start(harness.record(harness.job))
+        await wait_until_async(lambda: harness.outcomes["succeeded"] == 3)
+        assert len(harness.db.called("settle_one")) <= 2, "the others are tried again with the batch"
         unlocked.set()
         await flushed(settler)
-        assert lane.outcomes["succeeded"] == 7
+        assert harness.outcomes["succeeded"] == 7
 
 
 async def test_a_settlement_waiting_for_a_lock_is_dropped_when_its_hold_is_lost() -> None:
@@ -154,37 +154,37 @@ async def test_a_settlement_waiting_for_a_lock_is_dropped_when_its_hold_is_lost(
     async def for_ever(*_: Any, **__: Any) -> SettleResult:
         return await asyncio.Future()
 
-    async with settling(settle=all_of(SettleResult.BUSY), settle_one=for_ever) as (lane, settler):
-        [attempt] = lane.start(lane.record(lane.job))
-        await lane.ended()
-        await wait_until_async(lambda: lane.db.called("settle_one"))
+    async with settling(settle=all_of(SettleResult.BUSY), settle_one=for_ever) as (harness, settler):
+        [attempt] = harness.start(harness.record(harness.job))
+        await harness.ended()
+        await wait_until_async(lambda: harness.db.called("settle_one"))
         attempt.lose()
         await flushed(settler)
-        assert lane.lost == 1
-        assert lane.held == {}
+        assert harness.lost == 1
+        assert harness.held == {}
 
 
 async def test_a_bug_in_the_loop_loses_no_settlement() -> None:
     """contract: H1"""
-    async with settling(settle=all_of(SettleResult.SETTLED)) as (lane, settler):
+    async with settling(settle=all_of(SettleResult.SETTLED)) as (harness, settler):
         for error in (RuntimeError("armed"), SystemExit(1)):
             fault_points.arm("settling", error)
-            lane.start(lane.record(lane.job))
-            await lane.ended()
+            harness.start(harness.record(harness.job))
+            await harness.ended()
             await flushed(settler)
-        assert lane.outcomes["succeeded"] == 2
-        assert lane.health.beat("settler").failures == 2
-        assert lane.stuck == []
+        assert harness.outcomes["succeeded"] == 2
+        assert harness.health.beat("settler").failures == 2
+        assert harness.stuck == []
 
 
 async def test_one_id_with_two_tokens_never_shares_a_statement() -> None:
     """contract: L1"""
-    async with settling(settle=all_of(SettleResult.SETTLED)) as (lane, settler):
-        record = lane.record(lane.job)
-        [attempt] = lane.start(record)
-        await lane.ended()
+    async with settling(settle=all_of(SettleResult.SETTLED)) as (harness, settler):
+        record = harness.record(harness.job)
+        [attempt] = harness.start(record)
+        await harness.ended()
         await flushed(settler)
         for token in (record.token, "another"):
             settler.add(attempt, success(record.id, token))
         await flushed(settler)
-        assert [len(args[0]) for args in lane.db.called("settle")] == [1, 1, 1]
+        assert [len(args[0]) for args in harness.db.called("settle")] == [1, 1, 1]

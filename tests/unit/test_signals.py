@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rowlock.worker.process import signals
-from rowlock.worker.process.signals import ECHO_S, Signals
+from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S, Signals
 
 
 class Loop:
@@ -28,7 +28,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     def leave(_why: str) -> None:
         raise Left
 
-    monkeypatch.setattr(signals, "leave_now", leave)
+    monkeypatch.setattr(signals, "exit_now", leave)
     return now
 
 
@@ -42,11 +42,11 @@ def test_an_immediately_repeated_signal_is_ignored(clock: list[float]) -> None:
     told = list[str]()
     handler = attached(told)
     handler._handle(signal.SIGTERM, None)
-    clock[0] += ECHO_S / 2
+    clock[0] += DUPLICATE_SIGNAL_S / 2
     handler._handle(signal.SIGTERM, None)
     handler._handle(signal.SIGTERM, None)
     assert told == ["gate", "stop"]
-    clock[0] += ECHO_S
+    clock[0] += DUPLICATE_SIGNAL_S
     with pytest.raises(Left):
         handler._handle(signal.SIGTERM, None)
 

@@ -682,6 +682,6 @@ def test_options_that_a_table_cannot_support_warn(
 ) -> None:
     # contract: Q5 J1
     table = QueueTable(MailJob, id="id", payload="body", **roles)
-    doubts = list(taking(Mail, table, **options).doubts())
-    assert len(doubts) == len(words)
-    assert all(word in doubt and "tried forever" in doubt for word, doubt in zip(words, doubts, strict=True))
+    startup_warnings = list(taking(Mail, table, **options).startup_warnings())
+    assert len(startup_warnings) == len(words)
+    assert all(word in doubt and "tried forever" in doubt for word, doubt in zip(words, startup_warnings, strict=True))

@@ -7,7 +7,7 @@ import pytest
 
 from rowlock import App
 from rowlock.testing import KitError, KitValueError, TestApp
-from rowlock.testing.clock import StandingClock
+from rowlock.testing.clock import FrozenClock
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 
@@ -20,11 +20,11 @@ def t() -> TestApp:
 def test_starts_at_the_real_or_given_time() -> None:
     # contract: X1
     before = datetime.now(UTC)
-    now = StandingClock().now()
+    now = FrozenClock().now()
     assert before <= now <= datetime.now(UTC)
     there = NOON.astimezone(timezone(timedelta(hours=5)))
-    assert StandingClock(there).now() == NOON
-    assert StandingClock(there).now().tzinfo is UTC
+    assert FrozenClock(there).now() == NOON
+    assert FrozenClock(there).now().tzinfo is UTC
 
 
 def test_stands_still(t: TestApp) -> None:
@@ -81,7 +81,7 @@ def test_ends_with_year_9999() -> None:
 
 def test_does_not_go_back() -> None:
     # contract: X1
-    clock = StandingClock(NOON)
+    clock = FrozenClock(NOON)
     with pytest.raises(KitError, match="forward"):
         clock.set(NOON - timedelta(seconds=1))
 

@@ -10,7 +10,7 @@ from rowlock.worker.timeouts import end_all
 
 # contract: M6
 async def test_a_task_that_swallows_a_cancellation_is_cancelled_again(monkeypatch) -> None:
-    monkeypatch.setattr(timeouts, "AGAIN_S", 0.01)
+    monkeypatch.setattr(timeouts, "RETRY_S", 0.01)
     forgotten = 0
 
     async def forgets() -> None:

@@ -136,7 +136,7 @@ def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
     """contract: K2"""
     calls = list[int]()
     outage = Outage(ScriptedDatabase(), Events(Hooks()))  # type: ignore[arg-type]
-    outage.on_sign = lambda: calls.append(1)
+    outage.on_recovery = lambda: calls.append(1)
     health = Health()
     claim, settle = (ServiceHealth(outage, health.beat(name)) for name in ("claim", "settle"))
     claim.failed(OSError())
@@ -147,11 +147,11 @@ def test_a_recovered_loop_wakes_the_others_from_backoff() -> None:
 
 def test_the_timeout_doubles_for_a_slow_server_and_resets() -> None:
     guard = ServiceHealth(Outage(ScriptedDatabase(), Events(Hooks())), Health().beat("claim"))  # type: ignore[arg-type]
-    first = guard.patience_s
+    first = guard.timeout_s
     guard.failed(TimeoutError())
-    assert guard.patience_s == 2 * first
+    assert guard.timeout_s == 2 * first
     guard.worked()
-    assert guard.patience_s == first
+    assert guard.timeout_s == first
 
 
 async def test_a_crashed_loop_is_restarted_until_its_fifth_crash() -> None:
@@ -241,7 +241,7 @@ async def test_the_task_factory_is_chained_counted_and_taken_away() -> None:
     await asyncio.create_task(asyncio.sleep(0))
     assert made[-1].__name__ == "sleep", "outside of an attempt nothing is wrapped"
     blamed = SimpleNamespace(errors=[])
-    blamed.blame = blamed.errors.append
+    blamed.fail_from_task = blamed.errors.append
     stray_tasks.current.set(blamed)
 
     async def leaves() -> None:
@@ -277,12 +277,12 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
     )
     db = ScriptedDatabase(**answers)
     monkeypatch.setattr("rowlock.worker.maintenance.announcer.monotonic", lambda: clock[0])
-    roster = JobRegistry(App("sqlite:///unused.db", include=[jobs]), db)  # type: ignore[arg-type]
+    registry = JobRegistry(App("sqlite:///unused.db", include=[jobs]), db)  # type: ignore[arg-type]
     outage = Outage(db, Events(Hooks()))  # type: ignore[arg-type]
     for unknown_ms, pace_s in ((3_600_000, 60.0), (604_800_000, 60.0), (0, 60.0), (30_000, 10.0)):
         db.calls.clear()
         guard = ServiceHealth(outage, Health().beat("announcer"))
-        announcer = Announcer(roster, guard, Events(Hooks()), unknown_ms=unknown_ms, poll_s=0.25)
+        announcer = Announcer(registry, guard, Events(Hooks()), unknown_ms=unknown_ms, poll_s=0.25)
         for passed in (0.0, pace_s * 0.9, pace_s * 0.1, pace_s * 0.5, pace_s * 0.5):
             clock[0] += passed
             await announcer.work()

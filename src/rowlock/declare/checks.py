@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from rowlock.declare.declarations import ignored_beside
+from rowlock.declare.declarations import shadowed_path
 from rowlock.declare.group import JobGroup
 from rowlock.declare.source_check import direct_calls, users_modules
 from rowlock.errors import RowlockError, StartRefused
@@ -75,7 +75,7 @@ def ignored() -> list[Finding]:
             f"Python ignores this, because {module.__name__} is {module.__file__}; move its code there, or rename it",
         )
         for module in users_modules()
-        if (beside := ignored_beside(module))
+        if (beside := shadowed_path(module))
     ]
 
 

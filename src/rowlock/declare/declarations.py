@@ -142,7 +142,7 @@ def _groups_of_module(name: object) -> list[JobGroup]:
         ) from None
     groups = _groups_in(module)
     if not groups:
-        ignored = ignored_beside(module)
+        ignored = shadowed_path(module)
         raise DeclarationError(
             f"include names the module {name!r}, which has no JobGroup in its namespace; "
             f"declare one there with jobs = JobGroup(), or name the module that has it"
@@ -168,7 +168,7 @@ def _with_modules_below(module: ModuleType) -> Iterator[ModuleType]:
             yield from _with_modules_below(importlib.import_module(f"{module.__name__}.{name}"))
 
 
-def ignored_beside(module: ModuleType) -> Path | None:
+def shadowed_path(module: ModuleType) -> Path | None:
     """Return the file or folder that `module` shadows, such as `job.py` beside the package `job/`."""
     folder = next(iter(getattr(module, "__path__", ())), None)
     if folder is not None:

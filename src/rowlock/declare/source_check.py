@@ -29,7 +29,7 @@ CALLS_LATER = frozenset(
     }
 )
 """Functions that call their argument. Passing a job to any other function may be correct."""
-OTHER_WORDS = frozenset({"apply_async", "defer", "defer_async", "delay", "send"})
+FOREIGN_METHOD_NAMES = frozenset({"apply_async", "defer", "defer_async", "delay", "send"})
 """The names of the enqueue methods in other libraries."""
 
 
@@ -75,7 +75,11 @@ def _calls(node: ast.AST, names: Mapping[str, object]) -> Iterator[tuple[int, st
     if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda | ast.ClassDef):
         own = set(_bound(node))
         names = {name: value for name, value in names.items() if name not in own}
-    if isinstance(node, ast.Attribute) and node.attr in OTHER_WORDS and (job := _job(node.value, names)) is not None:
+    if (
+        isinstance(node, ast.Attribute)
+        and node.attr in FOREIGN_METHOD_NAMES
+        and (job := _job(node.value, names)) is not None
+    ):
         yield node.lineno, f"job {job.name!r} has no .{node.attr}(…); write {ast.unparse(node.value)}.enqueue(…)"
     if isinstance(node, ast.Call):
         if (job := _job(node.func, names)) is not None:

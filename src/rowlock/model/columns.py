@@ -86,10 +86,10 @@ def holds_instants(column: Column[Any]) -> bool:
 
 def holds_integers(column: Column[Any]) -> bool:
     """Return whether the column's underlying type is an integer."""
-    return isinstance(beneath(column), sa.Integer)
+    return isinstance(underlying_type(column), sa.Integer)
 
 
-def beneath(column: Column[Any]) -> TypeEngine[Any]:
+def underlying_type(column: Column[Any]) -> TypeEngine[Any]:
     """Return the column's underlying type, unwrapping TypeDecorators."""
     kind: TypeEngine[Any] = column.type
     while isinstance(kind, TypeDecorator):

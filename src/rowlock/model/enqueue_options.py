@@ -95,14 +95,14 @@ class EnqueueRequest(msgspec.Struct, gc=False):
 
 
 _OPTIONS = frozenset(get_type_hints(EnqueueOptions))
-_OTHER_WORDS = {"countdown": "delay", "eta": "run_at", "session": "connection"}
+_FOREIGN_OPTION_NAMES = {"countdown": "delay", "eta": "run_at", "session": "connection"}
 """Option names from other libraries, and Rowlock's names for them."""
 
 
 def using_hint(keywords: Iterable[str]) -> str:
     """Return advice to append to a message if one of these keywords is an option, else an empty string."""
     for keyword in keywords:
-        if (option := _OTHER_WORDS.get(keyword, keyword)) in (*_OPTIONS, "connection", "detached"):
+        if (option := _FOREIGN_OPTION_NAMES.get(keyword, keyword)) in (*_OPTIONS, "connection", "detached"):
             return f"; options of the enqueue go to using: job.using({option}=…).enqueue(…)"
     return ""
 
@@ -112,7 +112,9 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
     fields: dict[str, Any] = {}
     if unknown := options.keys() - _OPTIONS:
         option = min(unknown, key=str)
-        near = _OTHER_WORDS.get(option) or next(iter(difflib.get_close_matches(str(option), _OPTIONS, n=1)), None)
+        near = _FOREIGN_OPTION_NAMES.get(option) or next(
+            iter(difflib.get_close_matches(str(option), _OPTIONS, n=1)), None
+        )
         hint = f"did you mean {near}?" if near else f"the options are {', '.join(sorted(_OPTIONS))}"
         raise EnqueueValueError(f"unknown option {shown(option)}; {hint}")
     run_at, delay = options.get("run_at"), options.get("delay")

@@ -168,7 +168,7 @@ def _cause(error: BaseException, reason: str = "") -> str:
     return f"{cause}: {reason}" if reason else cause
 
 
-def not_in_order(error: InvalidRequestError, what: str) -> RowlockError:
+def inactive_transaction_error(error: InvalidRequestError, what: str) -> RowlockError:
     """Return the error to raise when the caller's transaction has already failed or ended."""
     if isinstance(error, PendingRollbackError):
         return TransactionConflict(
@@ -203,7 +203,7 @@ def is_outage(db: SqlContext, error: BaseException) -> bool:
     return vague and not db.dialect.errors.is_statement_fault(error)
 
 
-def broke_off(db: SqlContext, error: BaseException | None, *, disconnected: bool) -> bool:
+def aborted_by_outage(db: SqlContext, error: BaseException | None, *, disconnected: bool) -> bool:
     """Return whether a handler's exception was caused by a database outage.
 
     `disconnected` is whether the handler's own connection is gone. The handler may have wrapped the database's error.

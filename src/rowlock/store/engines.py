@@ -252,7 +252,7 @@ def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) 
 
 def _server_kind(engine: Engine, db: SqlContext, dbapi_connection: Any) -> str:
     """Return the name of the server's dialect. Raises `UnsupportedDatabase`."""
-    dialect = DIALECTS[db.dialect.connector.meet(dbapi_connection)]
+    dialect = DIALECTS[db.dialect.connector.detect_dialect(dbapi_connection)]
     if not isinstance(dialect, type(DIALECTS[engine.name])):  # mysql:// works for MariaDB, but not the reverse
         raise UnsupportedDatabase(
             f"database {db.name!r}: its URL starts with {engine.name}://, but the server is {dialect.label}; "

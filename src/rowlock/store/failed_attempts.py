@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from rowlock.model.settlement import Settlement
     from rowlock.store.db import SqlContext
 
-HAND_BACKS_FREE = 9
+MAX_FREE_REQUEUES = 9
 """How many times a shutdown can interrupt a job without using up an attempt."""
 LOST = "lost"
 """The outcome of an attempt whose worker died or whose lease expired."""
@@ -74,7 +74,7 @@ def save(
         return
     number = "attempt"
     if outcome == "interrupted":  # the settlement has already decremented `attempt`
-        number = f"attempt + CASE WHEN handed_back <= {HAND_BACKS_FREE} THEN 1 ELSE 0 END"
+        number = f"attempt + CASE WHEN handed_back <= {MAX_FREE_REQUEUES} THEN 1 ELSE 0 END"
     statement = text(
         "INSERT INTO rowlock_attempt (job_id, attempt, worker, started_at, ended_at, outcome,"
         " error_category, error_class, error_location, error_text)"

@@ -31,7 +31,7 @@ class _Seen(NamedTuple):
     installation: str
 
 
-def leads_to(conn: Connection, db: Database) -> bool:
+def is_same_installation(conn: Connection, db: Database) -> bool:
     """Return whether the connection's installation id matches the cached `db.installation`.
 
     Raises WrongDatabase for another kind of database.

@@ -18,8 +18,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from rowlock.errors import EnqueueBusy, TransactionConflict
 from rowlock.store import migrations
-from rowlock.store.driver_errors import not_in_order, not_migrated, where
-from rowlock.store.installation import leads_to, require
+from rowlock.store.driver_errors import inactive_transaction_error, not_migrated, where
+from rowlock.store.installation import is_same_installation, require
 from rowlock.store.qualify import qualifying
 
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ async def _driven(
 
 def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
     """Check that the caller's connection points to `db`, then run the operation. Raises `WrongDatabase`."""
-    if not (yield Step(lambda conn: leads_to(conn, db))):
+    if not (yield Step(lambda conn: is_same_installation(conn, db))):
         try:  # the cached id is stale if the tables were recreated
             installation = yield Step(lambda conn: migrations.verify(conn, db), On.BESIDE)
             db.remember_installation(installation)
@@ -169,4 +169,4 @@ def _explained(db: Database, what: str, *, joined: bool) -> Generator[None]:
     except InvalidRequestError as error:
         if not joined:
             raise
-        raise not_in_order(error, f"{what} in {where(db)}") from error
+        raise inactive_transaction_error(error, f"{what} in {where(db)}") from error

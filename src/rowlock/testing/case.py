@@ -30,11 +30,11 @@ from rowlock.store.database import Database
 from rowlock.store.engines import plain_engine
 from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
-from rowlock.testing.clock import Parts, StandingClock
+from rowlock.testing.clock import FrozenClock, Parts
 from rowlock.testing.databases import ConnectionDatabase, Engines, handlers_of, make_databases
 from rowlock.testing.finding import EnqueuedJob
 from rowlock.testing.program import CaseProgram, program_of
-from rowlock.testing.work import AtWork
+from rowlock.testing.work import RunningAttempts
 from rowlock.worker.registry import jobs_of
 from rowlock.worker.worker import Worker
 
@@ -100,9 +100,9 @@ class TestApp:
         self._allow_failures = allow_failures
         self._leases = leases
         self._given = connection if connection is not None else engine
-        self._clock = StandingClock(now)
+        self._clock = FrozenClock(now)
         self._began = self._clock.now()
-        self._at_work = AtWork(self._clock)
+        self._running_attempts = RunningAttempts(self._clock)
         self._open: routing.OpenCase | None = None
         self._engines: dict[str, Engine] = {}
         self._draining = False
@@ -201,7 +201,7 @@ class TestApp:
         Raises:
             KitValueError: The step is negative, too large, missing, or given in both ways.
         """
-        self._at_work.move(self._clock.target(delta, parts))
+        self._running_attempts.move(self._clock.target(delta, parts))
         return self.now
 
     # --- running ------------------------------------------------------------------------------------------
@@ -251,7 +251,7 @@ class TestApp:
             ending.callback(routing.leave, self._open)
             self._draining = True
             try:
-                with live.worker(program_of(self._open, self._at_work), seconds):
+                with live.worker(program_of(self._open, self._running_attempts), seconds):
                     yield
             finally:
                 self._open, self._draining = case, False
@@ -366,7 +366,7 @@ class TestApp:
 
     @property
     def _program(self) -> CaseProgram:
-        return program_of(self._opened(), self._at_work)
+        return program_of(self._opened(), self._running_attempts)
 
     def _one(self, name: str | None) -> Database:
         if name is None:
@@ -413,7 +413,7 @@ class TestApp:
         return claimed
 
     def _keep_failures(self) -> None:
-        failed, self._at_work.failed = self._at_work.failed, []
+        failed, self._running_attempts.failed = self._running_attempts.failed, []
         for error, context in failed:
             if isinstance(error, MissingDriver):  # the handler was never called
                 raise error

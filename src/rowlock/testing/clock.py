@@ -25,7 +25,7 @@ class Parts(TypedDict, total=False):
     microseconds: float
 
 
-class StandingClock:
+class FrozenClock:
     """A clock that is frozen at `now`, an aware datetime, until it is moved. The default is the real time."""
 
     def __init__(self, now: datetime | None = None) -> None:

@@ -154,7 +154,7 @@ class ConnectionDatabase(Database):
         yield
 
     def _prepare(self, raw: Any) -> None:
-        self.dialect = DIALECTS[self.dialect.connector.meet(raw)]
+        self.dialect = DIALECTS[self.dialect.connector.detect_dialect(raw)]
         cursor = raw.cursor()
         try:
             self.dialect.connector.add_functions(cursor)

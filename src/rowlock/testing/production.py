@@ -16,7 +16,7 @@ from rowlock.store.targets import given_engines
 
 
 @contextmanager
-def kept_away(own: Databases, in_cases: Callable[[], Iterable[Database]]) -> Generator[None]:
+def block_real_databases(own: Databases, in_cases: Callable[[], Iterable[Database]]) -> Generator[None]:
     """During the block, refuse connections of the application's own engines, unless a case was given the engine.
 
     Rowlock itself uses the databases of the test. This is for handlers and tests that use the engine directly.

@@ -16,7 +16,7 @@ from rowlock.model.settings.settings import Settings
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.testing import routing
-from rowlock.testing.work import AtWork
+from rowlock.testing.work import RunningAttempts
 from rowlock.worker.monitoring.events import Hooks
 from rowlock.worker.monitoring.metrics import Meter
 
@@ -43,7 +43,7 @@ class CaseProgram:
         """Skip the startup checks, because a test may use an incomplete application."""
 
 
-def program_of(case: routing.OpenCase, at_work: AtWork) -> CaseProgram:
+def program_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseProgram:
     """Return the application's current declarations, with the test's databases and hooks."""
     app = case.app
 

@@ -19,7 +19,7 @@ from rowlock.databases import Databases
 from rowlock.errors import KitError
 from rowlock.model.settings.settings import JobSettings, Settings
 from rowlock.store.database import Database
-from rowlock.testing.production import kept_away
+from rowlock.testing.production import block_real_databases
 from rowlock.testing.results import CaseResults, Drains
 
 
@@ -48,7 +48,9 @@ class Router(Mapping[str, Database]):
         self.open: list[OpenCase] = []
         self._ending = ExitStack()
         own = app._parts.databases  # noqa: SLF001 - shared with the test kit
-        self._ending.enter_context(kept_away(own, lambda: (db for case in self.open for db in case.databases.values())))
+        self._ending.enter_context(
+            block_real_databases(own, lambda: (db for case in self.open for db in case.databases.values()))
+        )
         self._ending.enter_context(other_parts(app, self, settings_of(app)))
         self._ending.callback(setattr, app, "_results", app._results)
         app._results = CaseResults(app, self._idle_case)

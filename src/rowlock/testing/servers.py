@@ -27,7 +27,7 @@ VARIABLES = {
     "mysql": "ROWLOCK_TEST_MYSQL_URL",
 }
 SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql.sock")  # noqa: S108 - where servers put it
-PATIENCE_S = 3
+TIMEOUT_S = 3
 
 
 class NoServerError(KitError):
@@ -89,7 +89,7 @@ def engine_for(url: URL, **options: Any) -> Engine:
 
 
 def _engine(url: URL) -> Engine:
-    return engine_for(url.update_query_dict({"connect_timeout": str(PATIENCE_S)}), poolclass=NullPool)
+    return engine_for(url.update_query_dict({"connect_timeout": str(TIMEOUT_S)}), poolclass=NullPool)
 
 
 def _run(server: URL, statement: str) -> None:

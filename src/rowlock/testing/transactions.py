@@ -54,7 +54,7 @@ class CaseTransaction(HandlerTransaction):
     def close(self) -> None:
         """Clean up, but keep the test's connection open."""
         self.forget()
-        self.quiet()
+        self.remove_listeners()
         self.sync.info.pop(INITIAL_STATE, None)
 
 
@@ -69,7 +69,7 @@ class CaseHandlers(Handlers):
         return CaseTransaction(self.db, source, self._conn)
 
     @asynccontextmanager
-    async def aopen(self, source: PooledSource, patience_s: float) -> AsyncGenerator[HandlerTransaction]:
+    async def aopen(self, source: PooledSource, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
         """Raise `KitError`: a sync connection has no transaction for an async handler."""
         raise KitError(
             f"database {self.db.name!r} of this case is one sync connection, and the transaction of an async handler "

@@ -18,7 +18,7 @@ from rowlock.model.durations import whole_ms
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.leases import JobLeases
 from rowlock.store.types import LeaseRef
-from rowlock.testing.clock import StandingClock
+from rowlock.testing.clock import FrozenClock
 from rowlock.worker.attempts.states import AttemptState
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.claim.slots import Slots
@@ -36,10 +36,10 @@ class _Running(NamedTuple):
     renewed: datetime
 
 
-class AtWork:
+class RunningAttempts:
     """The attempts whose handlers are running."""
 
-    def __init__(self, clock: StandingClock) -> None:
+    def __init__(self, clock: FrozenClock) -> None:
         self._clock = clock
         self._running: dict[str, _Running] = {}
         self._lock = threading.RLock()

@@ -21,14 +21,14 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.health import Beat
     from rowlock.worker.monitoring.outage import ServiceHealth
 
-DEFECTS = 5
+MAX_CRASHES = 5
 WITHIN_S = 60.0
-SOONEST_S = 0.005
+MIN_POLL_S = 0.005
 
 
-def soon_after(work: float, longest_s: float) -> float:
+def adaptive_interval(work: float, longest_s: float) -> float:
     """Return an adaptive poll interval: half the time since the last activity at `work`, up to `longest_s`."""
-    return min(longest_s, max(SOONEST_S, (monotonic() - work) / 2))
+    return min(longest_s, max(MIN_POLL_S, (monotonic() - work) / 2))
 
 
 class Service(ABC):
@@ -114,7 +114,7 @@ async def supervised(body: Callable[[], Awaitable[None]], beat: Beat, on_stuck: 
 
     After five crashes within a minute, call `on_stuck` with the reason. The process then shuts down.
     """
-    defects: deque[float] = deque(maxlen=DEFECTS)
+    defects: deque[float] = deque(maxlen=MAX_CRASHES)
     pauses = Pauses()
     while True:
         try:
@@ -129,8 +129,8 @@ async def supervised(body: Callable[[], Awaitable[None]], beat: Beat, on_stuck: 
             log_failure(error, "the loop %r failed unexpectedly, and is restarted", beat.name)
         else:
             return
-        if len(defects) == DEFECTS and defects[-1] - defects[0] < WITHIN_S:
-            on_stuck(f"the loop {beat.name!r} ended {DEFECTS} times within a minute")
+        if len(defects) == MAX_CRASHES and defects[-1] - defects[0] < WITHIN_S:
+            on_stuck(f"the loop {beat.name!r} ended {MAX_CRASHES} times within a minute")
             return
         await asyncio.sleep(pauses.next())
 

@@ -65,7 +65,9 @@ class DatabaseWorker:
         # Transactional handlers aren't a loop, but their database failures also belong in `app.health()`.
         beat = resources.health.beat(f"handlers{suffix}", float("inf")) if handlers.size else Beat("handlers")
         self._handling = TransactionSlots(db, ServiceHealth(self.outage, beat), handlers)
-        self.outage.connect(writes_wait=self._handling.writes_wait, on_sign=lambda: resources.threads.call(self.wake))
+        self.outage.connect(
+            writes_wait=self._handling.writes_wait, on_recovery=lambda: resources.threads.call(self.wake)
+        )
         self.producers: list[Producer] = []
         self.kept: list[RenewalService] = []
         """The services that run on the lease renewal thread."""

@@ -9,7 +9,7 @@ from rowlock.errors import StartRefused
 from rowlock.model.job import Job
 from rowlock.store.database import Database
 
-COVER = timedelta(seconds=10)
+LEASE_MARGIN = timedelta(seconds=10)
 """On SQLite, a derived lease is this much longer than the timeout."""
 
 
@@ -42,11 +42,11 @@ def effective_lease(served: Leased, given: timedelta | None, default: timedelta,
     if not db.writes_alone:
         return given or default
     if given is None:
-        return max(default, served.timeout + COVER)
+        return max(default, served.timeout + LEASE_MARGIN)
     if given > served.timeout or not served.transactional:
         return given
     if db.clock.bound is not None:  # the test kit may use SQLite in place of a server
-        return served.timeout + COVER
+        return served.timeout + LEASE_MARGIN
     raise StartRefused(
         f"{served.where}: its lease of {given.total_seconds():g} s doesn't cover "
         f"its timeout of {served.timeout.total_seconds():g} s. On SQLite, the transaction of its handler keeps the "

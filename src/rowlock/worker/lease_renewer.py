@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-SINGLES = 2
-SHARE = 3
+MAX_LOCK_WAITS = 2
+RENEW_DIVISOR = 3
 """Renew after a third of the lease, and time out after another third. That leaves time for a retry."""
 
 
@@ -82,7 +82,7 @@ class RenewedLeases(Service):
         # Keep the backoff short, so that a retry comes before the leases expire.
         self.longest_backoff_s = max(self.pace_s, 0.1)
         self.singles: dict[str, asyncio.Task[None]] = {}
-        self._max_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 1))
+        self._max_singles = MAX_LOCK_WAITS if db.pool is None else max(0, min(MAX_LOCK_WAITS, db.pool - 1))
 
     async def work(self) -> float:
         """Renew the leases that are due, check the other leases, and notify attempts whose lease is lost."""
@@ -97,7 +97,7 @@ class RenewedLeases(Service):
                 self._lost(hold)  # the process was stopped, or cut off from the database, for longer than the lease
             elif hold.id in seen or hold.token in self.singles:
                 continue
-            elif age >= hold.lease_s / SHARE and now < hold.limit:
+            elif age >= hold.lease_s / RENEW_DIVISOR and now < hold.limit:
                 due.append(hold)
                 seen.add(hold.id)
             elif age >= self.pace_s:
@@ -107,11 +107,11 @@ class RenewedLeases(Service):
             await self._renew(batch)
         for batch in self._batches(rest):
             pairs = [(hold.id, hold.token) for hold in batch]
-            gone = await self._ask_soon(batch, self.db.aread(self._source.verify_holds, pairs))
+            gone = await self._query_within_lease(batch, self.db.aread(self._source.verify_holds, pairs))
             self._lost_of(batch, gone)
         if self._attachments is not None and self._attachments.due and not self.health.outage.writes_wait():
             # Use a renewal's timeout, so that this write can't make a lease expire.
-            await self.ask(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / SHARE))
+            await self.ask(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / RENEW_DIVISOR))
         return self.pace_s
 
     async def close(self) -> None:
@@ -126,7 +126,7 @@ class RenewedLeases(Service):
     async def _renew(self, batch: Sequence[Attempt]) -> None:
         sent = monotonic()
         holds = [LeaseRef(hold.id, hold.token, hold.record.lease_ms) for hold in batch]
-        answer = await self._ask_soon(batch, self.db.arun(self._source.renew, holds))
+        answer = await self._query_within_lease(batch, self.db.arun(self._source.renew, holds))
         for hold in batch:
             if hold.id in answer.renewed:
                 hold.renewed(sent)
@@ -134,9 +134,9 @@ class RenewedLeases(Service):
                 self._renew_singly(hold)
         self._lost_of(batch, answer.lost)
 
-    async def _ask_soon(self, batch: Sequence[Attempt], statement: Coroutine[Any, Any, T]) -> T:
+    async def _query_within_lease(self, batch: Sequence[Attempt], statement: Coroutine[Any, Any, T]) -> T:
         shortest = min(hold.lease_s for hold in batch)
-        return await self.ask(statement, max(0.2, shortest / SHARE))
+        return await self.ask(statement, max(0.2, shortest / RENEW_DIVISOR))
 
     def _renew_singly(self, hold: Attempt) -> None:
         """Renew the lease of a locked row separately, so that waiting for the lock doesn't delay other renewals.

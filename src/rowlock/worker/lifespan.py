@@ -48,7 +48,7 @@ class Lifespan:
         If the context manager ends by itself, for example because a task of its task group failed, call `on_stuck`.
         """
         opened: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        task = self._task = asyncio.create_task(self._stay(opened), name="rowlock lifespan")
+        task = self._task = asyncio.create_task(self._keep_open(opened), name="rowlock lifespan")
         try:
             await asyncio.wait({task, opened}, return_when=asyncio.FIRST_COMPLETED)
         except BaseException:
@@ -60,7 +60,7 @@ class Lifespan:
         task.add_done_callback(lambda _: None if self._over.is_set() else on_stuck(why))
         return opened.result()
 
-    async def _stay(self, opened: asyncio.Future[Any]) -> None:
+    async def _keep_open(self, opened: asyncio.Future[Any]) -> None:
         async with self._open() as state:
             opened.set_result(state)
             await self._over.wait()

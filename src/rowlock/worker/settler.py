@@ -17,7 +17,7 @@ from rowlock.model.settlement import State
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.health import REST_S
+from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 from rowlock.worker.monitoring.outage import Pauses, ServiceHealth
 from rowlock.worker.timeouts import end_all
 
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
     from rowlock.worker.attempts.attempt import Attempt
 
 MAX_BATCH = 500
-SINGLES = 2
-AGAIN_S = 0.2
-"""The retry interval for a locked row. At most `SINGLES` rows wait for their lock on separate connections."""
+MAX_LOCK_WAITS = 2
+RETRY_S = 0.2
+"""The retry interval for a locked row. At most `MAX_LOCK_WAITS` rows wait for their lock on separate connections."""
 MAX_DEFERRED = 32
 """Max successes that a claim writes in its own transaction. A larger batch is committed separately, in parallel."""
 MAX_DEFER_S = 0.1
@@ -40,7 +40,7 @@ The limit applies to the claim's start, and again to its result. After that, the
 """
 
 
-class Loan(NamedTuple):
+class DeferredSettlements(NamedTuple):
     """Successful settlements that a claim writes on the settler's behalf. `settled` gets the committed record ids."""
 
     successes: list[Settlement]
@@ -65,7 +65,7 @@ class Settler(Service):
         self._max_batch = min(max_batch, db.dialect.max_batch)
         self._size = self._max_batch
         # Leave connections for claims and other settlements.
-        self._max_singles = SINGLES if db.pool is None else max(0, min(SINGLES, db.pool - 2))
+        self._max_singles = MAX_LOCK_WAITS if db.pool is None else max(0, min(MAX_LOCK_WAITS, db.pool - 2))
         self._waiting: deque[Entry] = deque()
         self._under_way: list[Entry] = []
         self._unsure: set[str] = set()
@@ -141,7 +141,7 @@ class Settler(Service):
     async def work(self) -> float:
         """Write one batch."""
         if not self._waiting:
-            return REST_S
+            return IDLE_HEARTBEAT_S
         batch = self._under_way = self._take()
         repeated = bool(self._unsure) and any(entry.settlement.token in self._unsure for entry in batch)
         try:
@@ -191,7 +191,7 @@ class Settler(Service):
     def expect_claim(self, slots: object, *, expected: bool) -> None:
         """Tell the settler whether this queue will claim as soon as a slot is free.
 
-        Such a claim can write successful settlements in its own transaction. See `lend`.
+        Such a claim can write successful settlements in its own transaction. See `deferred_for_claim`.
         """
         if expected:
             self._claiming.add(slots)
@@ -200,13 +200,13 @@ class Settler(Service):
             self._stop_deferring()
 
     @contextmanager
-    def lend(self) -> Generator[Loan]:
+    def deferred_for_claim(self) -> Generator[DeferredSettlements]:
         """Yield the deferred successes for a claim to write.
 
         Any that the claim doesn't write in time return to the settler's queue.
         """
         entries = self._take_deferred()
-        loan = Loan([entry.settlement for entry in entries], set())
+        loan = DeferredSettlements([entry.settlement for entry in entries], set())
         self._lent += len(entries)
 
         def take_back() -> None:
@@ -268,7 +268,7 @@ class Settler(Service):
 
     async def _later(self, entry: Entry) -> None:
         """Retry in a later batch, because too many settlements are already waiting for row locks."""
-        await asyncio.sleep(AGAIN_S)
+        await asyncio.sleep(RETRY_S)
         self._queue([entry])
 
     async def _single(self, entry: Entry) -> None:
@@ -286,4 +286,4 @@ class Settler(Service):
             if verdict is not SettleResult.BUSY:
                 self._answer(entry, verdict)
                 return
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 T = TypeVar("T")
-AGAIN_S = 0.5
+RETRY_S = 0.5
 
 
 async def bounded(db: Database, statement: Coroutine[Any, Any, T], seconds: float) -> T:
@@ -41,7 +41,7 @@ async def end_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
     while left:
         for task in left:
             task.cancel()
-        done, left = await asyncio.wait(left, timeout=AGAIN_S)
+        done, left = await asyncio.wait(left, timeout=RETRY_S)
         for task in done:
             if not task.cancelled():
                 task.exception()  # avoids "exception was never retrieved"

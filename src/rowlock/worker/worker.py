@@ -144,7 +144,7 @@ class Worker:
         ]
         self.health.report_started()
 
-    def close_gate(self) -> None:
+    def stop_claiming(self) -> None:
         """Stop claiming and starting jobs. This only sets a flag, so it is safe in a signal handler."""
         if self._resources is not None:
             self._resources.begin_shutdown()

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 LONGEST_PAUSE_S = 5.0
 """The fallback poll interval. It covers cancelled jobs, and workers that died before they closed a batch."""
 SOON_S = 0.1
-REST = 20
+IDLE_FACTOR = 20
 """Each poll reads every open batch, so the closer then sleeps this many times as long as the poll took."""
 
 
@@ -61,7 +61,7 @@ class Closer(Service):
             self._soon = None
         begun = monotonic()
         page = await self.ask(self.db.arun_if_due(end_batches, self._after))
-        self._soon_s = min(LONGEST_PAUSE_S, max(SOON_S, REST * (monotonic() - begun)))
+        self._soon_s = min(LONGEST_PAUSE_S, max(SOON_S, IDLE_FACTOR * (monotonic() - begun)))
         self._after = page.next
         for then in page.ended:
             self._events.enqueued(self._meter, then.job, self.db.name, [then.request], [then.enqueued])

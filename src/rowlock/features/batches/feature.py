@@ -39,7 +39,7 @@ class BatchesFeature(Feature):
 
     @override
     def before_delete(self, conn: Connection, db: SqlContext, job_ids: Sequence[int]) -> None:
-        sql.let_go(conn, db, job_ids)
+        sql.record_outcomes(conn, db, job_ids)
 
     @override
     def after_expiry(self, conn: Connection, db: SqlContext, table: Table, ids: Sequence[Any]) -> None:

@@ -239,7 +239,7 @@ def _counts(conn: Connection, id: int) -> dict[str, _Count]:
     return {row.job_state: _Count(row.jobs, row.newest) for row in fetch(conn, text(_COUNTS), {"id": id})}
 
 
-def let_go(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
+def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
     """Record the outcomes of jobs in their open batches. Call it in the transaction that deletes the jobs."""
     these = f"job_id {db.dialect.in_ids(records)}"
     conn.execute(

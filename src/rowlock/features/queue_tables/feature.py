@@ -90,7 +90,7 @@ class TableConsumer(Consumer):
     @property
     @override
     def warnings(self) -> Sequence[str]:
-        return [warning for each in self._subscriptions for warning in each.doubts()]
+        return [warning for each in self._subscriptions for warning in each.startup_warnings()]
 
     @property
     @override

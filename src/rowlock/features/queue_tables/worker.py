@@ -73,7 +73,11 @@ class SubscriptionWorker:
         else:
             self.slots, claimer, bury = self._by_statements(ProcessLockedRows(queue, keys.part(self.held)), size)
         self.producer = Producer(
-            self.slots, claimer, self._claiming, poll_s=rows.timing.poll_ms / 1000, excludes=bool(queue.lanes)
+            self.slots,
+            claimer,
+            self._claiming,
+            poll_s=rows.timing.poll_ms / 1000,
+            excludes=bool(queue.mutex_keys),
         )
         self.slots.settler.on_written(self.producer.on_capacity)
         self.exhausted: ExhaustedRows | None = None
@@ -113,7 +117,7 @@ class SubscriptionWorker:
         noted = subscription.max_attempts is not None
         suspects = Suspects(slots, connections, source, claiming, self._skip, noted=noted)
         self.monitored = Monitored(connections, self.held)
-        claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.lanes))
+        claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
         return slots, claimer, claimer.bury_exhausted
 
     def _skip(self) -> Skip:

@@ -14,7 +14,7 @@ from rowlock.model.job import Job
 from rowlock.model.validation import shown
 
 
-class Retaining:
+class RetentionDeclarations:
     """The methods of an application that declare retention."""
 
     _lifecycles: Lifecycles

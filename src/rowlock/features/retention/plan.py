@@ -56,7 +56,7 @@ def plan(
 
 def _counted(conn: Connection, db: SqlContext, subject: SweptTable) -> tuple[int | None, datetime | None, str | None]:
     try:
-        return count_due(conn, db, subject), _goes_at(subject, next_due(conn, db, subject)), None
+        return count_due(conn, db, subject), _expires_at(subject, next_due(conn, db, subject)), None
     except Exception as error:
         if isinstance(error, DBAPIError) and is_outage(db, error):
             raise
@@ -64,7 +64,7 @@ def _counted(conn: Connection, db: SqlContext, subject: SweptTable) -> tuple[int
         return None, None, f"it can't be read: {error_class(error)}"
 
 
-def _goes_at(subject: SweptTable, at: Any) -> datetime | None:
+def _expires_at(subject: SweptTable, at: Any) -> datetime | None:
     if not isinstance(at, datetime) or subject.window is None:
         return None
     aware = at.replace(tzinfo=UTC) if at.tzinfo is None else at.astimezone(UTC)

@@ -88,7 +88,7 @@ def remove(
 ) -> int:
     """Delete those rows that are still due and that nobody else has locked. Return how many.
 
-    Raises `TurnLost`, and the database's errors. Then nothing was deleted.
+    Raises `SweepLeaseLost`, and the database's errors. Then nothing was deleted.
     """
     with db.transaction(conn):
         renew(conn, db, turn)

@@ -15,7 +15,7 @@ from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, TargetFailed, move
 from rowlock.features.retention.reports import SweepReport, TableSweep
 from rowlock.features.retention.sql import BATCH, Page, Place, find_due, key_of, remove, rows_of
-from rowlock.features.retention.sweep_lease import SweepLease, TurnLost
+from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.model.error_text import error_class
 from rowlock.store.driver_errors import is_outage
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
 Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Runs code that may take long (a user's guard, a copy to another database) outside of the event loop."""
 
-PIECE = 100
+DELETE_CHUNK = 100
 """The number of rows per DELETE. It takes a few milliseconds, so it doesn't hold up claims."""
 FASTEST, SLOWEST = 3_000, 2_200
 """The bounds of the deletion rate, in rows per second. Within them, a sweep sleeps 3 times each DELETE's duration."""
 TRIES = 3
 """How often a DELETE is tried if it deadlocks."""
 MAX_REFUSED = 20
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 """The statement timeout. Finding due rows is slow in a table without an index."""
 
 
@@ -113,7 +113,7 @@ class Sweep:
         ]
 
     async def run(self) -> None:
-        """Sweep until nothing is due or the time is up. Raise `TurnLost`, or the error of a database that is down."""
+        """Sweep until nothing is due or the time is up. Raise `SweepLeaseLost` or a database error."""
         left = self._walks
         while left and self._has_time():
             for walk in left:  # one page per table, so that a large table doesn't starve the others
@@ -149,7 +149,7 @@ class Sweep:
         """Sweep a page. If only this table fails, the others go on. If the database is down, the sweep ends."""
         try:
             await self._page(walk)
-        except (TurnLost, DatabaseUnavailable, LoginRefused, OSError):
+        except (SweepLeaseLost, DatabaseUnavailable, LoginRefused, OSError):
             raise
         except Exception as error:
             if isinstance(error, DBAPIError) and self._ends_the_sweep(error):
@@ -173,8 +173,8 @@ class Sweep:
         if walk.subject.guards:
             keys = await self._allowed(walk, keys)
         gone = 0
-        for start in range(0, len(keys), PIECE):
-            piece = keys[start : start + PIECE]
+        for start in range(0, len(keys), DELETE_CHUNK):
+            piece = keys[start : start + DELETE_CHUNK]
             begun = monotonic()
             gone += await self._take(walk, piece)
             if self._paced:
@@ -231,10 +231,10 @@ class Sweep:
         subject, args = walk.subject, (walk.subject, walk.branch, keys, self._turn)
         fault_points.hit("sweeper")
         if subject.archive is None:
-            return await bounded(self._db, self._db.arun(remove, *args), PATIENCE_S)
+            return await bounded(self._db, self._db.arun(remove, *args), TIMEOUT_S)
         target = self._databases[subject.archive.database]
         if target is self._db:
-            moved: Moved = await bounded(self._db, self._db.arun(move, *args, None), PATIENCE_S)
+            moved: Moved = await bounded(self._db, self._db.arun(move, *args, None), TIMEOUT_S)
         else:
             moved = await self._blocking(lambda: self._db.run(move, *args, target))
         for _ in range(moved.taken):
@@ -248,7 +248,7 @@ class Sweep:
 
     async def _read(self, function: Callable[..., Any], *args: Any) -> Any:
         fault_points.hit("sweeper")
-        return await bounded(self._db, self._db.aread(function, *args), PATIENCE_S)
+        return await bounded(self._db, self._db.aread(function, *args), TIMEOUT_S)
 
     def _has_time(self) -> bool:
         return monotonic() < self._until

@@ -25,7 +25,7 @@ LEASE = timedelta(minutes=2)
 NAME = "sweep"
 
 
-class TurnLost(LeaseLost):
+class SweepLeaseLost(LeaseLost):
     """Another sweeper has the lease now."""
 
 
@@ -77,7 +77,7 @@ def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, earl
 
 
 def renew(conn: Connection, db: SqlContext, turn: SweepLease) -> None:
-    """Renew the lease. Raises `TurnLost` if another sweeper has it."""
+    """Renew the lease. Raises `SweepLeaseLost` if another sweeper has it."""
     now = db.dialect.now(db)
     statement = text(
         f"UPDATE rowlock_sweep SET lease_expires_at = {db.dialect.plus_ms(now, str(_ms(LEASE)))}"
@@ -85,7 +85,7 @@ def renew(conn: Connection, db: SqlContext, turn: SweepLease) -> None:
     )
     params = {"token": turn.token} | db.now_params()
     if conn.execute(statement, params).rowcount != 1 and not _is_mine(conn, turn):
-        raise TurnLost("another sweeper has the lease; this one stops")
+        raise SweepLeaseLost("another sweeper has the lease; this one stops")
 
 
 def give_back(

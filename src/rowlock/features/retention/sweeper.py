@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sql import reclaim
-from rowlock.features.retention.sweep import PATIENCE_S, Blocking, Sweep
-from rowlock.features.retention.sweep_lease import TurnLost, give_back, peek, take
+from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
+from rowlock.features.retention.sweep_lease import SweepLeaseLost, give_back, peek, take
 from rowlock.features.retention.telemetry import left_behind
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -79,9 +79,7 @@ class Sweeper(Service):
         if turn is None:
             return None
         longest_s = program.settings.job.sweep_ms / 1000
-        self.health.worked(
-            longest_s + RECLAIM_S + PATIENCE_S
-        )  # so a user's guard that hangs shows in the health report
+        self.health.worked(longest_s + RECLAIM_S + TIMEOUT_S)  # so a user's guard that hangs shows in the health report
         begun = monotonic()
         lifecycles, overrides = lifecycles_of(program), program.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, program.subscriptions)
@@ -96,7 +94,7 @@ class Sweeper(Service):
         )
         try:
             await sweep.run()
-        except TurnLost:
+        except SweepLeaseLost:
             return sweep.report()
         took = monotonic() - begun
         violations = [each.violation for each in subjects if each.violation is not None]

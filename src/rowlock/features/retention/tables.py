@@ -62,8 +62,8 @@ class SweptTable:
         self, db: SqlContext, keys: Sequence[Key], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
         """Return the conditions for rows with these keys that also match `conditions`."""
-        beside = db.dialect.aging.beside(self.keys, conditions) if conditions else []
-        return [self.in_keys(db, keys), *beside]
+        without_index = db.dialect.aging.without_index(self.keys, conditions) if conditions else []
+        return [self.in_keys(db, keys), *without_index]
 
     def old(self, db: SqlContext, now: datetime) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that are old enough."""

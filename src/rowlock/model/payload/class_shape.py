@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rowlock.model.payload.fingerprint import ABSENT, DEFAULT, Schema
-from rowlock.model.payload.shape import MARK_DEFAULTS, Misfit, Outer, Shape, wrong_json, wrong_kind
+from rowlock.model.payload.shape import MARK_DEFAULTS, Outer, Shape, TypeMismatch, wrong_json, wrong_kind
 
 _Convert = Callable[[Any], Any]
 
@@ -60,7 +60,7 @@ class ClassShape:
         if type(value) is not cls:
             if not isinstance(value, cls):
                 raise wrong_kind(f"a {cls.__qualname__}", value)
-            raise Misfit(
+            raise TypeMismatch(
                 f"is a {type(value).__qualname__}, a subclass of the declared {cls.__qualname__}, and its own fields "
                 f"would be lost; pass a {cls.__qualname__}, or declare the subclass",
             )
@@ -69,13 +69,13 @@ class ClassShape:
         try:
             for name, encode in self._encoders:
                 plain[name] = encode(getattr(value, name))
-        except Misfit as misfit:
-            misfit.under(f".{name}")
+        except TypeMismatch as mismatch:
+            mismatch.under(f".{name}")
             raise
         except AttributeError:
             if hasattr(value, name):  # the field exists, so the error came from a nested value
                 raise
-            raise Misfit("has no value; set it").under(f".{name}") from None
+            raise TypeMismatch("has no value; set it").under(f".{name}") from None
         return plain
 
     def _decode_object(self, raw: Any) -> Any:
@@ -91,8 +91,8 @@ class ClassShape:
         try:
             for name, decode in decoders:
                 values[name] = decode(raw[name])
-        except Misfit as misfit:
-            misfit.under(f".{name}")
+        except TypeMismatch as mismatch:
+            mismatch.under(f".{name}")
             raise
         try:
             return self._build(values)
@@ -100,7 +100,7 @@ class ClassShape:
             raise  # out of memory doesn't mean that the payload is corrupt
         except Exception as exc:  # noqa: BLE001  # a constructor of the user's may raise anything
             # Report only the exception's class, because its message may contain the value.
-            raise Misfit(
+            raise TypeMismatch(
                 f"the constructor of {self._layout.cls.__qualname__} refused the values with {type(exc).__qualname__}"
             ) from None
 
@@ -124,18 +124,18 @@ class ClassShape:
             for name, convert in converts:
                 if name in values:
                     done[name] = convert(values[name])
-        except Misfit as misfit:
-            misfit.under(f".{name}")
+        except TypeMismatch as mismatch:
+            mismatch.under(f".{name}")
             raise
         return done
 
     def _check_names(self, values: dict[Any, Any]) -> None:
         for name in self._fields:
             if name not in values and name not in self.spare:
-                raise Misfit("is missing").under(f".{name}")
+                raise TypeMismatch("is missing").under(f".{name}")
         unknown = len(values.keys() - self._names)  # names may be sensitive, so the message has only their number
         if unknown:
-            raise Misfit(f"has {unknown} {'field' if unknown == 1 else 'fields'} that the schema doesn't know")
+            raise TypeMismatch(f"has {unknown} {'field' if unknown == 1 else 'fields'} that the schema doesn't know")
 
     def _schema(self, outer: Outer) -> Schema:
         if self in outer:

@@ -18,7 +18,7 @@ from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import refuse_depth
 from rowlock.model.payload.fingerprint import canonical, fingerprint
-from rowlock.model.payload.shape import Misfit, Shape
+from rowlock.model.payload.shape import Shape, TypeMismatch
 from rowlock.model.signature import plain_type
 
 T = TypeVar("T")
@@ -55,8 +55,8 @@ class WireType(Generic[T]):
     def __repr__(self) -> str:
         return f"WireType({self.name}, {self.fingerprint[:12]}…)"
 
-    def _path(self, misfit: Misfit) -> str:
-        return misfit.path(self.name)
+    def _path(self, mismatch: TypeMismatch) -> str:
+        return mismatch.path(self.name)
 
     def _largest(self, plain: Any) -> str:
         """Return the name of the part that makes a payload too large."""
@@ -76,8 +76,8 @@ class WireType(Generic[T]):
                 # gets the error now, instead of the worker later.
                 self._decode(plain)
             text = _to_json(plain)
-        except Misfit as misfit:
-            raise EncodeError(f"{self._path(misfit)}: {misfit.rule}") from None
+        except TypeMismatch as mismatch:
+            raise EncodeError(f"{self._path(mismatch)}: {mismatch.rule}") from None
         except RecursionError:
             raise EncodeError(
                 f"{self.name}: the value contains itself, or is nested too deeply for this place in the program; "
@@ -97,8 +97,8 @@ class WireType(Generic[T]):
             if self._recursive:
                 refuse_depth(raw)
             return self._decode(raw)
-        except Misfit as misfit:
-            path, rule = self._path(misfit), misfit.rule
+        except TypeMismatch as mismatch:
+            path, rule = self._path(mismatch), mismatch.rule
         except UnicodeError:
             path, rule = self.name, "the text isn't valid UTF-8"
         except msgspec.MsgspecError as exc:
@@ -114,7 +114,7 @@ class WireType(Generic[T]):
 
 
 def bytes_of(payload: Any) -> bytes:
-    """Convert a payload from the driver to bytes. Raises `Misfit`, or `UnicodeError` for a lone surrogate.
+    """Convert a payload from the driver to bytes. Raises `TypeMismatch`, or `UnicodeError` for a lone surrogate.
 
     If somebody has written a number into the column, SQLite returns a number.
     """
@@ -124,7 +124,7 @@ def bytes_of(payload: Any) -> bytes:
         return bytes(payload)
     if isinstance(payload, memoryview):
         return payload.tobytes()
-    raise Misfit("no text is stored")
+    raise TypeMismatch("no text is stored")
 
 
 # Weak, so that a class that was defined in a function is garbage collected with its job.

@@ -1,6 +1,6 @@
 """Codecs (shapes) for containers and constants: optional, list, tuple, set, dict, Enum, Literal and Id.
 
-A path is built only if something doesn't fit: each level adds its part to the `Misfit` that passes through it.
+A path is built only if something doesn't fit: each level adds its part to the `TypeMismatch` that passes through it.
 """
 
 # This module checks values of any type, so pyright's "Unknown" is expected here.
@@ -17,7 +17,7 @@ from typing import Any, cast
 from rowlock.model.payload.fingerprint import Schema
 from rowlock.model.payload.model_id import why_forbidden
 from rowlock.model.payload.scalars import SCALARS
-from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
+from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
 
 # The maximum nesting depth of objects and arrays in the payload of a recursive type. The limit is the same in
 # both directions, so an accepted value can be decoded again, however full the caller's stack is.
@@ -28,9 +28,9 @@ _NO_SEQUENCES = (str, bytes, bytearray, Mapping)  # iterable types that aren't a
 
 
 def refuse_forbidden(value: object) -> None:
-    """Raise `Misfit` for a secret or an ORM object. Some of them are iterable, and would pass for a collection."""
+    """Raise `TypeMismatch` for a secret or an ORM object. Some are iterable, and would pass for a collection."""
     if type(value) not in (dict, list, tuple) and (why := why_forbidden(type(value))):
-        raise Misfit(why)
+        raise TypeMismatch(why)
 
 
 def optional_shape(inner: Shape) -> Shape:
@@ -81,7 +81,7 @@ def set_shape(kind: type[Any], item: Shape) -> Shape:
         try:
             return array.decode(raw)
         except TypeError:
-            raise Misfit("has an item that isn't hashable once it is stored; annotate the items' type") from None
+            raise TypeMismatch("has an item that isn't hashable once it is stored; annotate the items' type") from None
 
     def encode(value: Any) -> Any:
         plain = sorted(array.encode(value), key=repr)
@@ -100,14 +100,14 @@ def fixed_tuple_shape(items: Sequence[Shape]) -> Shape:
         if type(value) is not tuple:
             raise wrong_kind("a tuple", value)
         if len(value) != size:
-            raise Misfit(f"needs a tuple of {size} items, not of {len(value)}")
+            raise TypeMismatch(f"needs a tuple of {size} items, not of {len(value)}")
         return each_item(_own, [(item.encode, part) for item, part in zip(items, value, strict=True)])
 
     def decode(raw: Any) -> Any:
         if type(raw) is not list:
             raise wrong_json("an array", raw)
         if len(raw) != size:
-            raise Misfit(f"needs an array of {size} items, found {len(raw)}")
+            raise TypeMismatch(f"needs an array of {size} items, found {len(raw)}")
         return tuple(each_item(_own, [(item.decode, part) for item, part in zip(items, raw, strict=True)]))
 
     return Shape("tuple", encode, decode, lambda outer: ["tuple", [item.schema(outer) for item in items]])
@@ -124,8 +124,8 @@ def each_item(convert: _Convert, values: Iterable[Any]) -> list[Any]:
     try:
         for value in values:
             done.append(convert(value))  # noqa: PERF401  # `len(done)` is the failing index
-    except Misfit as misfit:
-        misfit.under(f"[{len(done)}]")
+    except TypeMismatch as mismatch:
+        mismatch.under(f"[{len(done)}]")
         raise
     return done
 
@@ -158,7 +158,7 @@ def int_key_shape(key: Shape) -> Shape:
 
     def decode(raw: str) -> Any:
         if not re.fullmatch(r"0|-?[1-9][0-9]{0,18}", raw):
-            raise Misfit("the key isn't an integer")
+            raise TypeMismatch("the key isn't an integer")
         return key.decode(int(raw))
 
     return Shape(key.kind, lambda value: str(key.encode(value)), decode, key.schema)
@@ -174,11 +174,11 @@ def each_entry(key: _Convert, item: _Convert, values: Mapping[Any, Any]) -> dict
             plain = key(name)
             part = "{entry %d}"
             done[plain] = item(value)
-    except Misfit as misfit:
-        misfit.under(part % len(done))
+    except TypeMismatch as mismatch:
+        mismatch.under(part % len(done))
         raise
     if len(done) != len(values):  # distinct keys can collide after conversion, if a str subclass has its own hash
-        raise Misfit("has two keys with the same text; make them differ")
+        raise TypeMismatch("has two keys with the same text; make them differ")
     return done
 
 
@@ -191,13 +191,13 @@ def enum_shape(cls: type[enum.Enum], allowed: Sequence[enum.Enum]) -> Shape:
         if not isinstance(value, cls):
             raise wrong_kind(f"a member of {cls.__qualname__}", value)
         if (type(value.value), value.value) not in members:
-            raise Misfit("is none of the declared literals or members")
+            raise TypeMismatch("is none of the declared literals or members")
         return value.value
 
     def decode(raw: Any) -> Any:
         member = members.get((type(raw), raw)) if isinstance(raw, str | int) else None
         if member is None:
-            raise Misfit(f"needs the value of a member of {cls.__qualname__}")
+            raise TypeMismatch(f"needs the value of a member of {cls.__qualname__}")
         return member
 
     names: dict[str, Schema] = {member.name: member.value for member in allowed}
@@ -211,7 +211,7 @@ def literal_shape(values: Sequence[str | int]) -> Shape:
     def check(value: Any) -> Any:
         if isinstance(value, str | int) and (type(value), value) in known:
             return value
-        raise Misfit("is none of the declared literals")
+        raise TypeMismatch("is none of the declared literals")
 
     constants: list[Schema] = [value for _, value in sorted(known, key=lambda pair: (pair[0].__name__, pair[1]))]
     return Shape("literal", check, check, lambda _outer: ["literal", constants])
@@ -233,11 +233,11 @@ def recursive_shape(target: Callable[[], Shape]) -> Shape:
 
 
 def refuse_depth(plain: Any) -> None:
-    """Raise `Misfit` if the JSON of a recursive type is nested too deeply. Checks breadth-first."""
+    """Raise `TypeMismatch` if the JSON of a recursive type is nested too deeply. Checks breadth-first."""
     level = [plain]
     for _ in range(NESTING_LIMIT):
         parts = (part for whole in level for part in (whole.values() if type(whole) is dict else whole))
         level = [part for part in parts if type(part) is dict or type(part) is list]
         if not level:
             return
-    raise Misfit(f"is nested more than {NESTING_LIMIT} levels deep; flatten it")
+    raise TypeMismatch(f"is nested more than {NESTING_LIMIT} levels deep; flatten it")

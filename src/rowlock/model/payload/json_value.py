@@ -15,21 +15,21 @@ from rowlock.model.payload.containers import NESTING_LIMIT, each_entry, each_ite
 from rowlock.model.payload.model_id import why_forbidden
 from rowlock.model.payload.pydantic_types import is_pydantic_type
 from rowlock.model.payload.scalars import SCALARS, encode_str
-from rowlock.model.payload.shape import Misfit, Shape
+from rowlock.model.payload.shape import Shape, TypeMismatch
 
 _SCALARS = {cls: SCALARS[cls].encode for cls in (bool, int, float, str)}
 
 
-class _NotJson(Misfit):
+class _NotJson(TypeMismatch):
     """A value isn't JSON. `_encode` adds a suggested annotation, because it has the whole value."""
 
 
 def _encode(value: Any) -> Any:
     try:
         return _plain(0, value)
-    except _NotJson as misfit:
+    except _NotJson as mismatch:
         annotation = _annotation(value, 0)
-        misfit.rule += f"; annotate it as {annotation}, or pass JSON" if annotation else "; pass JSON or an id"
+        mismatch.rule += f"; annotate it as {annotation}, or pass JSON" if annotation else "; pass JSON or an id"
         raise
 
 
@@ -39,7 +39,7 @@ def _plain(depth: int, value: Any) -> Any:
     if value is None:
         return None
     if depth >= NESTING_LIMIT:
-        raise Misfit(f"contains itself, or is nested more than {NESTING_LIMIT} levels deep; flatten it")
+        raise TypeMismatch(f"contains itself, or is nested more than {NESTING_LIMIT} levels deep; flatten it")
     cls = type(value)
     refuse_forbidden(value)
     if issubclass(cls, dict):

@@ -26,7 +26,7 @@ from rowlock.model.payload.compatibility import fits, unchanged_fields
 from rowlock.model.payload.compiler import Compiler
 from rowlock.model.payload.containers import dict_shape, optional_shape, sequence_shape
 from rowlock.model.payload.fingerprint import ABSENT, Schema, canonical, fingerprint
-from rowlock.model.payload.shape import MARK_DEFAULTS, Misfit, Outer, Shape, wrong_json
+from rowlock.model.payload.shape import MARK_DEFAULTS, Outer, Shape, TypeMismatch, wrong_json
 from rowlock.model.signature import is_annotated_as
 from rowlock.model.validation import counted, did_you_mean
 
@@ -144,7 +144,7 @@ class Parameters(WireType[Arguments]):
         for name in self.defaults.keys() - values.keys():
             try:
                 values[name] = self._shapes[name].encode(self.defaults[name])
-            except Misfit:  # a default that can't be encoded is a sentinel for "no value"
+            except TypeMismatch:  # a default that can't be encoded is a sentinel for "no value"
                 values[name] = None
         if self.first and self.fields:
             first: Arguments = values[self.first] or {}
@@ -195,11 +195,11 @@ class Parameters(WireType[Arguments]):
             for name, shape in self._shapes.items():
                 if name in arguments:
                     plain[name] = shape.encode(arguments[name])
-        except Misfit as misfit:
-            misfit.under(name)
+        except TypeMismatch as mismatch:
+            mismatch.under(name)
             raise
         except RecursionError:
-            raise Misfit("the value contains itself, or is nested too deeply; flatten it").under(name) from None
+            raise TypeMismatch("the value contains itself, or is nested too deeply; flatten it").under(name) from None
         return plain
 
     def _decode_arguments(self, raw: Any) -> Arguments:
@@ -209,9 +209,9 @@ class Parameters(WireType[Arguments]):
         if raw.keys() != self._required:
             raw = self._renamed(raw)
             if not self._required <= raw.keys():
-                raise Misfit("is missing").under(self._missing(raw))
+                raise TypeMismatch("is missing").under(self._missing(raw))
             if unknown := len(raw.keys() - shapes.keys()):  # names may be sensitive, so only their number is shown
-                raise Misfit(f"the job has no parameter for {counted(unknown, 'stored value')}")
+                raise TypeMismatch(f"the job has no parameter for {counted(unknown, 'stored value')}")
             if self._var_kwargs and type(raw.get(self._var_kwargs)) is dict:
                 raw = self._with_promoted_keywords(raw, self._var_kwargs)
         arguments: Arguments = {}
@@ -219,8 +219,8 @@ class Parameters(WireType[Arguments]):
         try:
             for name, value in raw.items():
                 arguments[name] = shapes[name].decode(value)
-        except Misfit as misfit:
-            misfit.under(name)
+        except TypeMismatch as mismatch:
+            mismatch.under(name)
             raise
         return arguments
 
@@ -228,17 +228,17 @@ class Parameters(WireType[Arguments]):
         """Move values that were stored in `**kwargs` to named parameters that have been added since."""
         rest: Arguments = dict(raw[var_kwargs])
         if self.context in rest:
-            raise Misfit(f"has the keyword {self.context!r}, which is now the Context").under(var_kwargs)
+            raise TypeMismatch(f"has the keyword {self.context!r}, which is now the Context").under(var_kwargs)
         promoted = {name: rest.pop(name) for name in self.keywords & rest.keys()}
         for name in promoted:
             if name in raw:
-                raise Misfit(f"has a second value in **{var_kwargs}").under(name)
+                raise TypeMismatch(f"has a second value in **{var_kwargs}").under(name)
             if not fits(self._shapes[var_kwargs].schema(()), ["dict", self._shapes[name].schema((MARK_DEFAULTS,))]):
-                raise Misfit(f"was stored in **{var_kwargs}, which has another type").under(name)
+                raise TypeMismatch(f"was stored in **{var_kwargs}, which has another type").under(name)
         return {**raw, **promoted, var_kwargs: rest}
 
-    def _path(self, misfit: Misfit) -> str:
-        path = misfit.path("")
+    def _path(self, mismatch: TypeMismatch) -> str:
+        path = mismatch.path("")
         return f"parameter {path}" if path else self.name
 
     def _largest(self, plain: Any) -> str:
@@ -290,12 +290,12 @@ def _keywords_shape(item: Shape) -> Shape:
     def encode(kwargs: Arguments) -> Any:
         try:
             return entries.encode(kwargs)
-        except Misfit:
+        except TypeMismatch:
             for name, value in kwargs.items():
                 try:
                     item.encode(value)
-                except Misfit as misfit:
-                    raise misfit.under(f"[{name!r}]") from None
+                except TypeMismatch as mismatch:
+                    raise mismatch.under(f"[{name!r}]") from None
             raise
 
     return Shape(entries.kind, encode, entries.decode, entries.schema)

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from rowlock.model.payload.annotations import Place
-from rowlock.model.payload.shape import Misfit, Shape
+from rowlock.model.payload.shape import Shape, TypeMismatch
 
 
 def is_pydantic_type(cls: type) -> bool:
@@ -35,7 +35,7 @@ def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
         try:
             return adapter.validate_json(msgspec.json.encode(raw))
         except (ValueError, TypeError):
-            raise Misfit(f"isn't a valid {name}") from None
+            raise TypeMismatch(f"isn't a valid {name}") from None
 
     def encode(value: Any) -> Any:
         valid = _validated(adapter, value, f"isn't a valid {name}")
@@ -43,9 +43,9 @@ def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
             # No warnings, because the round trip below validates the value.
             plain = msgspec.json.decode(adapter.dump_json(valid, warnings=False))
         except ValueError:
-            raise Misfit(f"pydantic can't write this {name} as JSON") from None
+            raise TypeMismatch(f"pydantic can't write this {name} as JSON") from None
         if decode(plain) != valid:
-            raise Misfit(f"this {name} would come back from JSON as another value; pass its parts")
+            raise TypeMismatch(f"this {name} would come back from JSON as another value; pass its parts")
         return plain
 
     return Shape("pydantic", encode, decode, lambda _outer: ["pydantic", name])
@@ -69,7 +69,7 @@ def _validated(adapter: Any, value: Any, rule: str) -> Any:
     try:
         return adapter.validate_python(value)
     except ValidationError as error:  # report only the error code, because pydantic's message contains the value
-        raise Misfit(f"{rule} ({error.errors()[0]['type']})") from None
+        raise TypeMismatch(f"{rule} ({error.errors()[0]['type']})") from None
 
 
 def _adapter(tp: Any, place: Place) -> Any:

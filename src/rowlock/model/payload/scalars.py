@@ -20,7 +20,7 @@ from uuid import UUID
 
 import msgspec
 
-from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
+from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
 
 INT_MIN, INT_MAX = -(2**63), 2**63 - 1
 
@@ -34,7 +34,7 @@ def _plain(value: Any, base: type, needed: str, convert: Callable[[Any], Any]) -
         raise wrong_kind(needed, value)
     plain = convert(value)
     if not plain == value:  # avoid `!=`, because a subclass may override only `__eq__`
-        raise Misfit(
+        raise TypeMismatch(
             f"needs {needed}, but this {type(value).__qualname__} differs from its own {base.__name__} value; pass that"
         )
     return plain
@@ -60,7 +60,7 @@ def _encode_int(value: Any) -> int:
         value = _plain(value, int, "an int", int.__index__)
     if INT_MIN <= value <= INT_MAX:
         return value
-    raise Misfit("the int is out of range, the limit is signed 64-bit; pass it as str or Decimal")
+    raise TypeMismatch("the int is out of range, the limit is signed 64-bit; pass it as str or Decimal")
 
 
 def _decode_int(raw: Any) -> int:
@@ -76,7 +76,7 @@ def _encode_float(value: Any) -> float:
         value = _plain(value, float, "a float", float.__float__)
     if math.isfinite(value):
         return value
-    raise Misfit("JSON has no NaN and infinities; use an optional field, or pass a str")
+    raise TypeMismatch("JSON has no NaN and infinities; use an optional field, or pass a str")
 
 
 def _float_of_int(value: int) -> float:
@@ -85,7 +85,7 @@ def _float_of_int(value: int) -> float:
     except OverflowError:
         result = math.nan
     if result != value:
-        raise Misfit("a float can't hold this int exactly; declare int, or round it")
+        raise TypeMismatch("a float can't hold this int exactly; declare int, or round it")
     return result
 
 
@@ -106,7 +106,7 @@ def encode_str(value: Any) -> str:
             value.encode()
         except UnicodeEncodeError:
             # `from None`, because the codec's error contains the whole text
-            raise Misfit("the str has a lone surrogate, which UTF-8 can't store; give valid text") from None
+            raise TypeMismatch("the str has a lone surrogate, which UTF-8 can't store; give valid text") from None
     return value
 
 
@@ -127,7 +127,7 @@ def _decode_bytes(raw: Any) -> bytes:
     try:
         return binascii.a2b_base64(decode_str(raw), strict_mode=True)
     except ValueError:
-        raise Misfit("the string isn't base64") from None
+        raise TypeMismatch("the string isn't base64") from None
 
 
 # --- Decimal, UUID, dates and times ------------------------------------------------------------------------
@@ -137,7 +137,7 @@ def _encode_decimal(value: Any) -> str:
     if not isinstance(value, Decimal):
         raise wrong_kind("a Decimal", value)
     if not value.is_finite():
-        raise Misfit("NaN and infinities are refused; pass a finite Decimal")
+        raise TypeMismatch("NaN and infinities are refused; pass a finite Decimal")
     return Decimal.__str__(value)
 
 
@@ -149,7 +149,7 @@ def _decode_decimal(raw: Any) -> Decimal:
             value = Decimal("NaN")
         if value.is_finite():  # if the decimal context doesn't trap it, an out-of-range exponent gives NaN
             return value
-    raise Misfit("the string isn't a decimal number")
+    raise TypeMismatch("the string isn't a decimal number")
 
 
 def _encode_uuid(value: Any) -> str:
@@ -163,17 +163,17 @@ def _encode_datetime(value: Any) -> str:
         raise wrong_kind("a datetime", value)
     offset = value.utcoffset()
     if offset is None:
-        raise Misfit("the datetime is naive; give it a time zone, as in datetime.now(UTC)")
+        raise TypeMismatch("the datetime is naive; give it a time zone, as in datetime.now(UTC)")
     plain = datetime(
         value.year, value.month, value.day, value.hour, value.minute, value.second, value.microsecond, timezone(offset)
     )
     if type(value) is not datetime and plain - value.replace(tzinfo=plain.tzinfo):
-        raise Misfit(f"this {type(value).__qualname__} is finer than a microsecond; round it")
+        raise TypeMismatch(f"this {type(value).__qualname__} is finer than a microsecond; round it")
     if offset % _MINUTE:  # RFC 3339 has only whole minutes
         try:
             plain = plain.astimezone(UTC)
         except OverflowError:
-            raise Misfit("the datetime's offset has seconds, and in UTC it is out of range") from None
+            raise TypeMismatch("the datetime's offset has seconds, and in UTC it is out of range") from None
     return plain.isoformat()
 
 
@@ -188,7 +188,9 @@ def _encode_time(value: Any) -> str:
         raise wrong_kind("a time", value)
     offset = value.utcoffset()
     if (offset is None and value.tzinfo is not None) or (offset is not None and offset % _MINUTE):
-        raise Misfit("a time must be naive or have a fixed offset of whole minutes; pass a datetime, or drop the zone")
+        raise TypeMismatch(
+            "a time must be naive or have a fixed offset of whole minutes; pass a datetime, or drop the zone"
+        )
     zone = None if offset is None else timezone(offset)
     return time(value.hour, value.minute, value.second, value.microsecond, zone).isoformat()
 
@@ -208,7 +210,7 @@ def _by_msgspec(tp: Any, needed: str) -> Callable[[Any], Any]:
         try:
             value: Any = convert(raw, tp)
         except error:
-            raise Misfit(f"the string isn't {needed}") from None
+            raise TypeMismatch(f"the string isn't {needed}") from None
         return value
 
     return decode
@@ -228,7 +230,7 @@ def _as_string(cls: type, name: str) -> tuple[str, Callable[[Any], Any], Callabl
         try:
             return cls(decode_str(raw))
         except ValueError:
-            raise Misfit(f"isn't a valid {cls.__name__}") from None
+            raise TypeMismatch(f"isn't a valid {cls.__name__}") from None
 
     return name, encode, decode
 

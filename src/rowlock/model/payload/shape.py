@@ -1,4 +1,4 @@
-"""`Shape`, the compiled codec of a type, and `Misfit`, the error that it raises."""
+"""`Shape`, the compiled codec of a type, and `TypeMismatch`, the error that it raises."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ _JSON_NAMES: dict[type, str] = {
 class Shape:
     """The compiled codec of one annotation: its JSON encoder, its decoder, and its schema.
 
-    `encode` and `decode` raise `Misfit`. `kind` names the sort of shape.
+    `encode` and `decode` raise `TypeMismatch`. `kind` names the sort of shape.
     """
 
     kind: str
@@ -38,7 +38,7 @@ class Shape:
     schema: Callable[[Outer], Schema]
 
 
-class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns it into an error with a full path
+class TypeMismatch(Exception):  # noqa: N818  # it never leaves the codec, which turns it into an error with a full path
     """A value doesn't match its declared type. The exception collects the field's path as it propagates.
 
     `rule` never contains the value, because it may be secret.
@@ -49,7 +49,7 @@ class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns
         self.rule = rule
         self._parts: list[str] = []
 
-    def under(self, part: str) -> Misfit:
+    def under(self, part: str) -> TypeMismatch:
         """Prepend a segment to the error's field path."""
         self._parts.append(part)
         return self
@@ -62,11 +62,11 @@ class Misfit(Exception):  # noqa: N818  # it never leaves the codec, which turns
         return root + "".join(parts)
 
 
-def wrong_kind(needed: str, value: object) -> Misfit:
+def wrong_kind(needed: str, value: object) -> TypeMismatch:
     """Return the error for a value that has another type than declared."""
-    return Misfit(f"needs {needed}, not a value of type {type(value).__qualname__}")
+    return TypeMismatch(f"needs {needed}, not a value of type {type(value).__qualname__}")
 
 
-def wrong_json(needed: str, raw: object) -> Misfit:
+def wrong_json(needed: str, raw: object) -> TypeMismatch:
     """Return the error for a piece of a payload that has another JSON type than the schema says."""
-    return Misfit(f"needs {needed}, found {_JSON_NAMES.get(type(raw), 'something else')}")
+    return TypeMismatch(f"needs {needed}, found {_JSON_NAMES.get(type(raw), 'something else')}")

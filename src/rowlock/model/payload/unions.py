@@ -17,7 +17,7 @@ from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.compatibility import is_plain_json, json_types
 from rowlock.model.payload.containers import refuse_forbidden
 from rowlock.model.payload.fingerprint import canonical
-from rowlock.model.payload.shape import Misfit, Shape, wrong_json, wrong_kind
+from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
 
 
 class Member(NamedTuple):
@@ -71,8 +71,8 @@ def _first_match(members: Sequence[Member], value: Any, convert: Callable[[Membe
     for member in sorted(members, key=lambda member: member.cls is not type(value)):
         try:
             return convert(member, value)
-        except Misfit as misfit:
+        except TypeMismatch as mismatch:
             if member.cls is type(value):
-                closest = misfit
+                closest = mismatch
     refuse_forbidden(value)
     raise closest or wrong_kind(wanted, value)

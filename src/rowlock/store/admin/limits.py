@@ -137,4 +137,4 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
         yield Step(write_alone, On.OWN)
     else:  # `limit_lock` can't be used, because it would commit the caller's transaction
         yield Step(db.take_limit_lock)
-        yield Step(lambda conn: write(conn, from_snapshot=db.dialect.enqueue.is_blind(conn)))
+        yield Step(lambda conn: write(conn, from_snapshot=db.dialect.enqueue.reads_snapshot(conn)))

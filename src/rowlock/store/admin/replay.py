@@ -17,7 +17,7 @@ from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.release import KnownVersions, own_jobs
 from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.known_jobs import may_wait_for_ever
+from rowlock.store.jobs.known_jobs import possibly_unserved
 from rowlock.store.types import JobVersion
 
 if TYPE_CHECKING:
@@ -68,7 +68,7 @@ class Replay(_OfDeadLetters):
         for row in rows:  # on SQLite, different stored values can decode to the same version
             if (version := JobVersion(row.job, row.fingerprint)) not in self._program:
                 counts[version] += row.n
-        return sum(counts[version] for version in may_wait_for_ever(conn, self.db, counts, own_jobs(self._program)))
+        return sum(counts[version] for version in possibly_unserved(conn, self.db, counts, own_jobs(self._program)))
 
 
 class Purge(_OfDeadLetters):

@@ -45,7 +45,7 @@ class ConnectorHooks(ABC):
         """Raise `UnsupportedDatabase` if the driver of a caller's connection can't send Rowlock's statements."""
 
     @abstractmethod
-    def meet(self, connection: Any) -> str:
+    def detect_dialect(self, connection: Any) -> str:
         """Return the name of the dialect that the server behind a new connection speaks.
 
         `connection` is a DBAPI connection. Raises `UnsupportedDatabase` if the server is too old or incompatible.
@@ -62,7 +62,7 @@ class ConnectorHooks(ABC):
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         """Configure a handler's session, with only the settings that settling its job needs."""
 
-    def place_of_handlers(self, db: DialectContext) -> Path | None:
+    def handler_lock_file(self, db: DialectContext) -> Path | None:
         """Return the lock file that serializes handlers' transactions on SQLite. None on other databases."""
         return None
 

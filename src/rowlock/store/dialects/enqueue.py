@@ -36,7 +36,7 @@ class EnqueueHooks(ABC):
     ) -> Found:
         """Return the last succeeded record of each of these keys, if it is younger than the window."""
 
-    def is_blind(self, conn: Connection) -> bool:
+    def reads_snapshot(self, conn: Connection) -> bool:
         """Return whether the caller's transaction reads from a snapshot that hides later commits."""
         return False
 

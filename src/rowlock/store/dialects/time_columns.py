@@ -15,7 +15,7 @@ from sqlalchemy import Column, ColumnElement
 from sqlalchemy.engine import Connection
 from sqlalchemy.types import TypeDecorator, UserDefinedType
 
-from rowlock.model.columns import beneath
+from rowlock.model.columns import underlying_type
 
 Key = tuple[Any, ...]
 """A row's primary key, as its columns' types read it."""
@@ -82,7 +82,7 @@ class TimeColumns:
         # Not a Boolean literal: without native booleans, SQLAlchemy appends `= 1`, which defeats the index.
         return cast("ColumnElement[bool]", sa.text(ids.replace(":", "\\:")))
 
-    def beside(
+    def without_index(
         self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
         """Wrap the conditions that accompany `in_keys`, so that the planner doesn't scan the timestamp index.
@@ -114,7 +114,7 @@ class MySQLAging(TimeColumns):
     def place(self, column: Column[Any]) -> ColumnElement[Any]:
         return sa.cast(column, sa.CHAR()) if is_native(column) else column
 
-    def beside(
+    def without_index(
         self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
         return [_opaque(conditions)]
@@ -212,7 +212,7 @@ def _opaque(conditions: Sequence[ColumnElement[bool]]) -> ColumnElement[bool]:
 
 def is_native(column: Column[Any]) -> bool:
     """Return whether the column's underlying type is `DateTime`."""
-    return isinstance(beneath(column), sa.DateTime)
+    return isinstance(underlying_type(column), sa.DateTime)
 
 
 def _by_type(column: Column[Any], at: datetime) -> ColumnElement[Any]:

@@ -75,7 +75,7 @@ def _join_all(db: Database, insertions: Collection[Insertion], caller: Connectio
             yield from _join(db, insertion, caller)
     except (RowlockError, DBAPIError) as failure:
         for insertion in insertions:
-            if insertion.leaves_part(failure):
+            if insertion.leaves_partial_insert(failure):
                 yield Step(insertion.undo)
         raise
 

@@ -118,7 +118,7 @@ class Insertion:
 
     def join(self, conn: Connection) -> bool:
         """Write in a caller's transaction. Returns whether `remove_duplicates` must follow."""
-        blind = self.windowed and self._db.dialect.enqueue.is_blind(conn)
+        blind = self.windowed and self._db.dialect.enqueue.reads_snapshot(conn)
         if self._keyed:
             self._find_duplicates(conn)
             if self._keyed:
@@ -225,7 +225,7 @@ class Insertion:
         for job in again:
             self._found[job.key] = (job.id, State(job.state))
 
-    def leaves_part(self, error: Exception) -> bool:
+    def leaves_partial_insert(self, error: Exception) -> bool:
         """Return whether a call that ends with this error leaves records behind in the caller's transaction."""
         return bool(self._ids) and (isinstance(error, RowlockError) or self._db.dialect.errors.is_lock_timeout(error))
 

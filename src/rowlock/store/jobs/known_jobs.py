@@ -62,7 +62,9 @@ def block_unknown(
     return blocked
 
 
-def strangers(conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int) -> set[JobVersion]:
+def unknown_versions(
+    conn: Connection, db: SqlContext, known: Collection[JobVersion], unknown_ms: int
+) -> set[JobVersion]:
     """Return the versions of pending jobs that aren't in `known` and weren't announced within `unknown_ms`."""
     found = set(_not_known(conn, db, known))
     if not found:
@@ -71,7 +73,7 @@ def strangers(conn: Connection, db: SqlContext, known: Collection[JobVersion], u
     return found - _announced(conn, since, inclusive=unknown_ms > 0)
 
 
-def may_wait_for_ever(
+def possibly_unserved(
     conn: Connection, db: SqlContext, unknown: Collection[JobVersion], own: Collection[str]
 ) -> set[JobVersion]:
     """Return the `unknown` versions that may be left without a worker.
@@ -93,7 +95,7 @@ def left_behind(
     found = _not_known(conn, db, known)
     if not found:
         return {}
-    waiting = may_wait_for_ever(conn, db, found, own)
+    waiting = possibly_unserved(conn, db, found, own)
     counts: Counter[str] = Counter()
     for version, sample_id in found.items():
         if version in waiting:

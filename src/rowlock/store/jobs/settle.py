@@ -18,7 +18,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.settlement import ErrorCategory, Settlement, State, success
 from rowlock.store import attachments
 from rowlock.store.dialects.base import Dialect
-from rowlock.store.failed_attempts import HAND_BACKS_FREE, save_settled
+from rowlock.store.failed_attempts import MAX_FREE_REQUEUES, save_settled
 from rowlock.store.feature import Attached
 from rowlock.store.jobs.cancel_requests import cancel_requested
 from rowlock.store.jobs.renew import standing
@@ -91,15 +91,15 @@ def _write(conn: Connection, db: SqlContext, settlements: Sequence[Settlement], 
             assignments = _assignments(db.dialect, kind)
             for start in range(0, len(records), db.dialect.max_batch):
                 part = records[start : start + db.dialect.max_batch]
-                with db.transaction(conn) if kind.leaves_row else nullcontext():
+                with db.transaction(conn) if kind.inserts_row else nullcontext():
                     held = db.dialect.fenced_update(conn, db, assignments, part, wait=wait)
-                    if kind.leaves_row and held:
-                        _write_beside(conn, db, kind, [each for each in settlements if each.id in held])
+                    if kind.inserts_row and held:
+                        _write_related_rows(conn, db, kind, [each for each in settlements if each.id in held])
                 done |= held
     return done
 
 
-def _write_beside(conn: Connection, db: SqlContext, kind: _Kind, settled: Sequence[Settlement]) -> None:
+def _write_related_rows(conn: Connection, db: SqlContext, kind: _Kind, settled: Sequence[Settlement]) -> None:
     """Write the attachments or the failed attempts, in the transaction that has settled their jobs."""
     if kind.has_attachment:
         attachments.save(conn, db, [Attached(s.id, s.token, s.attachment) for s in settled if s.attachment is not None])
@@ -134,7 +134,7 @@ class _Kind(NamedTuple):
     has_attachment: bool = False
 
     @property
-    def leaves_row(self) -> bool:
+    def inserts_row(self) -> bool:
         """Whether the settlement also inserts a row for a result or a failed attempt. A snooze inserts nothing."""
         return self.has_attachment or (self.state is not State.SUCCEEDED and (not self.refund or self.handed_back))
 
@@ -180,7 +180,7 @@ def _refund(kind: _Kind) -> str:
         return "attempt = attempt - 1"
     # The order matters: in MySQL, an assignment sees the results of earlier ones.
     return (
-        f"attempt = attempt + CASE WHEN handed_back < {HAND_BACKS_FREE} THEN -1 ELSE 0 END,"
+        f"attempt = attempt + CASE WHEN handed_back < {MAX_FREE_REQUEUES} THEN -1 ELSE 0 END,"
         " handed_back = handed_back + 1"
     )
 
@@ -196,7 +196,7 @@ def _explain(
 ) -> list[SettleResult]:
     rest = [(s.id, s.token) for s in settlements if s.id not in done]
     busy = standing(conn, db, rest) if rest else set[int]()
-    own = _own_effects(conn, db, [pair for pair in rest if pair[0] not in busy]) if repeated else {}
+    own = _already_settled(conn, db, [pair for pair in rest if pair[0] not in busy]) if repeated else {}
     verdicts: list[SettleResult] = []
     for settlement in settlements:
         id_ = settlement.id
@@ -208,7 +208,7 @@ def _explain(
     return verdicts
 
 
-def _own_effects(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, str]:
+def _already_settled(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, str]:
     """Return the state by id of each job that an earlier try settled: no longer running, but with the same token."""
     if not pairs:
         return {}

@@ -47,18 +47,18 @@ class Handlers:
         return HandlerTransaction(self.db, source, self.sync_engine().connect())
 
     @asynccontextmanager
-    async def aopen(self, source: PooledSource, patience_s: float) -> AsyncGenerator[HandlerTransaction]:
+    async def aopen(self, source: PooledSource, timeout_s: float) -> AsyncGenerator[HandlerTransaction]:
         """Begin a transaction for an async handler. Close its connection if the handler was cancelled.
 
-        A cancelled handler may leave a query in flight. Raises `TimeoutError` if beginning takes over `patience_s`.
+        A cancelled handler may leave a query in flight. Raises `TimeoutError` if beginning takes over `timeout_s`.
         """
-        async with self.within(patience_s):  # outside `translated`, so that TimeoutError propagates unchanged
+        async with self.within(timeout_s):  # outside `translated`, so that TimeoutError propagates unchanged
             with translated(self.db):
                 conn = await self.async_engine().connect()
         assert conn.sync_connection is not None
         transaction = HandlerTransaction(self.db, source, conn.sync_connection, conn)
         try:
-            async with self.within(patience_s):
+            async with self.within(timeout_s):
                 with translated(self.db):
                     await conn.run_sync(lambda _: transaction.begin())
             yield transaction
@@ -66,20 +66,20 @@ class Handlers:
             transaction.mark_dropped()
             raise
         finally:
-            await self._end(transaction, conn, patience_s)
+            await self._end(transaction, conn, timeout_s)
 
     def within(self, seconds: float) -> asyncio.Timeout:
         """Return a timeout for server responses. SQLite needs none, because it has its own busy timeout."""
         return asyncio.timeout(None if self.db.dialect.one_writer else seconds)
 
-    async def _end(self, transaction: HandlerTransaction, conn: AsyncConnection, patience_s: float) -> None:
+    async def _end(self, transaction: HandlerTransaction, conn: AsyncConnection, timeout_s: float) -> None:
         def end(_: object) -> None:
             transaction.abandon()
             transaction.close()
 
         if not transaction.dropped:
             try:
-                async with self.within(patience_s):
+                async with self.within(timeout_s):
                     await conn.run_sync(end)
             except TimeoutError:
                 transaction.mark_dropped()

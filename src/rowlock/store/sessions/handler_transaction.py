@@ -21,7 +21,7 @@ from rowlock.model.settlement import Settlement
 from rowlock.store.connection_events import listen
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.session_state import SessionState
-from rowlock.store.driver_errors import broke_off
+from rowlock.store.driver_errors import aborted_by_outage
 from rowlock.store.qualify import set_verbatim
 from rowlock.store.sessions.protocols import RecordSource
 from rowlock.store.sockets import shut
@@ -182,7 +182,7 @@ class HandlerTransaction:
         try:
             self.sync.exec_driver_sql(f"RELEASE SAVEPOINT {self._mark}")
         except Exception as error:
-            if self.broke_off(error):
+            if self.aborted_by_outage(error):
                 raise
             raise TransactionMisuse(
                 "the handler ended or broke its own transaction: by COMMIT or ROLLBACK, by DDL where that commits, "
@@ -191,9 +191,9 @@ class HandlerTransaction:
             ) from error
         self._restore_for_settlement()
 
-    def broke_off(self, error: BaseException) -> bool:
+    def aborted_by_outage(self, error: BaseException) -> bool:
         """Return whether the error was caused by a lost connection or a server outage."""
-        return broke_off(self.db, error, disconnected=self.sync.invalidated or self.sync.closed)
+        return aborted_by_outage(self.db, error, disconnected=self.sync.invalidated or self.sync.closed)
 
     def settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write all settlements or none, without committing. `BUSY` means a row is locked, so retry."""
@@ -251,7 +251,7 @@ class HandlerTransaction:
         if not self.db.dialect.one_writer and self.aconnection is None:
             shut(self._raw)
 
-    def quiet(self) -> None:
+    def remove_listeners(self) -> None:
         """Remove the event listeners before the connection is reused."""
         while self._listener_removers:
             self._listener_removers.pop()()

@@ -70,19 +70,19 @@ Values = tuple[Any, ...]
 
 @dataclass(frozen=True, slots=True)
 class Skip:
-    """The rows that a claim must skip, by id or by mutual exclusion key (`lanes`)."""
+    """The rows that a claim must skip, by id or by mutual exclusion key (`mutex_keys`)."""
 
     ids: set[Any] = field(default_factory=set[Any])
-    lanes: list[set[Values]] = field(default_factory=list[set[Values]])
+    mutex_keys: list[set[Values]] = field(default_factory=list[set[Values]])
     suspects: int | None = None
     """Max rows to claim whose previous attempt crashed. None means no limit."""
     limited: bool = False
     """Whether to also claim jobs with a lock or a limit."""
 
-    def copy(self, lanes: int) -> Skip:
+    def copy(self, mutex_keys: int) -> Skip:
         """Return a copy that one claim can add to."""
-        there = [set(values) for values in self.lanes]
-        return Skip(set(self.ids), there + [set[Values]() for _ in range(lanes - len(there))], self.suspects)
+        there = [set(values) for values in self.mutex_keys]
+        return Skip(set(self.ids), there + [set[Values]() for _ in range(mutex_keys - len(there))], self.suspects)
 
 
 NO_CAP = 2**31 - 1

@@ -256,11 +256,11 @@ class Attempt:
         if self._stray is not None:
             error = self._stray
         if error is None:
-            if value is not None and not self.understands(value):
+            if value is not None and not self.accepts_return_value(value):
                 self.report_failure(not_an_outcome(value))
             return Returned(value)
         if not is_outcome(error):  # includes a CancelledError that Rowlock didn't cause
-            if self.broke_off(error) or (self.owner.resources.draining and _child_was_stopped(error)):
+            if self.aborted_by_outage(error) or (self.owner.resources.draining and _child_was_stopped(error)):
                 return GivenBack(started=True)
             self.report_failure(error)
         else:
@@ -379,7 +379,7 @@ class Attempt:
             self.end = GivenBack()
             self.on_loop()
 
-    def blame(self, error: BaseException) -> None:
+    def fail_from_task(self, error: BaseException) -> None:
         """Fail the attempt with an exception, such as `SystemExit`, from a task that the handler started."""
         self._stray = error
 
@@ -407,7 +407,7 @@ class Attempt:
         """Cancel the handler because its lease or lock is lost. Its result is discarded."""
         if self.transition(Trigger.LOSE) is AttemptState.COMMITTING_LOST:
             if self.transaction is not None:  # wait for the commit's result, but with a timeout
-                self.owner.resources.loop.call_later(outage.FIRST_PATIENCE_S, self.transaction.cut_off)
+                self.owner.resources.loop.call_later(outage.FIRST_TIMEOUT_S, self.transaction.cut_off)
             return
         self.owner.lost(self)
         if not self.closed:
@@ -422,9 +422,9 @@ class Attempt:
         if self._context is not None:
             self._context._join(transaction)  # noqa: SLF001
 
-    def broke_off(self, error: BaseException) -> bool:
+    def aborted_by_outage(self, error: BaseException) -> bool:
         """Return whether an outage aborted the handler's transaction. If so, the attempt isn't counted."""
-        if self.transaction is None or not self.transaction.broke_off(error):
+        if self.transaction is None or not self.transaction.aborted_by_outage(error):
             return False
         log.warning(
             "job %s (%r): attempt %d was undone, and isn't counted: %s",
@@ -463,7 +463,7 @@ class Attempt:
         """One attempt per record: only `self`, or the members of a batch."""
         return (self,)
 
-    def understands(self, value: Any) -> bool:
+    def accepts_return_value(self, value: Any) -> bool:
         """Whether a handler may return this value."""
         return is_outcome(value)
 
@@ -524,7 +524,7 @@ class Attempt:
             self._unreported = None
             self._report(*failure)
 
-    def dies_of(self, cause: Cause) -> None:
+    def remember_fatal_error(self, cause: Cause) -> None:
         """Remember the exception for the `dead` event."""
         self._cause = cause
 
@@ -533,7 +533,9 @@ class Attempt:
         of_max = "" if record.max_attempts == NO_CAP else f" of {record.max_attempts}"
         for part in self.parts:
             if not self.cancelled and self.owner.is_final(part, end):
-                part.dies_of(Cause(error, logged=part is self))  # the rows of a batch are logged when they are settled
+                part.remember_fatal_error(
+                    Cause(error, logged=part is self)
+                )  # the rows of a batch are logged when they are settled
         last = self._cause.logged
         state = {"rowlock_state": "dead"} if last else {}
         log_failure(

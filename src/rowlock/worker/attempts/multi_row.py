@@ -54,7 +54,7 @@ class MultiRowAttempt(Attempt):
         """The attempts of the batch's records."""
         return self.members
 
-    def understands(self, value: object) -> bool:
+    def accepts_return_value(self, value: object) -> bool:
         """Return whether the value is a single outcome, or a list with one outcome per record."""
         if not isinstance(value, list):
             return is_outcome(value)
@@ -64,7 +64,7 @@ class MultiRowAttempt(Attempt):
     def ends(self, end: End) -> list[End]:
         """Return the outcome of each record."""
         value = end.value if isinstance(end, Returned) else None
-        if isinstance(value, list) and self.understands(cast("object", value)):
+        if isinstance(value, list) and self.accepts_return_value(cast("object", value)):
             return [Returned(each) for each in cast("list[object]", value)]
         return [end] * len(self.members)
 

@@ -16,7 +16,7 @@ from typing import Any, Protocol
 from rowlock.model.context import Context
 
 
-class Blamed(Protocol):
+class TaskOwner(Protocol):
     """The part of an attempt that its tasks and log records use."""
 
     @property
@@ -28,11 +28,11 @@ class Blamed(Protocol):
         """Return the handler's context."""
         ...
 
-    def blame(self, error: BaseException) -> None:
+    def fail_from_task(self, error: BaseException) -> None:
         """Fail the attempt with an exception from one of its tasks."""
 
 
-current: contextvars.ContextVar[Blamed | None] = contextvars.ContextVar("rowlock_attempt", default=None)
+current: contextvars.ContextVar[TaskOwner | None] = contextvars.ContextVar("rowlock_attempt", default=None)
 
 
 def current_context() -> Context | None:
@@ -51,11 +51,11 @@ class StrayExit(Exception):  # noqa: N818 - named after SystemExit
     """Wraps a SystemExit or KeyboardInterrupt from a task that a handler started. `__cause__` is the original."""
 
 
-async def _contained(coro: Coroutine[Any, Any, Any], attempt: Blamed) -> Any:
+async def _contained(coro: Coroutine[Any, Any, Any], attempt: TaskOwner) -> Any:
     try:
         return await coro
     except (SystemExit, KeyboardInterrupt) as error:
-        attempt.blame(error)
+        attempt.fail_from_task(error)
         if (task := asyncio.current_task()) is not None:
             # The attempt reports the error, so silence asyncio's "exception was never retrieved".
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -63,7 +63,7 @@ async def _contained(coro: Coroutine[Any, Any, Any], attempt: Blamed) -> Any:
     except GeneratorExit as error:
         # Fail the attempt only if its code raised this, not if an abandoned task is being garbage-collected.
         if _being_stepped(coro):
-            attempt.blame(error)
+            attempt.fail_from_task(error)
         raise
 
 

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 
 FINISHING = frozenset({"succeeded", "drop", "dead"})
 """The outcomes that commit the handler's work. All others roll it back, because the job may run again."""
-AGAIN_S = 0.1
-LATER_S = 1.0
+RETRY_S = 0.1
+SLOW_RETRY_S = 1.0
 
 
 class Transactions(Protocol):
@@ -41,7 +41,7 @@ class Transactions(Protocol):
         """Begin the transaction of a sync handler, on its thread."""
         ...
 
-    def aopen(self, attempt: Attempt, patience_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
+    def aopen(self, attempt: Attempt, timeout_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
         """Begin the transaction of an async handler."""
         ...
 
@@ -73,7 +73,7 @@ class TransactionalRun:
                 attempt.in_thread()
                 if settlements := self._committed_with():
                     for _ in self._settle(transaction, settlements):
-                        time.sleep(AGAIN_S)
+                        time.sleep(RETRY_S)
         except BaseException as error:  # noqa: BLE001 - the thread must survive any database error
             if pause_s := self._failed(error):
                 time.sleep(pause_s)
@@ -85,9 +85,9 @@ class TransactionalRun:
 
     async def arun(self) -> None:
         """Run an async handler, as its task."""
-        attempt, patience_s = self._attempt, self._transactions.health.patience_s
+        attempt, timeout_s = self._attempt, self._transactions.health.timeout_s
         try:
-            async with self._transactions.aopen(attempt, patience_s) as transaction:
+            async with self._transactions.aopen(attempt, timeout_s) as transaction:
                 self._transactions.health.worked()
                 attempt.join(transaction)
                 try:
@@ -104,7 +104,7 @@ class TransactionalRun:
                 elif settlements:
                     # Without a timeout, a lost response would block the slot forever.
                     left_s = max(0.0, attempt.limit - monotonic())
-                    async with self._transactions.within(left_s + patience_s):
+                    async with self._transactions.within(left_s + timeout_s):
                         await self._asettle(transaction, settlements)
         except BaseException as error:  # noqa: BLE001 - no exception may reach the event loop
             if pause_s := self._failed(error):
@@ -117,7 +117,7 @@ class TransactionalRun:
         assert conn is not None
         waits = self._settle(transaction, settlements)
         while await conn.run_sync(lambda _: next(waits, False)):  # noqa: ASYNC110 - a row lock can only be polled
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_S)
 
     def _committed_with(self) -> list[Settlement]:
         """Return the settlements to commit with the handler's work, or an empty list to roll it back.
@@ -171,13 +171,13 @@ class TransactionalRun:
                 return health.failed(error)
             log_failure(error, "a handler's transaction could not begin; its job is requeued")
             health.beat.failed(error)
-            return LATER_S
+            return SLOW_RETRY_S
         self._fail(error)
         return 0.0
 
     def _fail(self, error: BaseException) -> None:
         attempt = self._attempt
-        if attempt.broke_off(error):
+        if attempt.aborted_by_outage(error):
             attempt.abort_commit(GivenBack(started=True))
         else:
             attempt.report_failure(error)

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed
 from rowlock.worker import fault_points
-from rowlock.worker.background_service import Service, soon_after
+from rowlock.worker.background_service import Service, adaptive_interval
 from rowlock.worker.clock import monotonic
-from rowlock.worker.monitoring.health import REST_S
+from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 
 if TYPE_CHECKING:
     from rowlock.store.jobs.leases import JobLeases
@@ -58,7 +58,7 @@ class Producer(Service):
         self._poll_s = poll_s
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
-        self._is_sure = True
+        self._expects_work = True
         """Whether work is likely due, so that the next iteration claims without polling first."""
         self._called = False
         """Whether `call` was invoked since the last claim began."""
@@ -70,27 +70,27 @@ class Producer(Service):
 
     async def work(self) -> float:
         """Claim due records. An idle iteration costs one read."""
-        slots, sure = self.slots, self._is_sure
+        slots, sure = self.slots, self._expects_work
         free = slots.size - len(slots.running)
         self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
         if self._is_full or slots.resources.draining:
-            return REST_S
+            return IDLE_HEARTBEAT_S
         fault_points.hit("claiming")
-        self._is_sure = True  # if the database fails now, the next round claims at once
+        self._expects_work = True  # if the database fails now, the next round claims at once
         if not sure:
             polled_at = monotonic()
             seen = await self.ask(self.claimer.peek())
             if not seen.due:
                 slots.found_nothing_due(polled_at)
-                self._is_sure = False
-                pause_s = soon_after(self._worked_at, self._poll_s)
+                self._expects_work = False
+                pause_s = adaptive_interval(self._worked_at, self._poll_s)
                 return pause_s if seen.wait is None else min(pause_s, max(seen.wait, 0.001))
             if slots.resources.draining:
-                return REST_S
+                return IDLE_HEARTBEAT_S
         self._called = False
         started = await self.claimer.claim(free)
         more = started > 0 and not self.claimer.drained
-        self._is_sure = more or self._called
+        self._expects_work = more or self._called
         if started:
             self._worked_at = monotonic()
         if more:
@@ -98,11 +98,11 @@ class Producer(Service):
             return 0.0
         if sure and self.claimer.met_limited:
             return 0.0  # poll now, to learn when the next limited job can start
-        return soon_after(self._worked_at, self._poll_s)
+        return adaptive_interval(self._worked_at, self._poll_s)
 
     def call(self) -> None:
         """Claim now, because work may be due."""
-        self._is_sure = self._called = True
+        self._expects_work = self._called = True
         self.wake()
 
     def enqueued(self) -> None:
@@ -168,7 +168,7 @@ class LeaseClaimer:
         sent, skip = monotonic(), self._skip()
         records: list[Claimed] = []
         isolation = self._slots.resources.isolation
-        skip = Skip(skip.ids, skip.lanes, suspects=int(isolation.reserve()), limited=skip.limited)
+        skip = Skip(skip.ids, skip.mutex_keys, suspects=int(isolation.reserve()), limited=skip.limited)
         try:
             records = await self._send(source, limit, skip)
         finally:
@@ -176,7 +176,7 @@ class LeaseClaimer:
                 isolation.assign(next((record.token for record in records if record.suspect), None), self._slots.held)
             if writer is not None:
                 writer.hold(records[0].token if records else None)
-        return self._slots.hand_over(records, sent) if records else 0
+        return self._slots.start_claimed(records, sent) if records else 0
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
         return await self._health.ask(self._db.arun_if_due(source.claim, limit, skip))
@@ -217,7 +217,7 @@ class JobClaimer(LeaseClaimer):
         # Don't combine settlements with this claim. The claim may block on the lock for limits or, on SQLite, on a
         # handler's transaction.
         self._settler.expect_claim(self._slots, expected=False)
-        skip = Skip(skip.ids, skip.lanes, skip.suspects, limited=self.met_limited)
+        skip = Skip(skip.ids, skip.mutex_keys, skip.suspects, limited=self.met_limited)
         records = await super()._send(source, limit, skip)
         self.limited |= any(record.limited for record in records)
         return records
@@ -225,7 +225,7 @@ class JobClaimer(LeaseClaimer):
     async def _settle_and_claim(self, limit: int, suspects: int | None) -> list[Claimed]:
         records: list[Claimed] = []
         try:
-            with self._settler.lend() as loan:
+            with self._settler.deferred_for_claim() as loan:
                 run = self._db.arun if loan.successes else self._db.arun_if_due
                 records, settled = await self._health.ask(
                     run(self._jobs.settle_and_claim, limit, suspects, loan.successes)

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from rowlock.worker.handler_processes.pool import ProcessPool
     from rowlock.worker.resources import WorkerResources
 
-NOT_HERE_MS = 1_000
+STILL_RUNNING_DELAY_MS = 1_000
 """The requeue delay for a record whose previous attempt is still running in this process."""
 SHORT_S = 0.001
 """The threshold for a short handler, one that finishes faster than a claim query."""
@@ -139,7 +139,7 @@ class Slots:
 
     # --- from the claim to the handler ----------------------------------------------------------------------
 
-    def hand_over(self, records: Sequence[Claimed], sent: float) -> int:
+    def start_claimed(self, records: Sequence[Claimed], sent: float) -> int:
         """Start claimed records, and return how many. `sent` is when the claim was sent.
 
         If starting one fails, requeue the rest and return 0.
@@ -205,7 +205,7 @@ class Slots:
             if not earlier.closed:  # claiming it again proves that the earlier claim was lost
                 earlier.lose()
             if earlier.lost:  # a timed-out handler past its grace period may overlap with the retry
-                self._give_back(attempt, NOT_HERE_MS)
+                self._give_back(attempt, STILL_RUNNING_DELAY_MS)
                 return False
         self.here[attempt.id] = attempt
         waited = max(0.0, min(record.waited, unseen_s))
@@ -282,7 +282,7 @@ class Slots:
             self.hooks.on_limit_freed()
         if verdict is SettleResult.LOST:
             attempt.transition(Trigger.LOSE)
-            self._say_lost(attempt)
+            self._log_lost(attempt)
             return
         if verdict is SettleResult.REFUSED:
             settlement = retry_later(settlement)
@@ -308,7 +308,7 @@ class Slots:
         if not attempt.closed:
             self.held.pop(attempt.token, None)
             self.open -= 1
-            self._say_lost(attempt)
+            self._log_lost(attempt)
             self._notify_change()
 
     def overran(self, attempt: Attempt) -> None:
@@ -337,7 +337,7 @@ class Slots:
         if self._changed is not None:
             self._notify_change()
 
-    def _say_lost(self, attempt: Attempt) -> None:
+    def _log_lost(self, attempt: Attempt) -> None:
         record = attempt.record
         why = "somebody else has changed the job"
         if attempt.begun is not None and attempt.spec.leased and monotonic() - attempt.renewed_at >= attempt.lease_s:

@@ -34,7 +34,7 @@ class TransactionSlots:
         self.health = health
         health.rests()
         self.handlers = handlers
-        path = db.dialect.connector.place_of_handlers(db)
+        path = db.dialect.connector.handler_lock_file(db)
         self._place = None if path is None else FileLock(path)
 
     def writes_wait(self) -> bool:
@@ -64,9 +64,9 @@ class PooledTransactions:
         """Begin the transaction of a sync handler, on its thread."""
         return self._handlers.open(self._source)
 
-    def aopen(self, attempt: Attempt, patience_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
+    def aopen(self, attempt: Attempt, timeout_s: float) -> AbstractAsyncContextManager[HandlerTransaction]:
         """Begin the transaction of an async handler."""
-        return self._handlers.aopen(self._source, patience_s)
+        return self._handlers.aopen(self._source, timeout_s)
 
     def within(self, seconds: float) -> asyncio.Timeout:
         """Return a timeout for database responses."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
 from rowlock.store.admin.limits import declare, left_over
-from rowlock.store.jobs.known_jobs import announce, block_unknown, left_behind, runnable_blocked, strangers
+from rowlock.store.jobs.known_jobs import announce, block_unknown, left_behind, runnable_blocked, unknown_versions
 from rowlock.store.jobs.wait_lists import delete_abandoned
 from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
@@ -83,7 +83,7 @@ class Announcer(Service):
         if not self._listed:
             await self._first_round()
             self._listed = True
-        found = await self.ask(db.aread(strangers, registry.versions, 0))
+        found = await self.ask(db.aread(unknown_versions, registry.versions, 0))
         await self._load_schemas(found)
         learned = await self._learn(found)
         if unknown := {version.job for version in found if version not in learned}:
@@ -112,7 +112,7 @@ class Announcer(Service):
             await self.ask(db.arun(payload_schemas.save, own))
             db.payload_schemas.update(own)
         await self._learn(unnamed)
-        self._say_runnable(sum(count for version, count in blocked if registry.can_run(version)))
+        self._log_runnable(sum(count for version, count in blocked if registry.can_run(version)))
 
     async def _load_schemas(self, versions: Iterable[JobVersion]) -> None:
         wanted = {version.fingerprint for version in versions if version.job in self._registry.names}
@@ -138,7 +138,7 @@ class Announcer(Service):
                 name,
             )
 
-    def _say_runnable(self, count: int) -> None:
+    def _log_runnable(self, count: int) -> None:
         if count:
             log.warning(
                 "database %r: %s can run again, because this program knows them; `rowlock jobs release` requeues them",

@@ -8,9 +8,9 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rowlock.worker.background_service import Service, soon_after
+from rowlock.worker.background_service import Service, adaptive_interval
 from rowlock.worker.clock import monotonic
-from rowlock.worker.monitoring.health import REST_S
+from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
 from rowlock.worker.threads import ThreadCall, Threads
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.resources import WorkerResources
 
-AGAIN_S = 0.05
+RETRY_S = 0.05
 """The delay before reconnecting."""
 CONNECT_S = 20.0
 STOP_S = 1.0
@@ -77,15 +77,19 @@ class Listener(Service):
             elif self.db.has_signals and (signals := await self._open()) is not None:
                 heard = None
             else:
-                return REST_S
+                return IDLE_HEARTBEAT_S
         except Exception as error:  # noqa: BLE001 - reconnect after any error, including raw driver errors
             self._close()
             self.health.beat.failed(error)
-            return REST_S if signals is None else AGAIN_S
+            return IDLE_HEARTBEAT_S if signals is None else RETRY_S
         if heard is None or heard:
             self._heard_at = monotonic()
             self._wake(heard)
-        return REST_S if signals.socket is not None else soon_after(self._heard_at, signals.longest_pause_s)
+        return (
+            IDLE_HEARTBEAT_S
+            if signals.socket is not None
+            else adaptive_interval(self._heard_at, signals.longest_pause_s)
+        )
 
     async def _open(self) -> Signals | None:
         self._trusted_from = self.db.trusted_from

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.worker.monitoring.outage import ServiceHealth
 
-PAUSE_S, AGAIN_S = 60.0, 15.0
+PAUSE_S, RETRY_S = 60.0, 15.0
 
 
 def _version() -> str:
@@ -41,7 +41,7 @@ class Presence(Service):
         try:
             await self._write()
         except DATABASE_FAILURES:  # the other services report the outage
-            return AGAIN_S
+            return RETRY_S
         return PAUSE_S
 
     async def _write(self) -> None:

@@ -11,7 +11,7 @@ from rowlock.worker.monitoring.error_log import brief
 
 GRACE_S = 10.0
 """A loop whose heartbeat is overdue by this much is unhealthy, even if its task is alive."""
-REST_S = 5.0
+IDLE_HEARTBEAT_S = 5.0
 """The heartbeat interval of an idle loop."""
 
 Status = Literal["starting", "ok", "failing", "draining", "stopped"]
@@ -53,7 +53,7 @@ class Beat:
 
     __slots__ = ("at", "error", "error_at", "failing", "failures", "late_after", "name", "within")
 
-    def __init__(self, name: str, within: float = REST_S) -> None:
+    def __init__(self, name: str, within: float = IDLE_HEARTBEAT_S) -> None:
         """`within` is the default time until the next heartbeat, in seconds. It may be infinite."""
         self.name = name
         self.within = within
@@ -108,7 +108,7 @@ class Health:
         """Record that the shutdown is complete."""
         self.status = "stopped"
 
-    def beat(self, name: str, within: float = REST_S) -> Beat:
+    def beat(self, name: str, within: float = IDLE_HEARTBEAT_S) -> Beat:
         """Return the heartbeat of the loop `name`, creating it on first use."""
         found = self.beats.get(name)
         return found if found is not None else self.beats.setdefault(name, Beat(name, within))

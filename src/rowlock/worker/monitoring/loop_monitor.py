@@ -61,7 +61,7 @@ class LoopMonitor:
         elif now - self._asked > self._bound_s:
             if not self._said:
                 self._said = True
-                blocked = f"event loop blocked for more than {self._bound_s:.1f} s in {self._culprit()}"
+                blocked = f"event loop blocked for more than {self._bound_s:.1f} s in {self._blocking_code()}"
                 log.warning("%s; leases are still renewed", blocked)
                 self._beat.failed(blocked)
             return
@@ -70,7 +70,7 @@ class LoopMonitor:
     def _answer(self) -> None:
         self._asked = None
 
-    def _culprit(self) -> str:
+    def _blocking_code(self) -> str:
         task = None
         with suppress(RuntimeError):
             task = asyncio.current_task(self._loop)

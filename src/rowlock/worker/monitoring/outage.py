@@ -27,11 +27,11 @@ DATABASE_FAILURES = (SQLAlchemyError, DatabaseError, OSError, TimeoutError)
 
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 5.0
-PASSING = 3
+MAX_TRANSIENT_ERRORS = 3
 """This many consecutive deadlocks or lock timeouts count as an outage."""
-FIRST_PATIENCE_S = 10.0
+FIRST_TIMEOUT_S = 10.0
 """The initial query timeout. Without one, an unresponsive server would block a service forever."""
-LONGEST_PATIENCE_S = 60.0
+MAX_TIMEOUT_S = 60.0
 
 
 class Pauses:
@@ -72,19 +72,19 @@ class Outage:
         self.over_since = float("-inf")
         self.writes_wait: Callable[[], bool] = lambda: False
         """Returns whether a handler's transaction is blocking all other writes (SQLite only)."""
-        self.on_sign: Callable[[], None] = lambda: None
+        self.on_recovery: Callable[[], None] = lambda: None
         """Called when one service recovers while others are still backing off. It may run on the renewal thread."""
 
-    def connect(self, *, writes_wait: Callable[[], bool], on_sign: Callable[[], None]) -> None:
+    def connect(self, *, writes_wait: Callable[[], bool], on_recovery: Callable[[], None]) -> None:
         """Set the callbacks. They aren't constructor arguments, because their targets are created later."""
-        self.writes_wait, self.on_sign = writes_wait, on_sign
+        self.writes_wait, self.on_recovery = writes_wait, on_recovery
 
     @property
     def is_recent(self) -> bool:
         """Whether an outage is ongoing or just ended. Leases lost in that time don't count as crashes."""
         return self.said or monotonic() < self.over_since + RECENT_S
 
-    def is_passing(self, error: BaseException) -> bool:
+    def is_transient(self, error: BaseException) -> bool:
         """Return whether the error is transient: a deadlock or a lock timeout."""
         dialect = self.db.dialect
         return isinstance(error, DBAPIError) and (
@@ -120,7 +120,7 @@ class Outage:
             log.warning("database %r works again", self.db.name)
             self._emit("over")
         elif failed:
-            self.on_sign()
+            self.on_recovery()
 
     def withdraw(self, loop: str) -> None:
         """Stop tracking a service that no longer uses the database."""
@@ -138,7 +138,7 @@ class ServiceHealth:
     def __init__(self, outage: Outage, beat: Beat) -> None:
         self.outage = outage
         self.beat = beat
-        self.patience_s = FIRST_PATIENCE_S
+        self.timeout_s = FIRST_TIMEOUT_S
         """The query timeout. It doubles after each timeout, in case the server is only slow."""
         self.answered = False
         """Whether a query has succeeded in the current iteration."""
@@ -155,14 +155,14 @@ class ServiceHealth:
         self.answered = True
 
     async def ask(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Await a query. Raise `TimeoutError` after `seconds`, by default `patience_s`.
+        """Await a query. Raise `TimeoutError` after `seconds`, by default `timeout_s`.
 
         There is no timeout on SQLite, which has no network and whose thread can't be interrupted.
         """
         if self.outage.db.dialect.one_writer:
             result = await statement
         else:
-            async with asyncio.timeout(self.patience_s if seconds is None else seconds):
+            async with asyncio.timeout(self.timeout_s if seconds is None else seconds):
                 result = await statement
         self.answered = True
         return result
@@ -174,7 +174,7 @@ class ServiceHealth:
         if self._failing or self.outage.said:
             self._failing = False
             self._pauses.reset()
-            self.patience_s = FIRST_PATIENCE_S
+            self.timeout_s = FIRST_TIMEOUT_S
             self.outage.worked(self.beat.name)
 
     def rests(self, within: float | None = None) -> None:
@@ -188,11 +188,13 @@ class ServiceHealth:
         self._failing = True
         self.beat.failed(error)
         self._in_a_row += 1
-        passing = self.outage.is_passing(error) and (self._in_a_row < PASSING or self.outage.writes_wait())
+        passing = self.outage.is_transient(error) and (
+            self._in_a_row < MAX_TRANSIENT_ERRORS or self.outage.writes_wait()
+        )
         if isinstance(error, TimeoutError):
             # A statement that was sent before the outage ended belongs to that outage, and isn't a new one.
-            passing = monotonic() - self.patience_s < self.outage.over_since
-            self.patience_s = min(LONGEST_PATIENCE_S, self.patience_s * 2)
+            passing = monotonic() - self.timeout_s < self.outage.over_since
+            self.timeout_s = min(MAX_TIMEOUT_S, self.timeout_s * 2)
         if not passing:
             self.outage.begun(self.beat.name, error)
         return self._pauses.next()

@@ -10,7 +10,7 @@ from contextvars import Context
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.health import Beat, Health
 
-OVER_S = 2.0
+RECOVERED_AFTER_S = 2.0
 """A shortage is over when nothing has failed for this long. Retries are more frequent."""
 _NUMBERS = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _NO_THREAD = "can't start new thread"  # CPython raises a plain RuntimeError
@@ -41,7 +41,7 @@ class Shortage:
             log.warning("%s; jobs that can't start are requeued, and spend no attempt", message)
         else:
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_later(OVER_S, self._end, beat, context=Context())
+        self._timer = asyncio.get_running_loop().call_later(RECOVERED_AFTER_S, self._end, beat, context=Context())
 
     def _end(self, beat: Beat) -> None:
         self._timer = None

@@ -21,7 +21,7 @@ from rowlock.worker.process.endpoint.report import answers
 from rowlock.worker.process.endpoint.reporter import Reporter
 from rowlock.worker.process.endpoint.server import Endpoint
 from rowlock.worker.process.gauges import gauges
-from rowlock.worker.process.signals import SIGNALS, leave_now, limit_exit
+from rowlock.worker.process.signals import SIGNALS, exit_now, limit_exit
 from rowlock.worker.process.supervision.child import Supervised, supervised
 from rowlock.worker.timeouts import end_all
 from rowlock.worker.worker import CUT_OFF_S, FLUSH_S, Worker
@@ -68,7 +68,7 @@ async def run(
     startup.refuse_green_threads()
     SIGNALS.install()
     live = _Live(asyncio.get_running_loop())
-    SIGNALS.attach(live.loop, live.close_gate, live.stop)
+    SIGNALS.attach(live.loop, live.stop_claiming, live.stop)
     drained = True
     try:
         with live.known(app):
@@ -89,7 +89,7 @@ async def run(
                 handler.flush()
     if not drained and live.worker is not None and live.worker.running:
         # Returning would make the event loop wait for the handlers that didn't end.
-        leave_now("ended with handlers that could not be stopped; their jobs run again when their leases end")
+        exit_now("ended with handlers that could not be stopped; their jobs run again when their leases end")
     return 0 if drained else 1
 
 
@@ -191,7 +191,7 @@ def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generat
 def stop(app: AppView) -> None:
     """Ask all workers of the application in this process to shut down, without waiting. From any thread or handler."""
     for live in tuple(_live.get(app, ())):
-        live.close_gate()
+        live.stop_claiming()
         with suppress(RuntimeError):
             live.loop.call_soon_threadsafe(live.stop)
 
@@ -286,7 +286,7 @@ class _Live:
             if self.endpoint is not None:
                 self.endpoint.close()
             if self.supervisor is not None:
-                self.supervisor.say_report(last=True)
+                self.supervisor.send_report(last=True)
 
     def report_ready(self, what: str) -> None:
         if self._reporter is not None:
@@ -302,10 +302,10 @@ class _Live:
         with suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(self.retired.set)
 
-    def close_gate(self) -> None:
+    def stop_claiming(self) -> None:
         """Stop claiming. This is safe in a signal handler."""
         if self.worker is not None:
-            self.worker.close_gate()
+            self.worker.stop_claiming()
 
     def stop(self) -> None:
         self.stopped.set()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 HANDLED = (signal.SIGTERM, signal.SIGINT)
 SECOND_SIGNAL = "a second signal: the process ends at once; its jobs run again when their leases end"
-ECHO_S = 0.2
+DUPLICATE_SIGNAL_S = 0.2
 """GNU timeout and some shells send a signal twice. A repeat within this time is ignored."""
 EXIT_S = 5.0
 """How long the exit waits for the application's threads, and then for its `atexit` functions."""
@@ -83,11 +83,11 @@ class Signals:
         now = time.monotonic()
         if self._count == 0:
             self._first = (number, now)
-        elif self._is_supervised or (self._first[0] == number and now - self._first[1] < ECHO_S):
+        elif self._is_supervised or (self._first[0] == number and now - self._first[1] < DUPLICATE_SIGNAL_S):
             return
         self._count += 1
         if self._count > 1:
-            leave_now(SECOND_SIGNAL)
+            exit_now(SECOND_SIGNAL)
         if self._finished:
             return
         if self._loop is None:
@@ -108,18 +108,18 @@ def limit_exit(code: int) -> None:
             each.name for each in threading.enumerate() if not each.daemon and each is not threading.main_thread()
         ]:
             atexit._run_exitfuncs()  # noqa: SLF001
-            leave_now(f"the process exits without waiting longer for these threads: {', '.join(left)}", code)
+            exit_now(f"the process exits without waiting longer for these threads: {', '.join(left)}", code)
 
     for timer in (
         threading.Timer(EXIT_S, skip_threads),
-        threading.Timer(2 * EXIT_S, leave_now, ["the process exits without waiting longer for atexit functions", code]),
+        threading.Timer(2 * EXIT_S, exit_now, ["the process exits without waiting longer for atexit functions", code]),
     ):
         timer.daemon = True
         with suppress(RuntimeError):  # can't start a thread
             timer.start()
 
 
-def leave_now(why: str, code: int = 1) -> NoReturn:
+def exit_now(why: str, code: int = 1) -> NoReturn:
     """End the process with this exit code, whatever its threads and tasks are doing. Logs are flushed first."""
     try:
         os.write(2, f"rowlock: {why}\n".encode())

@@ -49,17 +49,19 @@ async def prepare(
     installations: dict[str, str] = {}
     for db in databases:
         seconds, automatic = TRY_S if wait else FAIL_FAST_S, _auto_migrate(app, db.name)
-        installation = await _until_it_can(partial(_installation, db, seconds, automatic=automatic), wait=wait)
+        installation = await _retry_while_unavailable(
+            partial(_installation, db, seconds, automatic=automatic), wait=wait
+        )
         if other := installations.get(installation):
             raise StartRefused(
                 f"databases {other!r} and {db.name!r} are the same database (installation {installation}); "
                 f"use one name for it. If one is a copy, run `rowlock migrate --new-id --database NAME` for it"
             )
-        await _refuse_two_places(db, installation)
+        await _check_engines_match(db, installation)
         installations[installation] = db.name
         db.remember_installation(installation)
     for db in databases:
-        queues = await _until_it_can(partial(_check_database, app, db, worker, dead), wait=wait)
+        queues = await _retry_while_unavailable(partial(_check_database, app, db, worker, dead), wait=wait)
         _warn(db, worker, sorted(queues))
     return worker
 
@@ -134,7 +136,7 @@ def _refuse_handler_processes(worker: Worker) -> None:
                 )
 
 
-async def _refuse_two_places(db: Database, installation: str) -> None:
+async def _check_engines_match(db: Database, installation: str) -> None:
     """Check that the sync and the async engine lead to the same tables, if the application gave both."""
     if len(given_engines(db.target)) < 2:
         return
@@ -190,7 +192,7 @@ def _auto_migrate(app: AppView, name: str) -> bool:
     return True if configured is None else configured.auto_migrate
 
 
-async def _until_it_can(step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
+async def _retry_while_unavailable(step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
     pauses = Pauses()
     said = False
     while True:

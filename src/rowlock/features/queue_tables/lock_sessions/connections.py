@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 RECENT_S = 5.0
-AGAIN_S = 0.1
+RETRY_S = 0.1
 IN_LINE_S = 0.05
 HAND_OVER_S = 2.0
 
@@ -86,8 +86,8 @@ class LockConnections:
         return await self._opened()
 
     async def _opened(self) -> Session:
-        patience_s = self._claiming.patience_s
-        return await opened(self._resources.threads, self._handlers, self._form, patience_s, is_async=self._is_async)
+        timeout_s = self._claiming.timeout_s
+        return await opened(self._resources.threads, self._handlers, self._form, timeout_s, is_async=self._is_async)
 
     def give_back(self, session: Session) -> None:
         """Return a connection that holds no locks to the idle list."""
@@ -102,13 +102,13 @@ class LockConnections:
     async def run(self, session: Session, function: Callable[[], T]) -> T:
         """Run a function on the connection. Raise TimeoutError if it takes too long."""
         try:
-            async with asyncio.timeout(self._claiming.patience_s):
+            async with asyncio.timeout(self._claiming.timeout_s):
                 return await session.run(function)
         except TimeoutError:
             self.db.expire_connections()
             raise
 
-    async def room(self) -> None:
+    async def wait_for_write(self) -> None:
         """Wait until one of the pending settlement writes finishes, if there are any."""
         if self._ending:
             await asyncio.wait(tuple(self._ending), return_when=asyncio.FIRST_COMPLETED)
@@ -119,9 +119,9 @@ class LockConnections:
         """Begin the transaction of a sync handler, on its thread."""
         return working(self._holder(attempt))
 
-    def aopen(self, attempt: Attempt, patience_s: float) -> AbstractAsyncContextManager[LockSession]:
+    def aopen(self, attempt: Attempt, timeout_s: float) -> AbstractAsyncContextManager[LockSession]:
         """Begin the transaction of an async handler."""
-        return aworking(self._holder(attempt), self._handlers, patience_s)
+        return aworking(self._holder(attempt), self._handlers, timeout_s)
 
     def _holder(self, attempt: Attempt) -> LockSession:
         session = self._by_token.get(attempt.parts[0].token)
@@ -174,7 +174,7 @@ class LockConnections:
             elif settlements and not lost:
                 # The handler is still using the connection, or was interrupted mid-statement. Close it and settle on a
                 # new one, unless another worker claims the rows first.
-                verdicts = await self._end_anew(session, settlements)
+                verdicts = await self._settle_on_new_connection(session, settlements)
         except DATABASE_FAILURES as error:  # if the settlement wasn't written, the row is claimed again
             lost, failure = True, error
         finally:
@@ -187,9 +187,9 @@ class LockConnections:
                 answers = await self._drop(session)
                 if failure is not None and not answers:
                     self._claiming.failed(failure)
-                if lost and self.unrest_s:
+                if lost and self.outage_grace_s:
                     self._on_outage(session)
-            elif self._resources.draining or held.was_shown:
+            elif self._resources.draining or held.was_given_to_handler:
                 await session.close()
             else:
                 self._idle.append(session)
@@ -199,7 +199,7 @@ class LockConnections:
         held = session.held
         verdicts: dict[Any, SettleResult] = {}
         if not settlements:
-            await self.run(session, held.let_go)
+            await self.run(session, held.release_keys)
         waiting: list[Settlement] = list(settlements)
         while waiting:
             said = await self.run(session, partial(held.finish_with, waiting))
@@ -208,17 +208,19 @@ class LockConnections:
             if waiting and session.lost:
                 break
             if waiting:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_S)
         return [verdicts[each.id] for each in settlements]
 
-    async def _end_anew(self, session: Session, settlements: Sequence[Settlement]) -> list[SettleResult]:
+    async def _settle_on_new_connection(
+        self, session: Session, settlements: Sequence[Settlement]
+    ) -> list[SettleResult]:
         """Write the settlements on a new connection, and close the session's connection.
 
         The write starts first. So it is already waiting for the row locks when closing the session releases them.
         """
         other = await self._opened()
         other.held.inherit(session.held)
-        writing = asyncio.create_task(self.run(other, lambda: other.held.finish_anew(settlements, wait=True)))
+        writing = asyncio.create_task(self.run(other, lambda: other.held.relock_and_settle(settlements, wait=True)))
         try:
             await asyncio.wait([writing], timeout=IN_LINE_S)
             await self._drop(session)
@@ -265,7 +267,7 @@ class LockConnections:
         self._on_written()
 
     @property
-    def unrest_s(self) -> float:
+    def outage_grace_s(self) -> float:
         """The seconds left in which a lost connection counts as an outage, not a crash. 0 without a recent outage."""
         outage = self._claiming.outage
         return RECENT_S if outage.said else max(0.0, outage.over_since + RECENT_S - monotonic())

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 PACE_S = 0.75
-PATIENCE_S = 0.75
+QUERY_TIMEOUT_S = 0.75
 
 
 class Monitored(NamedTuple):
@@ -57,7 +57,7 @@ class SessionMonitor(Service):
                 else:
                     sessions[session.held.number] = table, session
         if sessions:
-            there = await self.ask(self.db.aread(_among, list(sessions)), PATIENCE_S)
+            there = await self.ask(self.db.aread(_among, list(sessions)), QUERY_TIMEOUT_S)
             for number, (table, session) in sessions.items():
                 if number not in there:
                     _mark_lost(table, session)

@@ -50,10 +50,10 @@ class LockClaimer:
         Each connection needs its own round trips, so claims run concurrently. Their number doubles while all of them
         find rows.
         """
-        await self._suspects.take_back()
+        await self._suspects.undo_false_crashes()
         limit = min(limit, self._slots.size - len(self._connections.in_use))
         if limit < 1:  # the free slots' connections are still settling
-            await self._connections.room()
+            await self._connections.wait_for_write()
             limit = 1
         width = 1 if self._one_by_one else min(limit, self._width)
         claims = await asyncio.gather(*(self._claim_one() for _ in range(width)), return_exceptions=True)
@@ -76,16 +76,16 @@ class LockClaimer:
                 records = await suspects.take(session)
         except BaseException:
             connections.drop_later(session)
-            suspects.owe(session)
+            suspects.mark_interrupted(session)
             raise
         finally:
-            if session.apart:
+            if session.isolated:
                 self._slots.resources.isolation.assign(records[0].token if records else None, self._slots.held)
         if not records:
             connections.give_back(session)
             return 0
         connections.hold(session, records)
-        return self._slots.hand_over(records, sent)
+        return self._slots.start_claimed(records, sent)
 
     async def bury_exhausted(self, limit: int) -> list[Rescued]:
         """Lock at most `limit` rows without attempts left, and move them to the dead letter."""

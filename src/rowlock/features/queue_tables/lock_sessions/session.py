@@ -37,7 +37,7 @@ class Session:
         self.ends: list[tuple[Attempt, Settlement]] = []
         """The settlements to write once every record has an outcome."""
         self.lost = False
-        self.apart = False
+        self.isolated = False
         """Whether this connection reserved the worker's only slot for a row suspected of causing a crash."""
         self.since = monotonic()
         """When the connection was checked out, and so last known to work."""
@@ -53,8 +53,8 @@ class Session:
 
     def isolate(self, isolation: CrashIsolation) -> bool:
         """Reserve the worker's slot for a crash suspect. Return False if it is taken."""
-        self.apart = isolation.reserve()
-        return self.apart
+        self.isolated = isolation.reserve()
+        return self.isolated
 
     def renew(self) -> Session:
         """Return a new `Session` on the same connection."""
@@ -88,12 +88,12 @@ class Session:
 
 
 async def opened(
-    threads: Threads, handlers: Handlers, form: LockSource, patience_s: float, *, is_async: bool
+    threads: Threads, handlers: Handlers, form: LockSource, timeout_s: float, *, is_async: bool
 ) -> Session:
-    """Open a new session. Raises database errors, and `TimeoutError` after `patience_s`."""
+    """Open a new session. Raises database errors, and `TimeoutError` after `timeout_s`."""
     if is_async:
-        return Session(threads, await aopen_lock_session(handlers, form, patience_s))
-    async with handlers.within(patience_s):
+        return Session(threads, await aopen_lock_session(handlers, form, timeout_s))
+    async with handlers.within(timeout_s):
         held = await ThreadCall(threads, lambda: open_lock_session(handlers, form), unwanted=_discard_sync)
     return Session(threads, held)
 
@@ -106,25 +106,25 @@ def working(held: LockSession) -> Generator[LockSession]:
 
 
 @asynccontextmanager
-async def aworking(held: LockSession, handlers: Handlers, patience_s: float) -> AsyncGenerator[LockSession]:
+async def aworking(held: LockSession, handlers: Handlers, timeout_s: float) -> AsyncGenerator[LockSession]:
     """Begin an async handler's transaction on the connection that holds its record."""
     conn = held.aconnection
     assert conn is not None
     context = held.working()
     try:
         with held.using():
-            async with handlers.within(patience_s):
+            async with handlers.within(timeout_s):
                 await conn.run_sync(lambda _: context.__enter__())
             try:
                 yield held
             finally:
                 try:
-                    async with handlers.within(patience_s):
+                    async with handlers.within(timeout_s):
                         await conn.run_sync(lambda _: context.__exit__(None, None, None))
                 except TimeoutError:  # keep the handler's outcome, and discard the connection
                     held.prevent_reuse()
     finally:
-        if held.is_left:
+        if held.must_close:
             await _discard(held)
 
 
@@ -134,7 +134,7 @@ def _closing(held: LockSession) -> Generator[None]:
     try:
         yield
     finally:
-        if held.is_left:
+        if held.must_close:
             _discard_sync(held)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from rowlock.features.queue_tables.sql import start_log
-from rowlock.features.queue_tables.sql.sqlite_advisory_lock import APART_S
+from rowlock.features.queue_tables.sql.sqlite_advisory_lock import SKIP_SUSPECT_S
 from rowlock.model.settlement import ErrorCategory, Settlement, State
 from rowlock.store.types import Rescued
 from rowlock.worker.monitoring.error_log import log
@@ -42,9 +42,9 @@ class Suspects:
         self._health = health
         self._skip = skip
         self._noted = noted
-        self._owed: set[Any] = set()
+        self._interrupted: set[Any] = set()
         """The ids of rows lost to an outage, which `start_log` still counts as crashes."""
-        connections.on_outage(self.owe)
+        connections.on_outage(self.mark_interrupted)
 
     async def take(self, session: Session) -> list[Claimed]:
         """Claim rows and log their starts. A row suspected of crashing a worker is always returned alone."""
@@ -58,17 +58,17 @@ class Suspects:
                 return records
             singly = len(records) > 1
             used_up = not singly and crashes[suspects[0]] >= records[0].max_attempts
-            unrest_s = connections.unrest_s
-            if used_up and not unrest_s:
+            outage_grace_s = connections.outage_grace_s
+            if used_up and not outage_grace_s:
                 await self._give_up(session, records)
                 continue
             if not singly and not used_up and session.isolate(self._slots.resources.isolation):
                 return records
             await connections.run(session, held.undo)
             if used_up:  # give other workers time to report an outage as the cause
-                await asyncio.sleep(unrest_s)
+                await asyncio.sleep(outage_grace_s)
             elif not singly:
-                held.form.refuse(suspects[0], APART_S)
+                held.form.refuse(suspects[0], SKIP_SUSPECT_S)
 
     async def _crashes(self, session: Session, records: Sequence[Claimed]) -> Mapping[Any, int]:
         held, db, source = session.held, self._slots.db, self._slots.queue
@@ -82,7 +82,7 @@ class Suspects:
         before = await self._health.ask(db.arun(start_log.record_starts, source, ids))
         # This process is alive, so its own unfinished starts weren't crashes.
         here = self._slots.here
-        crashes = {id_: max(0, n - (id_ in here or id_ in self._owed)) for id_, n in before.items()}
+        crashes = {id_: max(0, n - (id_ in here or id_ in self._interrupted)) for id_, n in before.items()}
         held.track_starts(source, crashes)
         return crashes
 
@@ -110,29 +110,29 @@ class Suspects:
 
     # --- starts that an outage interrupted ------------------------------------------------------------------------
 
-    def owe(self, session: Session) -> None:
+    def mark_interrupted(self, session: Session) -> None:
         """Record that an outage interrupted the session's rows, so that their starts don't count as crashes."""
         if session.held.source is not None and not session.held.committed:
-            self._owed.update(session.held.records)
-            self._connections.spawn(self._pay())
+            self._interrupted.update(session.held.records)
+            self._connections.spawn(self._undo_interrupted())
 
-    async def _pay(self) -> None:
+    async def _undo_interrupted(self) -> None:
         try:
-            await self.take_back()
+            await self.undo_false_crashes()
         except DATABASE_FAILURES:
             return  # retried before the next claim
 
-    async def take_back(self) -> None:
+    async def undo_false_crashes(self) -> None:
         """Correct `start_log` for starts that weren't crashes."""
-        while self._owed:
-            ids = list(self._owed)
-            self._owed.clear()
+        while self._interrupted:
+            ids = list(self._interrupted)
+            self._interrupted.clear()
             try:
                 await self._health.ask(
                     self._slots.db.arun(_note_no_crash, self._slots.queue, ids, self._source.counted)
                 )
             except BaseException:
-                self._owed.update(ids)
+                self._interrupted.update(ids)
                 raise
 
 

@@ -13,7 +13,7 @@ from sqlalchemy import Column
 
 from rowlock.errors import ConnectionTypeError, EncodeError, EnqueueValueError
 from rowlock.features.queue_tables.model.queue_table import QueueTable
-from rowlock.model.columns import beneath, column_of
+from rowlock.model.columns import column_of, underlying_type
 
 
 def insertion(
@@ -70,7 +70,7 @@ def new_id(table: QueueTable, result: Any) -> Any:
 
 
 def _as_column_takes(payload: str | bytes, column: Column[Any]) -> object:
-    kind = beneath(column)
+    kind = underlying_type(column)
     if isinstance(kind, sa.JSON):
         return msgspec.json.decode(payload)
     if isinstance(kind, sa.LargeBinary):

@@ -73,7 +73,9 @@ def read_group(options: Options, table: QueueTable) -> object | None:
     return value_of(value, table.roles["group"], what=f"{options.where}: group")
 
 
-def refuse_half(max_attempts: int | None, dead: DeadLetter | None, table: QueueTable, *, where: str) -> None:
+def check_dead_letter_options(
+    max_attempts: int | None, dead: DeadLetter | None, table: QueueTable, *, where: str
+) -> None:
     """Require `max_attempts` and `dead_letter` together. With a status column, `dead_letter` is optional."""
     if max_attempts is not None and dead is None and table.status is None:
         raise DeclarationError(

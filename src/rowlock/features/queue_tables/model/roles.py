@@ -65,7 +65,7 @@ def read_roles(
     return roles
 
 
-def refuse_misfit(claim: Form, roles: Mapping[str, Column[Any]], *, what: str) -> None:
+def check_lease_columns(claim: Form, roles: Mapping[str, Column[Any]], *, what: str) -> None:
     """Require a `lease` column for `Lease`, and reject `lease` and `token` otherwise. Raises `DeclarationError`."""
     if isinstance(claim, Lease):
         if "lease" not in roles:

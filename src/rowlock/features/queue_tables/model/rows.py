@@ -12,7 +12,7 @@ from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.model.columns import table_of
 from rowlock.model.payload.codec import WireType, bytes_of, wire_type
 from rowlock.model.payload.model_id import is_mapped
-from rowlock.model.payload.shape import Misfit
+from rowlock.model.payload.shape import TypeMismatch
 from rowlock.model.signature import name_of, plain_type
 from rowlock.model.validation import shown
 
@@ -91,7 +91,7 @@ def _plain(wanted: type[str | bytes], table: QueueTable) -> Codec:
         try:
             stored = bytes_of(raw)
             return stored.decode() if wanted is str else stored
-        except Misfit:
+        except TypeMismatch:
             rule = "is NULL or a number, but the handler takes text"
         except UnicodeError:
             rule = "isn't valid UTF-8"

@@ -18,10 +18,10 @@ from rowlock.features.queue_tables.model.options import (
     POLL_MAX,
     WORKERS_MAX,
     OnDecodeError,
+    check_dead_letter_options,
     read_fifo,
     read_group,
     read_on_decode_error,
-    refuse_half,
 )
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.rows import Codec, codec_of, one_of
@@ -100,7 +100,7 @@ class Subscription(Generic[H]):
         """Whether a row can be given up: moved to the dead letter, or marked as dead."""
         return self.dead_letter is not None or self.table.status is not None
 
-    def doubts(self) -> Iterator[str]:
+    def startup_warnings(self) -> Iterator[str]:
         """Yield startup warnings if missing columns let rows be retried forever."""
         counts, waits = "attempt" in self.table.roles, "run_at" in self.table.roles
         if self.max_attempts is not None and self.max_attempts > 1 and not counts:
@@ -172,7 +172,7 @@ def subscription(
     group = read_group(given, table)
     max_attempts = given.read("max_attempts", check_int, None, low=1, high=MAX_ATTEMPTS)
     dead = read_dead_letter(given.get("dead_letter"), table, group, where=where)
-    refuse_half(max_attempts, dead, table, where=where)
+    check_dead_letter_options(max_attempts, dead, table, where=where)
     batch_size = given.read("batch_size", check_int, None, low=1, high=BATCH_MAX)
 
     names = names_around(handler, local_names(frame))

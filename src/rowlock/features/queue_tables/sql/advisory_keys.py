@@ -28,7 +28,7 @@ def free_last(conn: Connection, db: SqlContext, count: int = 1) -> None:
             conn.info[UNSURE] = True
 
 
-def let_go(conn: Connection, db: SqlContext) -> bool:
+def release_keys(conn: Connection, db: SqlContext) -> bool:
     """Release all of the session's advisory locks. Return False if the server didn't confirm every release."""
     names: list[Any] = conn.info.pop(KEYS, [])
     sure = UNSURE not in conn.info

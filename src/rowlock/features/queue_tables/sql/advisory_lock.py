@@ -1,6 +1,6 @@
 """Queue tables whose rows are held by advisory locks of a database session.
 
-Everything here runs on the connection that holds the locks. They outlast its transactions, until `let_go`.
+Everything here runs on the connection that holds the locks. They outlast its transactions, until `release_keys`.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class AdvisoryLockedRows(LockedTable):
         if not self._try_all(conn, db, keys):
             return None
         # Skip the row if it was settled, or its key was changed, before we had the lock.
-        lane = candidate.lanes[0] or ()
-        same = [column == value for column, value in zip(queue.description.key_columns, lane, strict=False)]
+        mutex_key = candidate.mutex_keys[0] or ()
+        same = [column == value for column, value in zip(queue.description.key_columns, mutex_key, strict=False)]
         statement = (
             sa.select(*queue.columns)
             .where(candidates.by_ids(db, queue, [candidate.id]), *candidates.due(db, queue), *same)
@@ -118,8 +118,8 @@ class AdvisoryLockedRows(LockedTable):
         conditions = queue.used_up(db)
         if conditions is None:
             return []
-        lanes = [column for lane in queue.lanes for column in lane]
-        rows = conn.execute(sa.select(queue.id.label("rl_id"), *lanes).where(*conditions).limit(limit)).all()
+        mutex_keys = [column for mutex_key in queue.mutex_keys for column in mutex_key]
+        rows = conn.execute(sa.select(queue.id.label("rl_id"), *mutex_keys).where(*conditions).limit(limit)).all()
         conn.commit()
         found: list[Rescued] = []
         for row in rows:
@@ -140,10 +140,10 @@ def keys_of(queue: TableQueue, candidate: Candidate) -> list[str]:
     """
     claim = queue.claim
     assert isinstance(claim, AdvisoryLock)
-    values, keys = candidate.lanes[0], [f"rowlock row {queue.description.name} {candidate.id}"]
+    values, keys = candidate.mutex_keys[0], [f"rowlock row {queue.description.name} {candidate.id}"]
     key = None if values is None else claim.render(values)
     if key is not None:
         keys = [key] if any(column is queue.id for column in queue.description.key_columns) else [key, *keys]
-    if queue.fifo and candidate.lanes[-1] is not None:
-        keys.append(group_key(queue, candidate.lanes[-1]))
+    if queue.fifo and candidate.mutex_keys[-1] is not None:
+        keys.append(group_key(queue, candidate.mutex_keys[-1]))
     return keys

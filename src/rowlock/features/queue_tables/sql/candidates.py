@@ -30,10 +30,10 @@ MAX_CANDIDATES = 8_192
 
 
 class Candidate(NamedTuple):
-    """A due row that isn't locked yet: its id and its mutual exclusion keys (see `TableQueue.lanes`)."""
+    """A due row that isn't locked yet: its id and its mutual exclusion keys (see `TableQueue.mutex_keys`)."""
 
     id: Any
-    lanes: tuple[Values | None, ...]
+    mutex_keys: tuple[Values | None, ...]
 
 
 class Unreadable(NamedTuple):
@@ -72,7 +72,7 @@ def lock_due(
     Where rows exclude each other, `admits` decides about each candidate.
     """
     taken: list[Any] = []
-    at_once = not queue.lanes and (not table_dialect(db).locks_what_it_reads or _is_in_key_order(queue))
+    at_once = not queue.mutex_keys and (not table_dialect(db).locks_what_it_reads or _is_in_key_order(queue))
     if at_once and (rows := _first(conn, db, queue, limit, skip)) is not None:
         return rows
     found = filter(admits, candidates(conn, db, queue, skip, more=limit))
@@ -90,7 +90,7 @@ def _is_in_key_order(queue: TableQueue) -> bool:
 
 def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip: Skip) -> list[Any] | None:
     """Lock the first due rows with a statement that was compiled before. Return None if that isn't possible."""
-    if not queue.walk.is_plain or not queue.is_timeless(db) or len(skip.ids) > MAX_SKIPPED:
+    if not queue.walk.is_plain or not queue.uses_database_clock(db) or len(skip.ids) > MAX_SKIPPED:
         return None
     if (named := by_name(queue, list(skip.ids))) is None:
         return None
@@ -144,7 +144,7 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
 
     Each query excludes the keys already seen, so many rows with one locked key can't hide other rows.
     """
-    seen = skip.copy(len(queue.lanes))
+    seen = skip.copy(len(queue.mutex_keys))
     for span in queue.walk.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
         yield from _of_span(conn, db, queue, seen, span, more=more)
 
@@ -153,10 +153,10 @@ def _of_span(
     conn: Connection, db: SqlContext, queue: TableQueue, seen: Skip, span: Span, *, more: int
 ) -> Iterator[Candidate]:
     size = more + min(more, 32)
-    lanes = [column for lane in queue.lanes for column in lane]
+    mutex_keys = [column for mutex_key in queue.mutex_keys for column in mutex_key]
     while size <= MAX_CANDIDATES:
         statement = (
-            sa.select(queue.id.label("rl_id"), *lanes)
+            sa.select(queue.id.label("rl_id"), *mutex_keys)
             .where(*due(db, queue), *_not_skipped(db, queue, seen), *span.where)
             .order_by(*span.order)
             .limit(_literal(size))
@@ -167,9 +167,9 @@ def _of_span(
         for row in rows:
             values = queue.values_of(row)
             seen.ids.add(row.rl_id)
-            if any(value in there for value, there in zip(values, seen.lanes, strict=True) if value is not None):
+            if any(value in there for value, there in zip(values, seen.mutex_keys, strict=True) if value is not None):
                 continue
-            for value, there in zip(values, seen.lanes, strict=True):
+            for value, there in zip(values, seen.mutex_keys, strict=True):
                 if value is not None:
                     there.add(value)
             yield Candidate(row.rl_id, values)
@@ -190,16 +190,16 @@ def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[Colu
         ids = list(skip.ids)
         kind: Any = sa.BigInteger() if _are_numbers(queue, ids) else queue.id.type
         yield queue.id.not_in(sa.bindparam(None, ids, type_=kind, expanding=True))
-    for lane, values in zip(queue.lanes, skip.lanes, strict=False):
+    for mutex_key, values in zip(queue.mutex_keys, skip.mutex_keys, strict=False):
         if not values:
             continue
-        nothing = [column.is_(None) for column in lane if column.nullable]
-        if len(lane) == 1:
-            yield sa.or_(*nothing, exactly(lane[0]).not_in([value[0] for value in values]))
-        elif not lane:  # all rows share one key
+        nothing = [column.is_(None) for column in mutex_key if column.nullable]
+        if len(mutex_key) == 1:
+            yield sa.or_(*nothing, exactly(mutex_key[0]).not_in([value[0] for value in values]))
+        elif not mutex_key:  # all rows share one key
             yield sa.false()
         else:
-            held = (sa.and_(*(exactly(c) == v for c, v in zip(lane, value, strict=True))) for value in values)
+            held = (sa.and_(*(exactly(c) == v for c, v in zip(mutex_key, value, strict=True))) for value in values)
             yield sa.or_(*nothing, sa.not_(sa.or_(*held)))
 
 
@@ -215,7 +215,7 @@ def is_suspect(row: Any) -> bool:
 
 def still(db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]) -> Any:
     """Return `id IN (ids) AND conditions`, written so that the database uses the id's index."""
-    others = db.dialect.aging.beside((queue.id,), conditions) if conditions else ()
+    others = db.dialect.aging.without_index((queue.id,), conditions) if conditions else ()
     return sa.and_(by_ids(db, queue, ids), *others)
 
 
@@ -308,7 +308,7 @@ def claimed_of(conn: Connection, queue: TableQueue, row: Any, token: str, now: A
     if not isinstance(row, Unreadable):
         with suppress(Exception):  # a user's own column type can't read the value, so this row fails alone
             payload = queue.payload_of(conn, row)
-    values = (None,) * len(queue.lanes) if isinstance(row, Unreadable) else queue.values_of(row)
+    values = (None,) * len(queue.mutex_keys) if isinstance(row, Unreadable) else queue.values_of(row)
     queue.note(token, row.rl_id, values)
     priority, run_at, clock = row.rl_priority, aware(row.rl_run_at), aware(now)
     waited = 0.0 if run_at is None or clock is None else max(0.0, (clock - run_at).total_seconds())

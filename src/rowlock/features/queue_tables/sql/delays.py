@@ -32,9 +32,9 @@ class MemoryDelays:
         self._name = name
         self._poll_s = poll_s
         self._has_run_at = has_run_at
-        self._stands = clock.bound is not None
+        self._clock_is_frozen = clock.bound is not None
         self._for_ever = for_ever
-        self._now: Callable[[], float] = (lambda: clock.host_now().timestamp()) if self._stands else monotonic
+        self._now: Callable[[], float] = (lambda: clock.host_now().timestamp()) if self._clock_is_frozen else monotonic
         self._until: dict[Any, float] = {}
         self._lock = threading.Lock()
         self._warned = False
@@ -42,7 +42,7 @@ class MemoryDelays:
     def add(self, id_: Any, seconds: float) -> None:
         """Skip a row for this many seconds."""
         with self._lock:
-            while len(self._until) >= MAX_DELAYED and not self._stands:
+            while len(self._until) >= MAX_DELAYED and not self._clock_is_frozen:
                 del self._until[next(iter(self._until))]
             self._until[id_] = self._now() + seconds
 
@@ -59,7 +59,7 @@ class MemoryDelays:
         """Keep a retry's delay in memory if the table can't store it. A failed row waits at least one poll interval."""
         if settlement.state is not State.PENDING:
             return
-        if self._stands and self._for_ever:
+        if self._clock_is_frozen and self._for_ever:
             self.add(settlement.id, SHORTEST_STEP_S)
         if self._has_run_at and settlement.outcome != "blocked":  # a blocked row's run_at may be unreadable
             return

@@ -26,7 +26,7 @@ def lock_rows(
         return candidates.lock_due(conn, db, queue, limit, skip)
     taken: list[Any] = []
     for candidate in candidates.candidates(conn, db, queue, skip, more=limit):
-        group = candidate.lanes[-1]
+        group = candidate.mutex_keys[-1]
         if group is not None:
             name = table_dialect(db).key_name(conn, group_key(queue, group))
             if not table_dialect(db).try_guard(conn, name):

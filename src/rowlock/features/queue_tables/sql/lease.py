@@ -225,7 +225,7 @@ class LeasedRows:
         rest = [(s.id, s.token) for s in settlements if s.id not in held and s.id not in refused]
         busy = self._standing(conn, db, rest) if rest else set[Any]()
         done = (
-            self._own_effects(conn, db, [(id_, token) for id_, token in rest if id_ not in busy])
+            self._already_settled(conn, db, [(id_, token) for id_, token in rest if id_ not in busy])
             if repeated
             else set[Any]()
         )
@@ -233,7 +233,7 @@ class LeasedRows:
         results |= dict.fromkeys(held | done, SettleResult.SETTLED)
         return [results.get(settlement.id, SettleResult.LOST) for settlement in settlements]
 
-    def _own_effects(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+    def _already_settled(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids that an earlier try of this write has already settled.
 
         Such a row is deleted, finished, or pending again with this claim's token.

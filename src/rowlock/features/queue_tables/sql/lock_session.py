@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.sql import start_log
-from rowlock.features.queue_tables.sql.advisory_keys import let_go
+from rowlock.features.queue_tables.sql.advisory_keys import release_keys
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.lock_source import LockSource
 from rowlock.model.settlement import REFUSED_MS, Settlement, State, retry_later
@@ -54,7 +54,7 @@ class LockSession(HandlerTransaction):
         """The number of earlier unfinished starts of each record."""
         self.committed = self.broken = False
         """`broken` means that the session can't be reused, and may already have lost its locks."""
-        self.was_shown = False
+        self.was_given_to_handler = False
         """Whether a handler received this `Connection`. If so, it isn't reused, as the handler may keep a reference."""
         self._gate = threading.Lock()
         self._users = 0
@@ -77,7 +77,7 @@ class LockSession(HandlerTransaction):
         number, self.number = self.number, None
         return None if self.is_cut else number
 
-    def greet(self) -> None:
+    def load_session_id(self) -> None:
         """Read the server's session id, once per connection."""
         self._raw = self.sync.connection.driver_connection
         if NUMBER not in self.sync.info:
@@ -114,16 +114,16 @@ class LockSession(HandlerTransaction):
             if self._is_gone(error):
                 raise
             self.sync.rollback()
-            verdicts = self.finish_anew(settlements)
+            verdicts = self.relock_and_settle(settlements)
         if SettleResult.BUSY not in verdicts:
-            self.let_go()
+            self.release_keys()
         return verdicts
 
     def inherit(self, other: LockSession) -> None:
         """Take over another session's records, in order to settle them."""
         self.records, self.source, self.before = other.records, other.source, other.before
 
-    def finish_anew(self, settlements: Sequence[Settlement], *, wait: bool = False) -> list[SettleResult]:
+    def relock_and_settle(self, settlements: Sequence[Settlement], *, wait: bool = False) -> list[SettleResult]:
         """Lock and settle released records one by one, unless another worker has claimed them since.
 
         `wait` is for the last try, and waits for locked rows.
@@ -135,7 +135,7 @@ class LockSession(HandlerTransaction):
         for _ in range(TRIES):
             try:
                 with self._joined():
-                    again = self.form.regain(self.sync, self.db, [self.records[settlement.id]], wait=wait)
+                    again = self.form.relock(self.sync, self.db, [self.records[settlement.id]], wait=wait)
                 if not again:
                     self.sync.rollback()
                     return SettleResult.LOST
@@ -144,7 +144,7 @@ class LockSession(HandlerTransaction):
                 if self._is_gone(error):
                     raise
                 self.sync.rollback()
-                if not refused and not self._is_passing(error):
+                if not refused and not self._is_transient(error):
                     log.warning(
                         "job %s (%r): the database refuses to settle it as %s (%s). Rowlock tries again in %g s",
                         settlement.id,
@@ -159,7 +159,7 @@ class LockSession(HandlerTransaction):
                 return SettleResult.REFUSED if refused else verdict
         return SettleResult.REFUSED if refused else SettleResult.LOST
 
-    def _is_passing(self, error: SQLAlchemyError) -> bool:
+    def _is_transient(self, error: SQLAlchemyError) -> bool:
         """Whether the error is a deadlock or a lock timeout, so that the next try may work."""
         dialect = self.db.dialect
         return isinstance(error, DBAPIError) and (
@@ -176,10 +176,10 @@ class LockSession(HandlerTransaction):
     def _is_gone(self, error: BaseException) -> bool:
         return self.sync.closed or self.sync.invalidated or is_outage(self.db, error)
 
-    def let_go(self) -> None:
+    def release_keys(self) -> None:
         """Release the advisory locks. If the server doesn't confirm one, mark the connection as broken."""
         with self._joined():
-            if not let_go(self.sync, self.db):
+            if not release_keys(self.sync, self.db):
                 self.broken = True
         if not self.broken and not self._reset():
             self.sync.invalidate()
@@ -212,7 +212,7 @@ class LockSession(HandlerTransaction):
         elif self.source is not None:
             start_log.undo_starts(self.sync, self.source, self.before)
             self.sync.commit()
-        self.let_go()
+        self.release_keys()
 
     # --- the handler's transaction ----------------------------------------------------------------------------
 
@@ -223,12 +223,12 @@ class LockSession(HandlerTransaction):
         self._session = self._asession = None
         self._mark = f"rowlock_{secrets.token_hex(8)}"
         self._require_same()
-        self.was_shown = True
+        self.was_given_to_handler = True
         try:
             self.begin()
             yield self
         finally:
-            self.quiet()
+            self.remove_listeners()
             self._ended = self._ours = True
             if not self.committed:
                 self._undo()
@@ -290,7 +290,7 @@ class LockSession(HandlerTransaction):
             return not (self._users or self.broken or self.sync.closed or self.sync.invalidated)
 
     @property
-    def is_left(self) -> bool:
+    def must_close(self) -> bool:
         """Whether the session was marked as unusable and its last user has finished, so it must be closed."""
         with self._gate:
             return self._given_up and not self._users
@@ -351,7 +351,7 @@ def open_lock_session(pool: Handlers, form: LockSource) -> LockSession:
     with translated(pool.db):
         held = LockSession(pool.db, form, pool.sync_engine().connect())
         try:
-            held.greet()
+            held.load_session_id()
         except BaseException:
             held.abandon()
             held.close()
@@ -359,15 +359,15 @@ def open_lock_session(pool: Handlers, form: LockSource) -> LockSession:
     return held
 
 
-async def aopen_lock_session(pool: Handlers, form: LockSource, patience_s: float) -> LockSession:
-    """Return a session that can hold records, for async handlers. Raises TimeoutError after `patience_s`."""
-    async with pool.within(patience_s):
+async def aopen_lock_session(pool: Handlers, form: LockSource, timeout_s: float) -> LockSession:
+    """Return a session that can hold records, for async handlers. Raises TimeoutError after `timeout_s`."""
+    async with pool.within(timeout_s):
         with translated(pool.db):
             conn = await pool.async_engine().connect()
             assert conn.sync_connection is not None
             held = LockSession(pool.db, form, conn.sync_connection, conn)
             try:
-                await conn.run_sync(lambda _: held.greet())
+                await conn.run_sync(lambda _: held.load_session_id())
             except BaseException:
                 await engines.drop(conn)
                 await conn.close()

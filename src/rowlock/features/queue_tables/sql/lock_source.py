@@ -20,7 +20,7 @@ class LockSource(RecordSource, Protocol):
         """How much a claim increments `attempt`. It is 0 with row locks, where the settlement increments it."""
         ...
 
-    def regain(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
+    def relock(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
         """Lock released records again. Return the ids that no other worker has claimed since."""
         ...
 

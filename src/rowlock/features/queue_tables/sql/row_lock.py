@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql import candidates, settle
-from rowlock.features.queue_tables.sql.advisory_keys import free_last, let_go, try_key
+from rowlock.features.queue_tables.sql.advisory_keys import free_last, release_keys, try_key
 from rowlock.features.queue_tables.sql.candidates import claimed_of
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.group_guards import group_key
@@ -35,7 +35,7 @@ class LockedTable:
     counted = 0
     """How much a claim increments a row's `attempt`."""
 
-    def regain(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
+    def relock(self, conn: Connection, db: SqlContext, records: Sequence[Claimed], *, wait: bool = False) -> set[Any]:
         """Lock released rows again to settle them. Return the ids that no other worker has claimed since.
 
         That is detected from `attempt`. Without that column, every unfinished row that can be locked is returned.
@@ -70,7 +70,7 @@ class RowLockedRows(LockedTable):
         rows = self._heads(conn, db, limit, skip) if queue.fifo else candidates.lock_due(conn, db, queue, limit, skip)
         if not rows:
             conn.rollback()
-            let_go(conn, db)
+            release_keys(conn, db)
             return []
         now = candidates.now_of(conn, db, rows) if queue.column("run_at") is not None else None
         return [claimed_of(conn, queue, row, secrets.token_hex(16), now) for row in rows]
@@ -79,7 +79,7 @@ class RowLockedRows(LockedTable):
         """Lock the first row of each FIFO group, and hold the group's advisory lock with it."""
         taken: list[Any] = []
         for candidate in candidates.candidates(conn, db, self.queue, skip, more=limit):
-            group = candidate.lanes[-1]
+            group = candidate.mutex_keys[-1]
             if group is not None and not self._guard(conn, db, group_key(self.queue, group)):
                 continue
             rows = candidates.lock(conn, db, self.queue, [candidate.id])

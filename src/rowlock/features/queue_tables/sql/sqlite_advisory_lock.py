@@ -21,7 +21,7 @@ from rowlock.store.db import SqlContext, database_now
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import Claimed, Peek, Rescued, SettleResult, at_most
 
-APART_S = 0.25
+SKIP_SUSPECT_S = 0.25
 """How long a crash suspect is skipped while another suspect runs."""
 
 
@@ -72,15 +72,15 @@ class ProcessLockedRows:
         if queue.subscription.batch_size:
             kept = [row for row in kept if row.rl_id in suspects] or kept
         for id_ in suspects.keys() - {row.rl_id for row in kept}:
-            queue.delays.add(id_, APART_S)
+            queue.delays.add(id_, SKIP_SUSPECT_S)
         return kept, suspects
 
     def _admits(self, candidate: candidates.Candidate) -> bool:
         """Whether no running record has this row's key, in any queue or table."""
         claim = self.queue.claim
-        if not isinstance(claim, AdvisoryLock) or candidate.lanes[0] is None:
+        if not isinstance(claim, AdvisoryLock) or candidate.mutex_keys[0] is None:
             return True
-        return self._keys.is_free(claim.render(candidate.lanes[0]))
+        return self._keys.is_free(claim.render(candidate.mutex_keys[0]))
 
     def settle(
         self, conn: Connection, db: SqlContext, settlements: Sequence[Settlement], *, repeated: bool = False

@@ -26,7 +26,7 @@ def prepare(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
     locked, during a migration for example.
     """
     try:
-        _hold_against(conn, db, queue)
+        _compare_with_table(conn, db, queue)
     except DBAPIError as error:
         if is_outage(db, error):
             raise unavailable(db, error) from error
@@ -38,7 +38,7 @@ def prepare(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
         ) from error
 
 
-def _hold_against(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
+def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> None:
     dead = queue.subscription.dead_letter
     tables = [queue.table] if dead is None or dead.table is None else [queue.table, dead.table]
     for table in tables:

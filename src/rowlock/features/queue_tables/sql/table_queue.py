@@ -24,7 +24,7 @@ from rowlock.features.queue_tables.sql.delays import MemoryDelays
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.due_index import DueIndex
 from rowlock.features.queue_tables.sql.time_precision import passed, unit_of
-from rowlock.model.columns import beneath
+from rowlock.model.columns import underlying_type
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.time_columns import accepted, is_native
@@ -92,7 +92,7 @@ class TableQueue:
             self._units[column.name] = unit_of(conn, db, column)
         return self._units[column.name]
 
-    def is_timeless(self, db: SqlContext) -> bool:
+    def uses_database_clock(self, db: SqlContext) -> bool:
         """Return whether statements use the database's clock, so that their text is always the same."""
         columns = (self.column(role) for role in ("run_at", "lease"))
         own = db.clock.bound is None and not db.dialect.one_writer
@@ -190,7 +190,8 @@ class TableQueue:
     def columns(self) -> tuple[ColumnElement[Any], ...]:
         """The columns that a claim selects: id, mutual exclusion keys, metadata, and the payload or the whole row."""
         selected = [
-            column.label(f"rl_lane_{n}") for n, column in enumerate(column for lane in self.lanes for column in lane)
+            column.label(f"rl_lane_{n}")
+            for n, column in enumerate(column for mutex_key in self.mutex_keys for column in mutex_key)
         ]
         for role in ("priority", "run_at", "attempt", "headers"):
             column = self.column(role)
@@ -215,7 +216,7 @@ class TableQueue:
         """Return the handler's input: the stored payload, or the row as a dict of its columns."""
         payload = self.column("payload")
         if payload is not None:
-            return _meant(conn, payload, row.rl_payload)
+            return _decoded_payload(conn, payload, row.rl_payload)
         if not self.subscription.takes_row:
             return None
         first = len(self.columns) - len(self.table.c)
@@ -224,31 +225,31 @@ class TableQueue:
     # --- keys ----------------------------------------------------------------------------------------------
 
     @cached_property
-    def lanes(self) -> tuple[tuple[Column[Any], ...], ...]:
+    def mutex_keys(self) -> tuple[tuple[Column[Any], ...], ...]:
         """The column sets that serialize rows: the advisory key, the partition and the FIFO group.
 
-        Rows with equal values in one of these "lanes" don't run at the same time.
+        Rows with equal values in one of these sets don't run at the same time.
         """
-        lanes: list[tuple[Column[Any], ...]] = []
+        mutex_keys: list[tuple[Column[Any], ...]] = []
         if isinstance(self.claim, AdvisoryLock):
-            lanes.append(self.description.key_columns)
+            mutex_keys.append(self.description.key_columns)
         partition, group = self.column("partition"), self.column("group")
         if partition is not None:
-            lanes.append((partition,))
+            mutex_keys.append((partition,))
         if self.fifo and group is not None:
-            lanes.append((group,))
-        return tuple(lanes)
+            mutex_keys.append((group,))
+        return tuple(mutex_keys)
 
     def values_of(self, row: Sequence[Any]) -> tuple[Values | None, ...]:
-        """Return a row's mutual exclusion keys, one for each of `lanes`. A key that contains a NULL is None.
+        """Return a row's mutual exclusion keys, one for each of `mutex_keys`. A key that contains a NULL is None.
 
-        `row` has the id first, then the columns of `lanes` in order.
+        `row` has the id first, then the columns of `mutex_keys` in order.
         """
         values: list[Values | None] = []
         start = 1
-        for lane in self.lanes:
-            value = tuple(row[start : start + len(lane)])
-            start += len(lane)
+        for mutex_key in self.mutex_keys:
+            value = tuple(row[start : start + len(mutex_key)])
+            start += len(mutex_key)
             values.append(None if None in value else value)
         return tuple(values)
 
@@ -268,12 +269,12 @@ class TableQueue:
 
     def to_skip(self, tokens: Collection[str]) -> Skip:
         """Return the rows that the next claim must skip: delayed, running, or sharing a key with a running row."""
-        skip = Skip(self.delays.ids(), [set[Values]() for _ in self.lanes])
+        skip = Skip(self.delays.ids(), [set[Values]() for _ in self.mutex_keys])
         for token in [token for token in list(self._in_work) if token not in tokens]:
             del self._in_work[token]
         for id_, values in list(self._in_work.values()):
             skip.ids.add(id_)
-            for value, there in zip(values, skip.lanes, strict=True):
+            for value, there in zip(values, skip.mutex_keys, strict=True):
                 if value is not None:
                     there.add(value)
         return skip
@@ -289,12 +290,14 @@ def _none_or(column: Column[Any], condition: ColumnElement[bool]) -> ColumnEleme
     return sa.or_(column.is_(None), condition) if column.nullable else condition
 
 
-def _meant(conn: Connection, column: Column[Any], stored: Any) -> Any:
+def _decoded_payload(conn: Connection, column: Column[Any], stored: Any) -> Any:
     """Return the payload as the user's own column type reads it, for example decrypted. Raises that type's errors."""
     kind = column.type
-    if stored is None or not isinstance(kind, TypeDecorator) or isinstance(beneath(column), sa.JSON):
+    if stored is None or not isinstance(kind, TypeDecorator) or isinstance(underlying_type(column), sa.JSON):
         return stored
-    if isinstance(stored, bytes) and isinstance(beneath(column), sa.String):  # SQLite payloads are read as bytes
+    if isinstance(stored, bytes) and isinstance(
+        underlying_type(column), sa.String
+    ):  # SQLite payloads are read as bytes
         stored = stored.decode()
     read = kind.dialect_impl(conn.dialect).result_processor(conn.dialect, None)
     value: Any = stored if read is None else read(stored)

@@ -32,7 +32,7 @@ class MySQLConnector(DialectPart, ConnectorHooks):
                 "mysql+asyncmy://, or pip install 'PyMySQL<1.2'"
             )
 
-    def meet(self, connection: Any) -> str:
+    def detect_dialect(self, connection: Any) -> str:
         cursor = connection.cursor()
         cursor.execute("SELECT VERSION(), @@character_set_client")
         version, charset = cursor.fetchone()

@@ -72,7 +72,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         statement, params = sql.insert(
             rows, "UTC_TIMESTAMP(6)" if db.clock.bound is None else "%(rl_now)s", self.dialect.to_db
         )
-        if not sql.is_ascii(params) and not server.speaks_utf8(conn):
+        if not sql.is_ascii(params) and not server.uses_utf8mb4(conn):
             return sql.as_bytes(statement, params)
         return statement, params
 
@@ -170,7 +170,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
     def needs_key_lock(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
         # Without this lock, two callers could both find a key free. The second INSERT would then block on the first
         # transaction, for as long as the caller's own lock timeout allows.
-        names = [server.database_lock(db.schema, f"key.{n}") for n in server.turns_of(job, keys)]
+        names = [server.database_lock(db.schema, f"key.{n}") for n in server.lock_numbers(job, keys)]
         wait = -(-db.wait_ms // 1000)
         # AND stops at the first lock that times out.
         got = conn.exec_driver_sql("SELECT " + " AND ".join(f"GET_LOCK({name}, {wait})" for name in names)).scalar()

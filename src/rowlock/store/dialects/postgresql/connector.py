@@ -11,7 +11,7 @@ from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.postgresql import connecting
-from rowlock.store.dialects.postgresql.session import greeting, set_in_session
+from rowlock.store.dialects.postgresql.session import set_in_session, startup_parameters
 from rowlock.store.dialects.session_state import PostgreSQLSessionState, SessionState
 
 if TYPE_CHECKING:
@@ -58,8 +58,8 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
     def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, is_async=is_async, pooler=db.pooler)
 
-    def meet(self, connection: Any) -> str:
-        said = greeting(connection)
+    def detect_dialect(self, connection: Any) -> str:
+        said = startup_parameters(connection)
         if said.cockroach:
             raise UnsupportedDatabase(
                 "this server is CockroachDB. Its advisory locks always succeed, so they don't keep two workers apart; "

@@ -61,7 +61,7 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         rows = fetch(conn, sql.cached_text(sql.find_recent(self.dialect.now(db))), params)
         return [KeyedJob(row.key, row.id, row.state) for row in rows]
 
-    def is_blind(self, conn: Connection) -> bool:
+    def reads_snapshot(self, conn: Connection) -> bool:
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
 
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:

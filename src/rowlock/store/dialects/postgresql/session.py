@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
 
-class Greeting(NamedTuple):
+class StartupParameters(NamedTuple):
     """The parameters that the server sends on connect. The driver caches them, so reading takes no round trip."""
 
     session: int
@@ -18,14 +18,14 @@ class Greeting(NamedTuple):
     cockroach: bool
 
 
-def greeting(connection: Any) -> Greeting:
+def startup_parameters(connection: Any) -> StartupParameters:
     """Return the startup parameters of a psycopg, psycopg2 or asyncpg connection."""
     raw = getattr(connection, "driver_connection", connection)
     if hasattr(raw, "get_server_pid"):
         said = raw.get_settings()
-        return Greeting(raw.get_server_pid(), said.server_version, hasattr(said, "crdb_version"))
+        return StartupParameters(raw.get_server_pid(), said.server_version, hasattr(said, "crdb_version"))
     said = raw.info.parameter_status
-    return Greeting(raw.info.backend_pid, said("server_version"), bool(said("crdb_version")))
+    return StartupParameters(raw.info.backend_pid, said("server_version"), bool(said("crdb_version")))
 
 
 def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
@@ -35,7 +35,7 @@ def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
     """
     raw = getattr(connection, "driver_connection", connection)
     if not db.pooler:
-        statement = f"{settings} WHERE pg_backend_pid() = {greeting(connection).session}"
+        statement = f"{settings} WHERE pg_backend_pid() = {startup_parameters(connection).session}"
         if hasattr(raw, "get_server_pid"):  # asyncpg would leave a prepared statement in the session
             db.note_pooler(detected=connection.run_async(partial(_execute, statement)) == "SELECT 0")
         else:

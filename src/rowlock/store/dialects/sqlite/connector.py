@@ -40,7 +40,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         url = db.url.set(drivername="sqlite+aiosqlite" if is_async else "sqlite+pysqlite")
         return EngineRecipe(url, {"timeout": db.wait_ms / 1000, "check_same_thread": False})
 
-    def meet(self, connection: Any) -> str:
+    def detect_dialect(self, connection: Any) -> str:
         if sqlite3.sqlite_version_info < (3, 35):
             raise UnsupportedDatabase(
                 f"this Python has SQLite {sqlite3.sqlite_version}; Rowlock needs 3.35 or newer: use a newer Python"
@@ -73,7 +73,7 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         cursor.execute("PRAGMA synchronous = FULL")
         cursor.close()
 
-    def place_of_handlers(self, db: DialectContext) -> Path | None:
+    def handler_lock_file(self, db: DialectContext) -> Path | None:
         return Path(f"{os.path.realpath(str(db.url.database))}-rowlock-place")
 
     def add_functions(self, cursor: Any) -> None:

@@ -32,7 +32,7 @@ class SQLiteErrors(ErrorsHooks):
         return file.unusable(db.url, name) if known else None
 
     def remedy(self, db: DialectContext) -> str:
-        return file.not_there(db.url)
+        return file.cannot_open_hint(db.url)
 
     def is_statement_fault(self, error: BaseException) -> bool:
         return self.code(error) in {"SQLITE_ERROR", "SQLITE_CONSTRAINT", "SQLITE_MISMATCH", "SQLITE_RANGE"}

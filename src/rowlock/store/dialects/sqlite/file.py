@@ -41,7 +41,7 @@ def unusable(url: URL, error: str) -> str | None:
     return None
 
 
-def not_there(url: URL) -> str:
+def cannot_open_hint(url: URL) -> str:
     """Return what to do about a file that can't be opened now, but perhaps later."""
     file = Path(path_of(url))
     if not file.absolute().parent.is_dir():

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from rowlock.model.validation import counted
 from rowlock.worker.forks import forbid
 from rowlock.worker.memory import memory_mb
-from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, leave_now
+from rowlock.worker.process.signals import SECOND_SIGNAL, SIGNALS, exit_now
 
 if TYPE_CHECKING:
     from rowlock.worker.process.endpoint.reporter import Reporter
@@ -44,7 +44,7 @@ ABORT = b"a"
 """Exit at once."""
 
 
-class Orders(NamedTuple):
+class ChildConfig(NamedTuple):
     """The arguments that a supervisor passes to a new worker process."""
 
     socket: int
@@ -58,24 +58,26 @@ class Orders(NamedTuple):
 class Supervised:
     """A connection to the supervisor. If the supervisor dies, this process shuts down as on SIGTERM."""
 
-    def __init__(self, orders: Orders, jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> None:
+    def __init__(
+        self, config: ChildConfig, jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float
+    ) -> None:
         """`jobs` returns how many jobs this process has started. `retire` is called on another thread."""
-        self._orders = orders
+        self._config = config
         self._jobs = jobs
         self._retire = retire
         self._shutdown_s = shutdown_s
         self._started_too_large = False
-        self.max_memory_mb = orders.max_memory_mb
-        self._socket = socket.socket(fileno=orders.socket)
+        self.max_memory_mb = config.max_memory_mb
+        self._socket = socket.socket(fileno=config.socket)
         self._socket.set_inheritable(False)
-        forbid(orders.socket)
-        self.dead = orders.dead
+        forbid(config.socket)
+        self.dead = config.dead
         self._may_ask = False
         self._reporter: Reporter | None = None
         self._counts = False
-        self._speaking = threading.RLock()
+        self._send_lock = threading.RLock()
         SIGNALS.mark_supervised(True)
-        self._say(IMPORTED)
+        self._send(IMPORTED)
         threading.Thread(target=self._watch, name="rowlock-supervised", daemon=True).start()
 
     def report_ready(self, what: str, *, is_alone: bool) -> None:
@@ -84,45 +86,45 @@ class Supervised:
             self._started_too_large = True
             log.warning("this process uses %.0f MB at its start; raise --max-memory %d", used, self.max_memory_mb)
         if is_alone:
-            self._say(ALONE)
-        self.say_report()
-        self._say(f"{READY}{what}")
+            self._send(ALONE)
+        self.send_report()
+        self._send(f"{READY}{what}")
         self._may_ask = True
 
     def report(self, reporter: Reporter, host: str, port: int) -> None:
         """Ask the supervisor to serve health and metrics at this address, and send reports every few seconds."""
         self._reporter = reporter
-        self._say(f"{LISTEN}{json.dumps([host, port])}")
-        self.say_report()
+        self._send(f"{LISTEN}{json.dumps([host, port])}")
+        self.send_report()
 
-    def say_report(self, *, last: bool = False) -> None:
+    def send_report(self, *, last: bool = False) -> None:
         """Send a report now. The `last` one has the final counters, and disables further reports."""
-        with self._speaking:
+        with self._send_lock:
             if self._reporter is not None:
-                self._say(f"{REPORT}{self._reporter.report(with_backlog=self._counts and not last).as_line()}")
+                self._send(f"{REPORT}{self._reporter.report(with_backlog=self._counts and not last).as_line()}")
             if last:
                 self._reporter = None
 
-    def _say(self, line: str) -> None:
-        with self._speaking, suppress(OSError):  # if the supervisor is gone, `_watch` will see it
+    def _send(self, line: str) -> None:
+        with self._send_lock, suppress(OSError):  # if the supervisor is gone, `_watch` will see it
             self._socket.sendall(f"{line}\n".encode())
 
     def _watch(self) -> None:
         said_at = monotonic()
         while self._is_supervised():
             if monotonic() - said_at > REPORT_S:
-                self.say_report()
+                self.send_report()
                 said_at = monotonic()
             if self._may_ask and (reason := self._reason_to_replace()):
                 self._may_ask = False
-                self._say(f"{REPLACE}{reason}")
+                self._send(f"{REPLACE}{reason}")
         if not SIGNALS.received:
             os.kill(os.getpid(), signal.SIGTERM)
         SIGNALS.mark_supervised(False)
         # Force an exit after a timeout. Signals to the dead supervisor's terminal or process group don't reach this
         # process.
         sleep(self._shutdown_s + ORPHAN_S)
-        leave_now("the supervisor is gone, and the shutdown hangs; the jobs run again when their leases end")
+        exit_now("the supervisor is gone, and the shutdown hangs; the jobs run again when their leases end")
 
     def _is_supervised(self) -> bool:
         """Wait a moment for a command, and return whether the supervisor is still there."""
@@ -137,11 +139,11 @@ class Supervised:
         elif command == RETIRE:
             self._retire()
         elif command == ABORT:
-            leave_now(SECOND_SIGNAL)
+            exit_now(SECOND_SIGNAL)
         return bool(command)
 
     def _reason_to_replace(self) -> str | None:
-        max_jobs, max_mb = self._orders.max_jobs, self.max_memory_mb
+        max_jobs, max_mb = self._config.max_jobs, self.max_memory_mb
         if max_jobs is not None and (jobs := self._jobs()) >= max_jobs:
             return f"it has started {counted(jobs, 'job')} (--max-jobs {max_jobs})"
         if self._started_too_large and not self._jobs():  # a replacement process would exceed the memory limit too
@@ -154,4 +156,4 @@ class Supervised:
 def supervised(jobs: Callable[[], int], retire: Callable[[], None], shutdown_s: float) -> Supervised | None:
     """Return the connection to this process's supervisor, or None if it has none."""
     given = os.environ.pop(VARIABLE, None)  # subprocesses must not inherit the variable
-    return None if given is None else Supervised(Orders(*json.loads(given)), jobs, retire, shutdown_s)
+    return None if given is None else Supervised(ChildConfig(*json.loads(given)), jobs, retire, shutdown_s)

@@ -27,7 +27,7 @@ from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.process.endpoint.exposition import Families, added, counted
 from rowlock.worker.process.endpoint.report import Report, answers
 from rowlock.worker.process.endpoint.server import Endpoint
-from rowlock.worker.process.signals import ECHO_S, HANDLED
+from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S, HANDLED
 from rowlock.worker.process.supervision.child import (
     ABORT,
     ALONE,
@@ -39,7 +39,7 @@ from rowlock.worker.process.supervision.child import (
     REPORT,
     RETIRE,
     VARIABLE,
-    Orders,
+    ChildConfig,
 )
 from rowlock.worker.process.supervision.source_changes import SourceChanges
 
@@ -52,7 +52,7 @@ MAX_DEAD = 100
 """Max names of dead processes to keep until a new process is ready."""
 FIRST_PAUSE_S = 0.5
 LONGEST_PAUSE_S = 30.0
-LAST_WORDS_S = 2.0
+FORCED_EXIT_S = 2.0
 """How long processes get to exit after a second signal, or after a first signal while they are still importing."""
 START_S = 60.0
 """The minimum startup timeout. It applies once any process has started successfully."""
@@ -87,12 +87,12 @@ class Process:
         self._socket.setblocking(False)
         self._heard = b""
         id = secrets.token_hex(4)
-        orders = Orders(theirs.fileno(), list(dead), max_jobs, max_mb)
+        config = ChildConfig(theirs.fileno(), list(dead), max_jobs, max_mb)
         try:
             # Use a new session, so that its subprocesses can be killed as a group.
             self._process = subprocess.Popen(  # noqa: S603 - the same command, by the same user
                 command,
-                env=environ | {VARIABLE: json.dumps(orders), process_name.VARIABLE: id},
+                env=environ | {VARIABLE: json.dumps(config), process_name.VARIABLE: id},
                 pass_fds=[theirs.fileno()],
                 start_new_session=not keeps_terminal,
             )
@@ -127,7 +127,7 @@ class Process:
         """Return the socket's file descriptor, for `select`."""
         return self._socket.fileno()
 
-    def hear(self) -> list[str]:
+    def read_lines(self) -> list[str]:
         """Return the complete lines received since the last call."""
         with suppress(OSError):  # no more data, or the socket is closed
             while said := self._socket.recv(65_536):
@@ -154,12 +154,12 @@ class Process:
             self._is_ending = True
             self._process.terminate()
             if not self.has_imported:  # the process has no jobs yet, and a hung import may never handle a signal
-                self.kill_at = monotonic() + LAST_WORDS_S
+                self.kill_at = monotonic() + FORCED_EXIT_S
 
     def abort(self) -> None:
         """Tell the process to flush its log and exit immediately."""
         self._command(ABORT)
-        self.kill_at = min(self.kill_at, monotonic() + LAST_WORDS_S)
+        self.kill_at = min(self.kill_at, monotonic() + FORCED_EXIT_S)
 
     def kill(self) -> None:
         """Kill the process and its process group, which includes the handlers' subprocesses."""
@@ -224,7 +224,7 @@ class Supervisor:
         while self._stopping is None or self._processes:
             self._start_missing()
             for process in self._heard():
-                for line in process.hear():
+                for line in process.read_lines():
                     self._on_line(process, line)
             for process in list(self._processes):
                 if (code := process.ended()) is not None:
@@ -264,7 +264,7 @@ class Supervisor:
 
     def _forget(self, process: Process) -> None:
         """Remove an exited process, but keep its counters."""
-        for line in process.hear():
+        for line in process.read_lines():
             self._on_line(process, line)
         process.close()
         with self._adding:
@@ -315,7 +315,7 @@ class Supervisor:
         if self._stopping is None:
             self._stopping = number, now
             self._end_all()
-        elif self._stopping[0] == number and now - self._stopping[1] < ECHO_S:
+        elif self._stopping[0] == number and now - self._stopping[1] < DUPLICATE_SIGNAL_S:
             return
         else:
             self._code = 1

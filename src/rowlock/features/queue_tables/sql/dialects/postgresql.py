@@ -11,7 +11,7 @@ from sqlalchemy import Column, ColumnElement, text
 from sqlalchemy.engine import Connection
 
 from rowlock.features.queue_tables.sql.dialects.base import TableDialect
-from rowlock.model.columns import beneath
+from rowlock.model.columns import underlying_type
 from rowlock.store.dialects.base import digest
 
 _NAME = "s.pid || ' ' || CAST(extract(epoch FROM s.backend_start) * 1000000 AS bigint)"
@@ -24,7 +24,7 @@ class PostgreSQLTables(TableDialect):
     orders_nulls: ClassVar[bool] = True
 
     def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:
-        if isinstance(beneath(column), sa.JSON):  # drivers parse JSON, so one bad value would fail the fetch
+        if isinstance(underlying_type(column), sa.JSON):  # drivers parse JSON, so one bad value would fail the fetch
             return sa.cast(column, sa.Text())
         return super().as_stored(column)
 
