@@ -20,7 +20,6 @@ from rowlock.admin.workers import Workers
 from rowlock.connections import Async, Binding, Sync, async_connection, sync_connection
 from rowlock.databases import Databases, configured
 from rowlock.declare import checks
-from rowlock.declare.checks import Finding
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
 from rowlock.declare.hooks import HookDecorators
@@ -51,6 +50,7 @@ from rowlock.store.operation import Operation
 from rowlock.store.targets import Target
 from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here
+from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lifespan import opener
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events, Hooks
@@ -437,7 +437,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _database_of(self, job: Job[Any, Any]) -> Database:
         databases = self._parts.databases.all()
         if job.database not in databases:
-            raise DeclarationError(checks.not_configured(job, databases))
+            raise DeclarationError(not_configured(job.where, job.database, databases))
         return databases[job.database]
 
     # --- the lifecycle ------------------------------------------------------------------------------------

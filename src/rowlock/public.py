@@ -7,6 +7,7 @@ from rowlock.app import App as App
 from rowlock.declare.group import JobGroup as JobGroup
 from rowlock.errors import RowlockError as RowlockError
 from rowlock.errors import SafeError as SafeError
+from rowlock.features.batches.ended import BatchEnded as BatchEnded
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock as AdvisoryLock
 from rowlock.features.queue_tables.model.claim_forms import Lease as Lease
 from rowlock.features.queue_tables.model.claim_forms import RowLock as RowLock
@@ -18,7 +19,6 @@ from rowlock.features.retention.lifecycle import Ttl as Ttl
 from rowlock.features.schedules.cron import Cron as Cron
 from rowlock.model.backoff import Backoff as Backoff
 from rowlock.model.batches import Batch as Batch
-from rowlock.model.batches import BatchEnded as BatchEnded
 from rowlock.model.context import Context as Context
 from rowlock.model.context import StopReason as StopReason
 from rowlock.model.enqueue_options import Enqueued as Enqueued

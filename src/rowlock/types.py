@@ -6,7 +6,6 @@ from rowlock.admin.limits import LimitInfo, Limits
 from rowlock.admin.queues import QueueInfo, Queues
 from rowlock.admin.records import StoredJobs
 from rowlock.admin.workers import Workers
-from rowlock.declare.checks import Finding
 from rowlock.declare.group import JobOptions
 from rowlock.features.batches.operations import Batches
 from rowlock.features.batches.sql import BatchStatus
@@ -28,6 +27,7 @@ from rowlock.store.admin.failures import Failure
 from rowlock.store.admin.records import Page
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.store.workers import WorkerInfo
+from rowlock.worker.findings import Finding
 from rowlock.worker.monitoring.health import HealthReport, LoopReport
 from rowlock.worker.monitoring.metrics import Bucket, Metric, Sample
 

@@ -28,8 +28,9 @@ from rowlock.errors import (
     StartRefused,
     UnsupportedDatabase,
 )
+from rowlock.features.queue_tables.feature import slots_of_subscription
 from rowlock.testing.routing import other_parts
-from rowlock.worker.registry import queues_of, slots_of_subscription
+from rowlock.worker.registry import queues_of
 
 POLICY: dict[str, Any] = {"max_attempts": 5, "timeout": 30}
 

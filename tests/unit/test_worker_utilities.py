@@ -273,7 +273,7 @@ async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: 
     jobs, clock = JobGroup(), [1_000.0]
     jobs.declare("elsewhere", max_attempts=1, timeout=1)
     answers = dict.fromkeys(
-        ("announce", "delete_abandoned", "strangers", "runnable_blocked", "left_over", "paused"), lambda *_: []
+        ("announce", "delete_abandoned", "unknown_versions", "runnable_blocked", "left_over", "paused"), lambda *_: []
     )
     db = ScriptedDatabase(**answers)
     monkeypatch.setattr("rowlock.worker.maintenance.announcer.monotonic", lambda: clock[0])

@@ -19,7 +19,8 @@ from rowlock.store.database import Database
 from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import AppView
-from rowlock.worker.registry import slots_of, slots_of_subscription
+from rowlock.worker.feature import consumed_tables
+from rowlock.worker.registry import slots_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,7 @@ class Queues:
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
         program = self._program
         jobs = {job.queue for job in program.declared_jobs.values() if job.database == db.name and job.has_handler}
-        consumed = {each.name for each in program.subscriptions}
+        consumed = {each.queue for each in consumed_tables(program)}
         served = jobs | set(program.declared_queues) | (set(program.settings.job.queues) - consumed)
         paused = pause.paused(conn, db)
         of_queue: dict[str, tuple[Count, ...]] = {}
@@ -120,8 +121,8 @@ class Queues:
             for name in served | (set(paused) - consumed) | set(of_queue)
         ]
         found += [
-            QueueInfo(each.name, paused.get(each.name), slots_of_subscription(program, each), (), each.table.name)
-            for each in program.subscriptions
+            QueueInfo(each.queue, paused.get(each.queue), each.slots, (), each.name)
+            for each in consumed_tables(program)
             if each.database == db.name
         ]
         return tuple(sorted(found, key=lambda info: (info.name, info.table or "")))

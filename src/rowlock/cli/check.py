@@ -15,7 +15,7 @@ from rowlock.model.validation import counted
 
 if TYPE_CHECKING:
     from rowlock.app import App
-    from rowlock.declare.checks import Finding
+    from rowlock.worker.findings import Finding
 
 
 @sentences
@@ -43,8 +43,8 @@ def check(
 
 
 def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
-    from rowlock.declare.checks import Finding
     from rowlock.declare.strict import strict_findings
+    from rowlock.worker.findings import Finding
 
     try:
         app = application(argument)
@@ -67,8 +67,8 @@ def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
 
 def _of_start(app: App, found: list[Finding]) -> Iterator[Finding]:
     """Run the startup checks that need no database. `found` has the problems found so far."""
-    from rowlock.declare.checks import Finding
     from rowlock.errors import StartRefused
+    from rowlock.worker.findings import Finding
     from rowlock.worker.process import startup
 
     settings = app.settings

@@ -4,35 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import Any
 
 from rowlock.declare.declarations import shadowed_path
 from rowlock.declare.group import JobGroup
 from rowlock.declare.source_check import direct_calls, users_modules
 from rowlock.errors import RowlockError, StartRefused
-from rowlock.features.queue_tables.checks import subscription_findings
-from rowlock.features.queue_tables.feature import subscriptions_of
-from rowlock.features.queue_tables.handler import row_lease
-from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.job import Job
 from rowlock.model.source_location import Site
 from rowlock.model.validation import counted
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
+from rowlock.worker.feature import features_of
+from rowlock.worker.findings import Finding, not_configured
 from rowlock.worker.lease_length import lease_of
-
-
-class Finding(NamedTuple):
-    """A problem that `rowlock check` reports: its file, line, short code and message."""
-
-    file: str
-    line: int
-    code: str
-    message: str
-
-    def __str__(self) -> str:
-        return f"{self.file}:{self.line}: {self.code} {self.message}"
 
 
 def findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
@@ -45,9 +31,9 @@ def findings(app: AppView, site: Site, queues: Collection[str] | None = None) ->
     found += [Finding(site.file, site.line, code, message) for code, message in _of_databases(databases)]
     found += [Finding(site.file, site.line, "pool", message) for message in _of_pools(app, databases, queues)]
     jobs = [job for name, job in app.declared_jobs.items() if name == job.name]  # skip aliases
-    for served in (*jobs, *subscriptions_of(app)):
-        found += [Finding(served.file, served.line, *what) for what in _of_served(app, served, databases)]
-    return found
+    for job in jobs:
+        found += [Finding(job.file, job.line, *what) for what in _of_job(app, job, databases)]
+    return found + [finding for feature in features_of(app) for finding in feature.check(app)]
 
 
 def not_included(groups: list[JobGroup]) -> list[Finding]:
@@ -106,30 +92,22 @@ def _of_queues(app: AppView) -> Iterator[str]:
             )
 
 
-def _of_served(
-    app: AppView, served: Job[Any, Any] | Subscription[Any], databases: Mapping[str, Database]
-) -> Iterator[tuple[str, str]]:
+def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
     """Yield the reasons why a handler could never start. Without this check, its jobs would be retried forever."""
-    if isinstance(served, Job) and (why := served._wrong_limit(app.declared_limits)):
+    if why := job._wrong_limit(app.declared_limits):
         yield "limit", why
-    db = databases.get(served.database)
+    db = databases.get(job.database)
     if db is None:
-        yield "database", not_configured(served, databases)
+        yield "database", not_configured(job.where, job.database, databases)
         return
-    if isinstance(served, Subscription):
-        yield from subscription_findings(app, served, db)
-    elif not served.has_handler:
+    if not job.has_handler:
         return
-    default = timedelta(milliseconds=app.settings.job.lease_ms)
     try:
-        if isinstance(served, Job):
-            lease_of(served, default, db)
-        else:
-            row_lease(served, default, db)
+        lease_of(job, timedelta(milliseconds=app.settings.job.lease_ms), db)
     except StartRefused as exc:
         yield "lease", str(exc)
-    if served.transactional and served.is_async and (why := db.undriven(is_async=True)):
-        yield "driver", f"{served.where}: {why}"
+    if job.transactional and job.is_async and (why := db.undriven(is_async=True)):
+        yield "driver", f"{job.where}: {why}"
 
 
 def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:
@@ -168,12 +146,3 @@ def _of_pools(app: AppView, databases: Mapping[str, Database], queues: Collectio
             refuse_small_pool(db, needs[name])
         except StartRefused as exc:
             yield str(exc)
-
-
-def not_configured(served: Job[Any, Any] | Subscription[Any], databases: Mapping[str, Database]) -> str:
-    """Return the message for a job or subscription whose database isn't configured."""
-    there = f"configured are {', '.join(map(repr, databases))}" if databases else "none is configured"
-    return (
-        f"{served.where} is declared on the database {served.database!r}, but {there}; give its URL in the settings, "
-        f"in App(url) or in App(databases={{{served.database!r}: url}})"
-    )

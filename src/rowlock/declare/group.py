@@ -20,6 +20,7 @@ from typing import (
 )
 
 from rowlock.errors import DeclarationError
+from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.queue_tables.model.decorators import BatchSubscriber, Subscriber
 from rowlock.features.queue_tables.model.options import SubscribeOptions
 from rowlock.features.queue_tables.model.queue_table import QueueTable
@@ -27,7 +28,6 @@ from rowlock.features.queue_tables.model.subscription import Subscription, refus
 from rowlock.features.results.codec import read_kept_result
 from rowlock.features.schedules.cron import Cron
 from rowlock.features.schedules.schedule import check_schedulable, read_schedule
-from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.group_registry import register_group, registered_groups

@@ -8,12 +8,12 @@ import textwrap
 from collections.abc import Iterator
 from typing import Any
 
-from rowlock.declare.checks import Finding
 from rowlock.errors import DeclarationError
 from rowlock.model.job import Job
 from rowlock.model.outcomes import Outcome
 from rowlock.model.signature import read_result_type
 from rowlock.worker.application import AppView
+from rowlock.worker.findings import Finding
 
 _ADVICE = {
     "untyped": "has no type, or Any, so any JSON value passes; annotate it",

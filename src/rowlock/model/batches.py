@@ -1,4 +1,4 @@
-"""The batch handle, and the summary that a batch's callback gets."""
+"""The batch handle, and the header that stores it."""
 
 from __future__ import annotations
 
@@ -18,20 +18,6 @@ class Batch:
     """The name of the database that stores all jobs of the batch."""
     member: int | None = field(default=None, compare=False, repr=False)
     """The running job's id, set in `ctx.batch`. Every batch that contains this job also waits for the jobs it adds."""
-
-
-@dataclass(frozen=True)
-class BatchEnded:
-    """The argument of a batch's callback: the number of jobs in each final state.
-
-    `purged` counts dead or blocked jobs that were deleted.
-    """
-
-    id: int
-    succeeded: int
-    dead: int
-    cancelled: int
-    purged: int
 
 
 def batch_id(headers: Mapping[str, str]) -> int | None:

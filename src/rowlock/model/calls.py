@@ -22,10 +22,10 @@ def shared_connection(
     for index, call in enumerate(calls):
         if type(call) is not Call:
             raise EnqueueValueError(f"{who}: item {index} is a {type(call).__name__}; give what job.prepare(…) returns")
-        if call.needs_batch:
+        if call.placeholder is not None:
+            hint = call.placeholder._hint()  # noqa: SLF001
             raise EnqueueValueError(
-                f"job {call.job.name!r}: parameter {call.job._parameters.batch_ended!r} is missing; only the end of a "
-                f"batch fills it: app.batch(then=…)"
+                f"job {call.job.name!r}: parameter {call.job._parameters.late!r} is missing; {hint}"
             )
         if call.job is job and call.options is options:
             continue

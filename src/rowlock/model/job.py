@@ -30,10 +30,10 @@ from rowlock.errors import (
     NotIncluded,
 )
 from rowlock.model.backoff import Backoff
-from rowlock.model.batches import Batch, BatchEnded
 from rowlock.model.durations import Duration, whole_ms
 from rowlock.model.enqueue_options import Enqueued, EnqueueOptions, EnqueueRequest, read_options, using_hint
 from rowlock.model.job_options import AttemptLimits, Policy
+from rowlock.model.late_argument import LateArgument
 from rowlock.model.limits import Limit, Template, fill
 from rowlock.model.outcomes import Ack, Dead, Drop, Retry, Snooze, ignore_result
 from rowlock.model.payload.parameters import Arguments
@@ -57,9 +57,6 @@ First = TypeVar("First", contravariant=True)
 H = TypeVar("H", covariant=True)
 Out = TypeVar("Out")
 AnyOutcome: TypeAlias = Ack | Drop | Retry | Snooze | Dead
-
-_NOT_ENDED = BatchEnded(0, 0, 0, 0, 0)
-"""The placeholder for the counts in a prepared batch callback, until the batch ends."""
 
 
 class ResultCodec(Protocol):
@@ -142,8 +139,8 @@ class Call(msgspec.Struct, frozen=True, gc=False):
     request: EnqueueRequest
     options: Mapping[str, Any]
     """The arguments of `using`, with `connection` and `detached`."""
-    needs_batch: bool = False
-    """Whether the BatchEnded argument is still missing."""
+    placeholder: LateArgument | None = None
+    """The stand-in for an argument that is still missing. Such a call can't be enqueued directly."""
 
     def __repr__(self) -> str:
         return f"<Call of job {self.job.name!r}>"
@@ -203,7 +200,7 @@ class ConfiguredJob(Generic[P]):
         """Validate and encode a call without writing it.
 
         Args:
-            *args: The function's positional arguments, without its Context. A batch passes the BatchEnded itself.
+            *args: The function's positional arguments, without its Context.
             **kwargs: The function's keyword arguments.
 
         Returns:
@@ -251,7 +248,7 @@ class ConfiguredJob(Generic[P]):
         *,
         connection: SyncConnection | None = None,
         detached: bool = False,
-        batch: Batch | None = None,
+        **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]: ...
     @overload
     def enqueue_many(
@@ -260,10 +257,15 @@ class ConfiguredJob(Generic[P]):
         *,
         connection: SyncConnection | None = None,
         detached: bool = False,
-        batch: Batch | None = None,
+        **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]: ...
     def enqueue_many(
-        self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
+        self: Any,
+        items: Iterable[Any],
+        *,
+        connection: Any = None,
+        detached: bool = False,
+        **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]:
         """Store many calls of this job, all or none, with one statement for up to 1,000.
 
@@ -272,7 +274,7 @@ class ConfiguredJob(Generic[P]):
                 `using`. For a job without parameters, each item is None.
             connection: As for `using`.
             detached: As for `using`.
-            batch: As for `using`.
+            **options: As for `using`.
 
         Returns:
             One `Enqueued` for each item, in order.
@@ -280,7 +282,7 @@ class ConfiguredJob(Generic[P]):
         Raises:
             RowlockError: The errors of `enqueue`. The message names the index of an invalid item.
         """
-        return self._app().enqueue_many(self._prepare_many(items, connection, detached, batch), connection=connection)
+        return self._app().enqueue_many(self._prepare_many(items, connection, detached, options), connection=connection)
 
     @overload
     async def aenqueue_many(
@@ -289,7 +291,7 @@ class ConfiguredJob(Generic[P]):
         *,
         connection: AnyAsyncConnection | None = None,
         detached: bool = False,
-        batch: Batch | None = None,
+        **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]: ...
     @overload
     async def aenqueue_many(
@@ -298,14 +300,19 @@ class ConfiguredJob(Generic[P]):
         *,
         connection: AnyAsyncConnection | None = None,
         detached: bool = False,
-        batch: Batch | None = None,
+        **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]: ...
     async def aenqueue_many(
-        self: Any, items: Iterable[Any], *, connection: Any = None, detached: bool = False, batch: Batch | None = None
+        self: Any,
+        items: Iterable[Any],
+        *,
+        connection: Any = None,
+        detached: bool = False,
+        **options: Unpack[EnqueueOptions],
     ) -> list[Enqueued]:
         """`enqueue_many` for async code, with the same arguments, result and errors."""
         return await self._app().aenqueue_many(
-            self._prepare_many(items, connection, detached, batch), connection=connection
+            self._prepare_many(items, connection, detached, options), connection=connection
         )
 
     def _app(self) -> Enqueuer:
@@ -328,29 +335,28 @@ class ConfiguredJob(Generic[P]):
         job = self._job
         parameters = job._parameters
         try:
-            arguments = parameters.bind(args, kwargs, _NOT_ENDED)
+            arguments = parameters.bind(args, kwargs, parameters.placeholder)
             payload = parameters.encode(arguments, payload_max)
             request = EnqueueRequest(payload, parameters.fingerprint, None, None, None, job.priority, job.queue, None)
             if job.lock is not None or job.limit is not None:
-                request.lock, request.limit = job._limits_of(payload)
+                lock, limit = job._limits_of(payload)
+                request = msgspec.structs.replace(request, lock=lock, limit=limit)
         except (EncodeError, EnqueueValueError) as error:
             hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {error}{hint}",)
             raise
         if self._fields:
             request = msgspec.structs.replace(request, **self._fields)
-        ended = parameters.batch_ended
-        return Call(job, request, self._options, ended is not None and arguments.get(ended) is _NOT_ENDED)
+        is_missing = parameters.late is not None and arguments.get(parameters.late) is parameters.placeholder
+        return Call(job, request, self._options, parameters.placeholder if is_missing else None)
 
-    def _prepare_many(self, items: Iterable[Any], connection: Any, detached: bool, batch: Batch | None) -> list[Call]:
+    def _prepare_many(
+        self, items: Iterable[Any], connection: Any, detached: bool, options: EnqueueOptions
+    ) -> list[Call]:
         job, payload_max = self._job, self._app()._payload_max
         if isinstance(items, str | bytes | Mapping):
             raise EnqueueValueError(f"job {job.name!r}: enqueue_many takes a list of items; for one call, use enqueue")
-        shared = (
-            self.using(connection, detached=detached)
-            if batch is None
-            else self.using(connection, detached=detached, batch=batch)
-        )
+        shared = self.using(connection, detached=detached, **options)
         prepare, complete, takes_any = shared._prepare, shared._complete, bool(job._parameters.names)  # noqa: SLF001
         return [
             complete(item)
@@ -364,9 +370,9 @@ class ConfiguredJob(Generic[P]):
         if call.job is not self._job:
             raise EnqueueValueError(f"job {self._job.name!r}: {call!r} is of another job; use app.enqueue_many")
         if not self._fields:
-            return Call(call.job, call.request, {**self._options, **call.options}, call.needs_batch)
+            return Call(call.job, call.request, {**self._options, **call.options}, call.placeholder)
         both = self.using(**call.options)
-        return Call(call.job, msgspec.structs.replace(call.request, **both._fields), both._options, call.needs_batch)  # noqa: SLF001
+        return Call(call.job, msgspec.structs.replace(call.request, **both._fields), both._options, call.placeholder)  # noqa: SLF001
 
 
 class Job(ConfiguredJob[P], Generic[P, H]):
@@ -541,7 +547,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         return self._versions.decode(fingerprint, payload, self._encode_upgraded)
 
     def _encode_upgraded(self, value: object) -> str:
-        if isinstance(value, Call) and value.job is self and not value.needs_batch:
+        if isinstance(value, Call) and value.job is self and value.placeholder is None:
             return value.request.payload
         args = (value,) if self._parameters.names or value is not None else ()
         return self._parameters.encode(self._parameters.bind(args, {}))

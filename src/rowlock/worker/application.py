@@ -8,8 +8,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from sqlalchemy import ColumnElement
-
     from rowlock.model.job import Job
     from rowlock.model.limits import Limit
     from rowlock.model.settings.settings import Settings
@@ -19,55 +17,12 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.metrics import Meter
 
 
-class TableView(Protocol):
-    """The part of a subscription's table that other features read."""
-
-    @property
-    def name(self) -> str:
-        """The table's name, with its schema if it has one."""
-        ...
-
-    @property
-    def done(self) -> ColumnElement[bool] | None:
-        """The condition that matches processed rows, or None if processed rows are deleted."""
-        ...
-
-
-class SubscriptionView(Protocol):
-    """The part of a subscription that the engine and other features read."""
-
-    @property
-    def name(self) -> str:
-        """The subscription's name, which is used like a queue name."""
-        ...
-
-    @property
-    def database(self) -> str:
-        """The name of the subscription's database."""
-        ...
-
-    @property
-    def workers(self) -> int | None:
-        """The subscription's concurrency per process, or None to use the settings."""
-        ...
-
-    @property
-    def table(self) -> TableView:
-        """The table that the subscription consumes."""
-        ...
-
-
 class AppView(Protocol):
     """The part of `App` that a worker uses. The worker can't import `App` itself, which belongs to a higher layer."""
 
     @property
     def declared_jobs(self) -> Mapping[str, Job[Any, Any]]:
         """The jobs by name and by alias."""
-        ...
-
-    @property
-    def subscriptions(self) -> Sequence[SubscriptionView]:
-        """Return the subscriptions to queue tables."""
         ...
 
     @property

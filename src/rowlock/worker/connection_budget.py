@@ -15,15 +15,15 @@ if TYPE_CHECKING:
 
 PER_DATABASE = 2
 """Connections per database, so that a claim and a settlement can run concurrently."""
-PER_SUBSCRIPTION = 1
+PER_CONSUMED_TABLE = 1
 
 
 class ConnectionBudget(NamedTuple):
     """The connections that one process needs in one database."""
 
     held: Mapping[str, int]
-    """The number of slots that each need a connection (for a lock or a transaction), by queue or subscription."""
-    subscriptions: int
+    """The number of slots that each need a connection (for a lock or a transaction), by queue."""
+    consumed_tables: int
 
     @property
     def slots(self) -> int:
@@ -33,7 +33,7 @@ class ConnectionBudget(NamedTuple):
     @property
     def connections(self) -> int:
         """All connections, except those for renewal and the listener."""
-        return self.slots + PER_SUBSCRIPTION * self.subscriptions + PER_DATABASE
+        return self.slots + PER_CONSUMED_TABLE * self.consumed_tables + PER_DATABASE
 
 
 def needs_of(app: AppView, queues: Collection[str] | None) -> dict[str, ConnectionBudget]:
@@ -61,7 +61,7 @@ def refuse_small_pool(db: Database, need: ConnectionBudget) -> None:
     slots = "0 for slots, because leases need none"
     if need.held:
         slots = f"{need.slots} for slots ({', '.join(f'{who}: {n}' for who, n in need.held.items())})"
-    theirs = f" + {need.subscriptions} for subscriptions" if need.subscriptions else ""
+    theirs = f" + {need.consumed_tables} for subscriptions" if need.consumed_tables else ""
     raise StartRefused(
         f"database {db.name!r}: pool={db.pool} is too small: a worker needs {slots}{theirs} + {PER_DATABASE} for "
         f"the database = {need.connections} connections, and on top "

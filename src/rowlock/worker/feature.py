@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
 
 from rowlock.model.job import Job
 from rowlock.model.problems import Problem
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
-from rowlock.worker.application import AppView, SubscriptionView
+from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
+from rowlock.worker.findings import Finding
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from rowlock.worker.resources import WorkerResources
@@ -35,6 +37,23 @@ class ServiceContext:
     """Makes the worker claim from these queues now."""
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class ConsumedTable:
+    """A table that a feature serves as a queue, as the engine and other features see it."""
+
+    queue: str
+    """The name for `--queue`, `job.queues` and pausing."""
+    database: str
+    name: str
+    """The table's name, with its schema if it has one."""
+    done: ColumnElement[bool] | None
+    """The condition that matches processed rows, or None if processed rows are deleted."""
+    slots: int
+    """The concurrency per process."""
+    finding: Callable[[str, str], Finding]
+    """Creates a finding at the handler's declaration, from a code and a message."""
+
+
 class Feature(StoreFeature):
     """The base class of a feature that also has startup checks or background services."""
 
@@ -42,9 +61,13 @@ class Feature(StoreFeature):
         """Return whether the application needs a worker even if it has no handlers."""
         return False
 
-    def check_subscription(self, app: AppView, subscription: SubscriptionView) -> str | None:
-        """Return why a worker must not consume this subscription, or None."""
-        return None
+    def check(self, app: AppView) -> Iterable[Finding]:
+        """Return the problems that prevent a start and can be found without a query."""
+        return ()
+
+    def consumed_tables(self, app: AppView) -> Iterable[ConsumedTable]:
+        """Return the application's tables whose rows this feature hands to handlers."""
+        return ()
 
     def check_database(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
         """Return the reasons why no worker may start on this database. It must only read."""
@@ -74,6 +97,11 @@ class Feature(StoreFeature):
 def features_of(app: AppView) -> list[Feature]:
     """Return the features that have worker hooks."""
     return [each for each in app._features if isinstance(each, Feature)]
+
+
+def consumed_tables(app: AppView) -> list[ConsumedTable]:
+    """Return the tables that features serve as queues, in all databases."""
+    return [table for each in features_of(app) for table in each.consumed_tables(app)]
 
 
 def start_refusals(conn: Connection, db: Database, app: AppView) -> list[str]:

@@ -26,8 +26,9 @@ from rowlock.store.admin.release import Known
 from rowlock.store.database import Database
 from rowlock.store.types import Claimed, JobVersion, Source, VersionSet
 from rowlock.worker import process_name
-from rowlock.worker.application import AppView, SubscriptionView
+from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
+from rowlock.worker.feature import consumed_tables
 from rowlock.worker.lease_length import lease_of
 
 
@@ -57,6 +58,12 @@ class JobHandler(HandlerSpec):
         self.lease_s = lease.total_seconds()
         self.overrun_s = overrun_s
         self.decode = _decoder(job, fingerprint)
+
+    def for_version(self, fingerprint: str) -> JobHandler:
+        """Return a copy that decodes payloads with this fingerprint."""
+        other = copy(self)
+        other.decode = _decoder(self.job, fingerprint)
+        return other
 
 
 def _decoder(job: Job[Any, Any], fingerprint: str) -> Callable[[bytes | str], Any]:
@@ -112,8 +119,7 @@ class JobRegistry:
         new = {version for version in found if self.can_run(version)} - self.versions
         for version in new:
             job = self.names[version.job]
-            spec = self.specs[version] = copy(self.specs[version.job, job._parameters.fingerprint])
-            spec.decode = _decoder(job, version.fingerprint)
+            self.specs[version] = self.specs[version.job, job._parameters.fingerprint].for_version(version.fingerprint)
         self.versions = self.versions | new
         return new
 
@@ -233,14 +239,14 @@ def _overrun(milliseconds: int | None) -> timedelta | None:
 
 def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, list[str]]:
     """Return the queues of jobs that a worker serves, by database. `only` narrows them, and can also name
-    subscriptions. Raises `StartRefused` for an unknown name.
+    features' queues. Raises `StartRefused` for an unknown name.
 
     A queue is served on each database whose jobs name it. If no job names it, but `app.queue(…)` or the settings do, it
     is served on every database with jobs, because any record can be enqueued to it.
     """
     named = {name: {job.queue for job in jobs_of(app, db)} for name, db in app.databases.items()}
     declared = set[str]().union(*named.values())
-    consumed = {subscription.name for subscription in app.subscriptions}  # also configured in job.queues
+    consumed = {table.queue for table in consumed_tables(app)}  # also configured in job.queues
     extra = (set(app.declared_queues) | (set(app.settings.job.queues) - consumed)) - declared
     served = {name: sorted(queues | extra) for name, queues in named.items() if queues}
     if only is None:
@@ -251,11 +257,6 @@ def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, li
             f"queue {unknown[0]!r} isn't served by this program; its queues are {', '.join(sorted(known)) or 'none'}"
         )
     return {name: [queue for queue in queues if queue in only] for name, queues in served.items()}
-
-
-def slots_of_subscription(app: AppView, subscription: SubscriptionView) -> int:
-    """Return the subscription's concurrency per process."""
-    return subscription.workers or app.settings.workers_for(subscription.name)
 
 
 def slots_of(app: AppView, queue: str) -> int:

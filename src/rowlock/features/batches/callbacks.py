@@ -11,8 +11,8 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueValueError
 from rowlock.features.batches import sql as batches
+from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.batches.sql import EndedPage, Then
-from rowlock.model.batches import BatchEnded
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob
 from rowlock.model.limits import fill
@@ -57,14 +57,14 @@ def begin(conn: Connection, db: SqlContext, then: Call) -> int:
     job, parameters = then.job, then.job._parameters
     templates: dict[str, str] = {}
     values: dict[str, Any] = {}
-    if parameters.first == parameters.batch_ended:
+    if parameters.first == parameters.late:
         texts = zip(("lock", "limit"), job._limit_texts(), strict=True)
         templates = {name: text for name, text in texts if text and not then.options.get(name)}
     if templates:
         known = parameters.template_values(then.request.payload)
         values = {name: value for name, value in known.items() if not parameters.is_field(name)}
     callback = _Callback(
-        job.name, job.names, job.max_attempts, job.timeout_ms, then.request, parameters.batch_ended, templates, values
+        job.name, job.names, job.max_attempts, job.timeout_ms, then.request, parameters.late, templates, values
     )
     # Store ASCII-only JSON, because the caller's connection may use a limited character set.
     return batches.begin(conn, db, job.name, json.dumps(msgspec.to_builtins(callback)))

@@ -16,7 +16,8 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState, NotFound
-from rowlock.model.batches import Batch, BatchEnded
+from rowlock.features.batches.ended import BatchEnded
+from rowlock.model.batches import Batch
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.store import schema

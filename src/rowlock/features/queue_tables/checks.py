@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import StartRefused
+from rowlock.features.queue_tables.handler import row_lease
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, is_held
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.dialects import table_dialect
@@ -13,7 +15,7 @@ from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import where
 from rowlock.worker.application import AppView
-from rowlock.worker.feature import features_of
+from rowlock.worker.findings import not_configured
 from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
 
@@ -41,13 +43,14 @@ async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequen
         )
 
 
-def subscription_findings(app: AppView, subscription: Subscription[Any], db: Database) -> Iterator[tuple[str, str]]:
+def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iterator[tuple[str, str]]:
     """Yield a code and a message for each problem that can be found without a query."""
+    db = app.databases.get(subscription.database)
+    if db is None:
+        yield "database", not_configured(subscription.where, subscription.database, app.databases)
+        return
     if why := _refused_form(subscription.table.claim, db):
         yield "claim", f"{subscription.where}: {why}"
-    for feature in features_of(app):
-        if why := feature.check_subscription(app, subscription):
-            yield feature.name, f"{subscription.where}: {why}"
     if subscription.workers is not None and subscription.name in app.settings.job.queues:
         yield (
             "queue",
@@ -56,6 +59,12 @@ def subscription_findings(app: AppView, subscription: Subscription[Any], db: Dat
                 f"in the settings; give the number in one place"
             ),
         )
+    try:
+        row_lease(subscription, timedelta(milliseconds=app.settings.job.lease_ms), db)
+    except StartRefused as exc:
+        yield "lease", str(exc)
+    if subscription.transactional and subscription.is_async and (why := db.undriven(is_async=True)):
+        yield "driver", f"{subscription.where}: {why}"
 
 
 def _refused_form(claim: Form | None, db: Database) -> str | None:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, cast
 
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
-from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks
+from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks, subscription_findings
 from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, declared_lease, is_held
@@ -22,10 +23,11 @@ from rowlock.store.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.claim.transaction_slots import TransactionSlots
 from rowlock.worker.consumer import Consumer, ConsumerFeature, ConsumerServices
+from rowlock.worker.feature import ConsumedTable
+from rowlock.worker.findings import Finding
 from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.lease_renewer import RenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
-from rowlock.worker.registry import slots_of_subscription
 from rowlock.worker.resources import WorkerResources
 from rowlock.worker.timeouts import bounded
 
@@ -34,6 +36,20 @@ class QueueTablesFeature(ConsumerFeature):
     """Serves each subscription like a queue."""
 
     name = "queue_tables"
+
+    @override
+    def check(self, app: AppView) -> Iterator[Finding]:
+        for each in subscriptions_of(app):
+            for code, message in subscription_findings(app, each):
+                yield Finding(each.file, each.line, code, message)
+
+    @override
+    def consumed_tables(self, app: AppView) -> Iterator[ConsumedTable]:
+        for each in subscriptions_of(app):
+            slots = slots_of_subscription(app, each)
+            yield ConsumedTable(
+                each.name, each.database, each.table.name, each.table.done, slots, partial(_finding, each)
+            )
 
     @override
     def consumer(self, app: AppView, db: Database, queues: Collection[str] | None, *, largest_lease: bool) -> Consumer:
@@ -46,8 +62,17 @@ class QueueTablesFeature(ConsumerFeature):
 
 
 def subscriptions_of(app: AppView) -> Sequence[Subscription[Any]]:
-    """Return the application's subscriptions with their full type, which the engine doesn't know."""
-    return cast("Sequence[Subscription[Any]]", app.subscriptions)
+    """Return the application's subscriptions, which aren't part of the engine's view of it."""
+    return cast("Any", app).subscriptions
+
+
+def slots_of_subscription(app: AppView, subscription: Subscription[Any]) -> int:
+    """Return the subscription's concurrency per process."""
+    return subscription.workers or app.settings.workers_for(subscription.name)
+
+
+def _finding(subscription: Subscription[Any], code: str, message: str) -> Finding:
+    return Finding(subscription.file, subscription.line, code, f"{subscription.where}: {message}")
 
 
 class TableConsumer(Consumer):

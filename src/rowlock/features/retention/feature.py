@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from typing_extensions import override
 
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.sweeper import sweepers
 from rowlock.store import schema
-from rowlock.worker.application import AppView, SubscriptionView
+from rowlock.worker.application import AppView
 from rowlock.worker.background_service import Service
-from rowlock.worker.feature import Feature
+from rowlock.worker.feature import Feature, consumed_tables
+from rowlock.worker.findings import Finding
 from rowlock.worker.monitoring.outage import Outage
 from rowlock.worker.resources import WorkerResources
 
 
 class RetentionFeature(Feature):
-    """Runs a sweeper for each database, and refuses subscriptions whose unprocessed rows it would delete."""
+    """Runs a sweeper for each database, and refuses lifecycles that would delete unprocessed rows."""
 
     name = "retention"
     tables = {schema.sweep: None}
@@ -27,8 +28,10 @@ class RetentionFeature(Feature):
         return bool(lifecycles_of(app))
 
     @override
-    def check_subscription(self, app: AppView, subscription: SubscriptionView) -> str | None:
-        return lifecycles_of(app).endangers(subscription)
+    def check(self, app: AppView) -> Iterator[Finding]:
+        for table in consumed_tables(app):
+            if why := lifecycles_of(app).check_consumed(table):
+                yield table.finding(self.name, why)
 
     @override
     def worker_services(

@@ -10,6 +10,7 @@ from rowlock.features.retention.sweeper import EVERY
 from rowlock.features.retention.tables import SweptTable
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
+from rowlock.worker.feature import consumed_tables
 
 
 class RetentionView:
@@ -50,5 +51,5 @@ class RetentionView:
 
     def _subjects(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
         program, lifecycles = self._program, lifecycles_of(self._program)
-        subjects = lifecycles.subjects(db, program.settings.retention.overrides, program.subscriptions)
+        subjects = lifecycles.subjects(db, program.settings.retention.overrides, consumed_tables(program))
         return [(subject, lifecycles.highest(subject.name)) for subject in subjects]

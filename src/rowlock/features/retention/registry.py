@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast
 
@@ -28,7 +28,7 @@ from rowlock.worker.application import AppView
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
-    from rowlock.worker.application import SubscriptionView
+    from rowlock.worker.feature import ConsumedTable
 
 TELEMETRY_CLASSES = frozenset({"telemetry", "event", "audit"})
 
@@ -156,18 +156,17 @@ class Lifecycles:
     # --- what runs ----------------------------------------------------------------------------------------
 
     def subjects(
-        self, db: SqlContext, overrides: Mapping[str, str], subscriptions: Iterable[SubscriptionView]
+        self, db: SqlContext, overrides: Mapping[str, str], consumed: Sequence[ConsumedTable]
     ) -> list[SweptTable]:
         """Return every table of this database that has a lifecycle, with its effective retention period.
 
-        If a table has one of these `subscriptions`, only its rows that are done are deleted.
+        In a `consumed` table, only processed rows are deleted.
         """
-        described = {(each.database, each.table) for each in subscriptions}
         found = [
             replace(self._own(name), database=db.name) for name in self._own_tables if name in schema.metadata.tables
         ]
         for (database, name), subject in self._declared.items():
-            tables = (table for at, table in described if (at, table.name) == (database, name))
+            tables = (table for table in consumed if (table.database, table.name) == (database, name))
             done = [false() if table.done is None else table.done for table in tables]
             if database == db.name:
                 found.append(replace(subject, when=(*subject.when, *done)))
@@ -176,13 +175,13 @@ class Lifecycles:
                 found.append(_kept(subject))
         return [self._running(subject, overrides) for subject in found]
 
-    def endangers(self, subscription: SubscriptionView) -> str | None:
-        """Return an error message if retention could delete this subscription's unprocessed rows, else None."""
-        declared = self._declared.get((subscription.database, subscription.table.name))
-        if declared is None or declared.window is None or subscription.table.done is not None:
+    def check_consumed(self, table: ConsumedTable) -> str | None:
+        """Return an error message if retention could delete this table's unprocessed rows, else None."""
+        declared = self._declared.get((table.database, table.name))
+        if declared is None or declared.window is None or table.done is not None:
             return None
         return (
-            f"app.lifecycle deletes old rows of table {subscription.table.name!r}, and nothing tells whether they are "
+            f"app.lifecycle deletes old rows of table {table.name!r}, and nothing tells whether they are "
             f"done; name the column that does in the QueueTable, as processed_at or status, or remove the lifecycle, "
             f"because Rowlock deletes rows that are done"
         )

@@ -18,6 +18,7 @@ from rowlock.features.retention.sweep_lease import SweepLeaseLost, give_back, pe
 from rowlock.features.retention.telemetry import left_behind
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
+from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Event, Events
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
@@ -82,7 +83,7 @@ class Sweeper(Service):
         self.health.worked(longest_s + RECLAIM_S + TIMEOUT_S)  # so a user's guard that hangs shows in the health report
         begun = monotonic()
         lifecycles, overrides = lifecycles_of(program), program.settings.retention.overrides
-        subjects = lifecycles.subjects(db, overrides, program.subscriptions)
+        subjects = lifecycles.subjects(db, overrides, consumed_tables(program))
         sweep = Sweep(
             db,
             subjects,

@@ -29,7 +29,7 @@ def _encode(value: Any) -> Any:
         return _plain(0, value)
     except _NotJson as mismatch:
         annotation = _annotation(value, 0)
-        mismatch.rule += f"; annotate it as {annotation}, or pass JSON" if annotation else "; pass JSON or an id"
+        mismatch.add_advice(f"annotate it as {annotation}, or pass JSON" if annotation else "pass JSON or an id")
         raise
 
 

@@ -17,8 +17,8 @@ from typing import Any, get_args, get_origin
 import msgspec
 
 from rowlock.errors import EnqueueValueError
-from rowlock.model.batches import BatchEnded
 from rowlock.model.context import Context
+from rowlock.model.late_argument import LateArgument
 from rowlock.model.payload.annotations import Place
 from rowlock.model.payload.class_layouts import layout_of
 from rowlock.model.payload.codec import WireType
@@ -53,13 +53,16 @@ class Parameters(WireType[Arguments]):
         self._any_name = any_name
         self.context = _annotated_as(Context, parameters, where)
         """The name of the parameter that gets the Context."""
-        self.batch_ended = _annotated_as(BatchEnded, parameters, where)
-        """The name of the parameter that gets the `BatchEnded` summary."""
+        late_class = _late_class(parameters)
+        self.late = None if late_class is None else _annotated_as(late_class, parameters, where)
+        """The name of the parameter that gets a `LateArgument`."""
+        self.placeholder = None if late_class is None else late_class._placeholder()  # noqa: SLF001
+        """That parameter's value in a prepared call that leaves it out."""
         stored = [each for each in parameters if each.name != self.context]
         self.first = stored[0].name if stored else None
         self.defaults = {each.name: each.default for each in stored if each.default is not Parameter.empty}
         self._call_order = [each for each in parameters if each.kind in _POSITIONAL]
-        self._positional = [each.name for each in stored if each.kind in _POSITIONAL and each.name != self.batch_ended]
+        self._positional = [each.name for each in stored if each.kind in _POSITIONAL and each.name != self.late]
         self._plain = self._positional if len(self._positional) == len(parameters) else None
         """The parameter names, if all parameters can be passed by position. Such calls take a fast path."""
         self.keywords = frozenset(each.name for each in stored if each.kind in _KEYWORD)
@@ -88,15 +91,15 @@ class Parameters(WireType[Arguments]):
 
     # --- from a call to arguments by name, and back -------------------------------------------------------
 
-    def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], ended: BatchEnded | None = None) -> Arguments:
-        """Return the arguments of a call by name. `ended` replaces a missing BatchEnded. Raises `EnqueueValueError`."""
+    def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], late: LateArgument | None = None) -> Arguments:
+        """Return the arguments of a call by name. `late` fills in a missing one. Raises `EnqueueValueError`."""
         # `inspect.Signature.bind` takes several times as long, and doesn't suggest a name for a misspelt one.
         if self._plain is not None and len(args) == len(self._plain) and not kwargs:
             return dict(zip(self._plain, args))  # noqa: B905 - the lengths are equal
         arguments: Arguments = {}
-        if self.batch_ended is not None:
-            arguments.update((self.batch_ended, each) for each in args if isinstance(each, BatchEnded))
-            args = [each for each in args if not isinstance(each, BatchEnded)]
+        if self.late is not None:
+            arguments.update((self.late, each) for each in args if isinstance(each, LateArgument))
+            args = [each for each in args if not isinstance(each, LateArgument)]
         positional = self._positional
         arguments.update(zip(positional, args, strict=False))
         if len(args) > len(positional):
@@ -114,8 +117,8 @@ class Parameters(WireType[Arguments]):
                 raise EnqueueValueError(f"parameter {name!r} is given twice, by position and by name")
             else:
                 arguments[name] = value
-        if ended is not None and self.batch_ended in self._required:
-            arguments.setdefault(self.batch_ended, ended)
+        if late is not None and self.late in self._required:
+            arguments.setdefault(self.late, late)
         if not self._required <= arguments.keys():
             raise EnqueueValueError(f"parameter {self._missing(arguments)!r} is missing")
         return arguments
@@ -264,6 +267,11 @@ def _unpacked(parameter: Parameter, where: str, names: Mapping[str, Any]) -> Ite
     for key, hint in layout.hints.items():
         default = ... if key in layout.optional else Parameter.empty
         yield Parameter(key, Parameter.KEYWORD_ONLY, annotation=hint, default=default)
+
+
+def _late_class(parameters: Sequence[Parameter]) -> type[LateArgument] | None:
+    classes = LateArgument.__subclasses__()
+    return next((cls for cls in classes for each in parameters if is_annotated_as(cls, each.annotation)), None)
 
 
 def _annotated_as(cls: type, parameters: Sequence[Parameter], where: str) -> str | None:

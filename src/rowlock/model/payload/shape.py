@@ -49,6 +49,10 @@ class TypeMismatch(Exception):  # noqa: N818  # it never leaves the codec, which
         self.rule = rule
         self._parts: list[str] = []
 
+    def add_advice(self, advice: str) -> None:
+        """Append what the user should do."""
+        self.rule += f"; {advice}"
+
     def under(self, part: str) -> TypeMismatch:
         """Prepend a segment to the error's field path."""
         self._parts.append(part)

@@ -30,7 +30,7 @@ VERSION = _version()
 
 
 class Presence(Service):
-    """A service that writes a heartbeat every minute. `queues` has the slots of each queue and subscription."""
+    """A service that writes a heartbeat every minute. `queues` has the slots of each queue."""
 
     def __init__(self, db: Database, health: ServiceHealth, queues: Mapping[str, int]) -> None:
         super().__init__(db, health)

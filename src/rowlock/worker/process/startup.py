@@ -17,7 +17,7 @@ from rowlock.store.migrations import migrate, verify
 from rowlock.store.targets import given_engines
 from rowlock.worker import process_name
 from rowlock.worker.application import AppView
-from rowlock.worker.feature import features_of, start_refusals
+from rowlock.worker.feature import consumed_tables, features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import log
@@ -183,8 +183,8 @@ def asgi_of(app: AppView, mode: str) -> Any:
 
 
 def has_work(app: AppView) -> bool:
-    """Return whether a worker has anything to do: a job with a handler, or a subscription."""
-    return any(job.has_handler for job in app.declared_jobs.values()) or bool(app.subscriptions)
+    """Return whether a worker has anything to do: a job with a handler, or a table to consume."""
+    return any(job.has_handler for job in app.declared_jobs.values()) or bool(consumed_tables(app))
 
 
 def _auto_migrate(app: AppView, name: str) -> bool:

@@ -1,0 +1,34 @@
+"""The summary that a batch's callback gets."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from typing_extensions import override
+
+from rowlock.model.late_argument import LateArgument
+
+
+@dataclass(frozen=True)
+class BatchEnded(LateArgument):
+    """The argument of a batch's callback: the number of jobs in each final state.
+
+    `purged` counts dead or blocked jobs that were deleted.
+    """
+
+    id: int
+    succeeded: int
+    dead: int
+    cancelled: int
+    purged: int
+
+    @classmethod
+    @override
+    def _placeholder(cls) -> Self:
+        return cls(0, 0, 0, 0, 0)
+
+    @classmethod
+    @override
+    def _hint(cls) -> str:
+        return "only the end of a batch fills it: app.batch(then=…)"
