@@ -203,7 +203,7 @@ class KeyTaken(RowlockError):
 
     def __init__(self, id: int, holder: int) -> None:
         super().__init__(
-            f"job {id} can't become pending, because the active job {holder} has the same key; wait until that "
+            f"job {id} can't run again, because the active job {holder} has the same key; wait until that "
             f"one has ended, or cancel it"
         )
         self.id = id

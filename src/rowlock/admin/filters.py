@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import TypedDict
 
@@ -40,7 +40,7 @@ class ActionOptions(TypedDict, total=False):
 
 
 class ChangeOptions(JobFilter, ActionOptions, total=False):
-    """The options of `replay`, `purge`, `release` and `cancel`."""
+    """The options of the methods of `app.jobs` that change jobs, such as `replay` and `cancel`."""
 
     ids: Collection[int] | None
     """Change only jobs with these ids. Pass a dry run's `ids` to limit the change to the jobs that it found."""
@@ -48,6 +48,8 @@ class ChangeOptions(JobFilter, ActionOptions, total=False):
     """The maximum number of jobs to change, the oldest first. The default is all."""
     dry_run: bool
     """Change nothing, and return what would be changed."""
+    progress: Callable[[int], object] | None
+    """Called after each step of 200 jobs with the number changed so far. If it raises, the change stops there."""
 
 
 def checked_filter(

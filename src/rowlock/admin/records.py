@@ -1,4 +1,4 @@
-"""Query, replay, purge, release and cancel stored jobs: `app.jobs`."""
+"""Query and change stored jobs: `app.jobs`."""
 
 from __future__ import annotations
 
@@ -25,14 +25,16 @@ from rowlock.model.validation import shown
 from rowlock.store import attachments
 from rowlock.store.admin import bulk, records
 from rowlock.store.admin.audit import Action
-from rowlock.store.admin.bulk import BulkResult
+from rowlock.store.admin.bulk import BulkResult, ProgressCallback
 from rowlock.store.admin.cancel import cancel_all, cancel_one
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.admin.explain import Explanation, explain
 from rowlock.store.admin.failures import Failure, failures
 from rowlock.store.admin.records import Filter, JobRecord, Page
 from rowlock.store.admin.release import Known, Release
-from rowlock.store.admin.replay import Purge, Replay
+from rowlock.store.admin.replay import Purge, Replay, Restore
+from rowlock.store.admin.rerun import Rerun
+from rowlock.store.admin.run_now import RunNow
 from rowlock.store.database import Database
 from rowlock.store.db import in_snapshot
 from rowlock.store.failed_attempts import FailedAttempt, last_of
@@ -42,11 +44,15 @@ from rowlock.store.types import JobVersion
 from rowlock.worker.application import AppView
 from rowlock.worker.registry import KnownVersions
 
+_CHANGES = {Action.PURGE: Purge, Action.RUN_NOW: RunNow}
+_REQUEUES = {Action.REPLAY: Replay, Action.RELEASE: Release, Action.RESTORE: Restore, Action.RERUN: Rerun}
+"""The changes that depend on the jobs that the application declares."""
+
 
 class StoredJobs:
     """The stored jobs of an application: `app.jobs`.
 
-    `replay`, `purge`, `release` and `cancel` take one job by its `id`, or all that match every given filter, oldest
+    The methods that change jobs take one job by its `id`, or all that match every given filter, oldest
     first and 200 in a transaction.
     """
 
@@ -284,6 +290,92 @@ class StoredJobs:
         """`release` for async code, with the same arguments, result and errors."""
         return await arun(*self._change(Action.RELEASE, id, **options), connection, who="jobs.arelease")
 
+    def run_now(
+        self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+    ) -> BulkResult:
+        """Make scheduled and retrying jobs due now. They keep their attempt counts.
+
+        Locks, limits and paused queues still apply.
+
+        Args:
+            id: The id of one job. Leave it out to select jobs by filters.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: The filters and other options of `ChangeOptions`.
+
+        Returns:
+            The `count` of jobs that were made due.
+
+        Raises:
+            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            NotFound: There is no job with this `id`.
+            InvalidState: The job with this `id` isn't pending, or is due already.
+        """
+        return run(*self._change(Action.RUN_NOW, id, **options), connection, who="jobs.run_now")
+
+    async def arun_now(
+        self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+    ) -> BulkResult:
+        """`run_now` for async code, with the same arguments, result and errors."""
+        return await arun(*self._change(Action.RUN_NOW, id, **options), connection, who="jobs.arun_now")
+
+    def restore(
+        self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+    ) -> BulkResult:
+        """Bring back cancelled jobs: they become pending, with their ids and all their attempts.
+
+        A job whose time is still in the future keeps it. A batch that has ended doesn't enqueue its callback again.
+
+        Args:
+            id: The id of one job. Leave it out to select jobs by filters.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: The filters and other options of `ChangeOptions`.
+
+        Returns:
+            What `replay` returns.
+
+        Raises:
+            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            NotFound: There is no job with this `id`.
+            InvalidState: The job with this `id` isn't cancelled.
+            KeyTaken: Another active job has the key of the job with this `id`.
+        """
+        return run(*self._change(Action.RESTORE, id, **options), connection, who="jobs.restore")
+
+    async def arestore(
+        self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+    ) -> BulkResult:
+        """`restore` for async code, with the same arguments, result and errors."""
+        return await arun(*self._change(Action.RESTORE, id, **options), connection, who="jobs.arestore")
+
+    def rerun(
+        self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
+    ) -> BulkResult:
+        """Run succeeded jobs again, as new jobs that are due now and belong to no batch.
+
+        Arguments, key, queue, priority, headers, lock and limit are copied. `dedupe_for` doesn't prevent a rerun.
+
+        Args:
+            id: The id of one job. Leave it out to select jobs by filters.
+            connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: The filters and other options of `ChangeOptions`.
+
+        Returns:
+            What `replay` returns. `new_ids` has the ids of the new jobs.
+
+        Raises:
+            ArgumentError: An option is invalid, or the selection is missing or has both an id and filters.
+            NotFound: There is no job with this `id`.
+            InvalidState: The job with this `id` hasn't succeeded.
+            KeyTaken: Another active job has the key of the job with this `id`.
+        """
+        return run(*self._change(Action.RERUN, id, **options), connection, who="jobs.rerun")
+
+    async def arerun(
+        self, id: int | None = None, *, connection: Async | None = None, **options: Unpack[ChangeOptions]
+    ) -> BulkResult:
+        """`rerun` for async code, with the same arguments, result and errors."""
+        return await arun(*self._change(Action.RERUN, id, **options), connection, who="jobs.arerun")
+
     @overload
     def cancel(self, id: int, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]) -> State: ...
     @overload
@@ -341,6 +433,7 @@ class StoredJobs:
         ids: Collection[int] | None = None,
         limit: int | None = None,
         dry_run: bool = False,
+        progress: ProgressCallback | None = None,
         by: str | None = None,
         database: str | None = None,
         **filter: Unpack[JobFilter],
@@ -348,24 +441,26 @@ class StoredJobs:
         """Check the options that all changes share. Returns the operation, and the database that it is for."""
         db, wanted = self._database(database), replace(checked_filter(**filter), ids=checked_ids(ids))
         by, limit = checked_by(by), checked_max(limit)
+        if progress is not None and not callable(progress):
+            raise ArgumentError(f"progress is {shown(progress)}; give a function that takes the number of changed jobs")
         if id is not None and (wanted != Filter() or limit is not None):
             raise ArgumentError(f"{action} is given an id ({shown(id)}) and filters or a limit; give one or the other")
         if id is None and wanted == Filter() and action is not Action.RELEASE:
             # An accidental `id=None` must not select all jobs.
-            state = State.PENDING if action is Action.CANCEL else State.DEAD
+            state = State.PENDING if action is Action.CANCEL else (_CHANGES | _REQUEUES)[action].states[0]
             raise ArgumentError(
                 f"{action} is given neither an id nor a filter; for all {state} jobs, say state={state.value!r}"
             )
         if action is Action.CANCEL:
             if id is None:
-                return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run)
+                return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, progress=progress)
             return db, cancel_one(db, checked_id(id), by=by, dry_run=dry_run)
-        if action is Action.PURGE:
-            changing = Purge(db)
+        if action in _CHANGES:
+            changing = _CHANGES[action](db)
         else:
-            changing = (Replay if action is Action.REPLAY else Release)(db, KnownVersions(self._program, db))
+            changing = _REQUEUES[action](db, KnownVersions(self._program, db))
         if id is None:
-            operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by)
+            operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by, progress=progress)
         else:
             operation = bulk.one(changing, checked_id(id), dry_run=dry_run, by=by)
-        return db, operation if action is Action.PURGE else with_schemas(db, operation)
+        return db, operation if action in _CHANGES else with_schemas(db, operation)

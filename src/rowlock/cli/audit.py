@@ -14,7 +14,21 @@ from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.records import After, Limit
 
-Actions = Literal["replay", "purge", "release", "cancel", "pause", "resume", "accept", "forget", "run", "limit"]
+Actions = Literal[
+    "replay",
+    "purge",
+    "release",
+    "cancel",
+    "run_now",
+    "restore",
+    "rerun",
+    "pause",
+    "resume",
+    "accept",
+    "forget",
+    "run",
+    "limit",
+]
 ActionOption = Annotated[Actions | None, typer.Option("--action", help="Only this action.", show_default=False)]
 ByOption = Annotated[
     str | None, typer.Option("--by", metavar="NAME", help="Only by this person or program.", show_default=False)

@@ -1,4 +1,4 @@
-"""The commands that change jobs: `rowlock jobs replay | purge | release | cancel`."""
+"""The commands that change jobs, such as `rowlock jobs replay`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -33,6 +33,9 @@ if TYPE_CHECKING:
     from rowlock.admin.filters import JobFilter
     from rowlock.store.admin.bulk import BulkResult
 
+PROGRESS_STEP = 2_000
+"""The number of changed jobs between two progress lines."""
+
 One = Annotated[str | None, typer.Argument(metavar="ID", help="Only this job.", show_default=False)]
 MaxOption = Annotated[
     int | None,
@@ -44,7 +47,7 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Change nothing, and say
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several jobs are changed.")]
 
 
-def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, help: str) -> Callable[..., None]:
+def _command(verb: str, done: str, help: str) -> Callable[..., None]:
     """Create the command for `verb`. All have the same options. `done` is the verb's participle, for messages."""
 
     @sentences
@@ -79,7 +82,7 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
         if id is not None and (filtered or limit is not None):
             raise CommandError("an ID and filters are given; give one or the other")
         if id is None and not filtered and verb != "release":
-            raise CommandError("neither an ID nor a filter is given; give one, for example --state dead")
+            raise CommandError("neither an ID nor a filter is given; give one, for example --job NAME")
 
         with closing(application(app)) as program:
             method: Callable[..., Any] = getattr(program.jobs, verb)
@@ -89,10 +92,10 @@ def _command(verb: Literal["replay", "purge", "release", "cancel"], done: str, h
                 result = run(dry_run=True)
                 if result.count:
                     _ask(verb, done, result.count)
-                    changed = run(ids=result.ids)  # more jobs may match by the time the user confirms
+                    changed = run(ids=result.ids, progress=_progress(done, result.count))  # by now, more may match
                     result = replace(changed, conflicts=changed.conflicts + result.conflicts)
             else:
-                result = run(dry_run=dry_run)
+                result = run(dry_run=dry_run, progress=None if dry_run else _progress(done, None))
             if id is None and not result.count:
                 note_unknown(program, job)
         if id is not None and verb == "cancel":
@@ -126,7 +129,7 @@ purge = _command(
     """Delete dead and blocked jobs.
 
     Give an ID, or at least one filter. Every given filter must match. Before it deletes several jobs, the command
-    asks, unless --yes is given.
+    asks, unless --yes is given. It reports its progress on stderr.
 
     \b
     Examples:
@@ -168,6 +171,49 @@ cancel = _command(
       rowlock jobs cancel --queue billing --older-than 2d --yes --json
     """,
 )
+run_now = _command(
+    "run_now",
+    "made due",
+    """Make scheduled and retrying jobs due now. They keep their attempt counts.
+
+    Give an ID, or at least one filter. Locks, limits and paused queues still apply. Before it changes several jobs,
+    the command asks, unless --yes is given.
+
+    \b
+    Examples:
+      rowlock jobs run-now 42 newsroom.main:app
+      rowlock jobs run-now --job news.publish --error httpx.ConnectError --yes
+    """,
+)
+restore = _command(
+    "restore",
+    "restored",
+    """Bring back cancelled jobs: they become pending, with their ids and all their attempts.
+
+    Give an ID, or at least one filter. A job whose time is still in the future keeps it. If another job that is
+    pending or running has the same key by now, the job stays cancelled and counts as a conflict. Before it changes
+    several jobs, the command asks, unless --yes is given.
+
+    \b
+    Examples:
+      rowlock jobs restore 42 newsroom.main:app
+      rowlock jobs restore --job news.publish --dry-run
+    """,
+)
+rerun = _command(
+    "rerun",
+    "run again",
+    """Run succeeded jobs again, as new jobs with the same arguments. The new jobs belong to no batch.
+
+    Give an ID, or at least one filter. If a job that is pending or running has the same key, no new job is created,
+    which counts as a conflict. Before it reruns several jobs, the command asks, unless --yes is given.
+
+    \b
+    Examples:
+      rowlock jobs rerun 42 newsroom.main:app
+      rowlock jobs rerun --job news.publish --key article:7 --yes --json
+    """,
+)
 
 
 def named(first: str | None, second: str | None) -> tuple[int | None, str | None]:
@@ -188,7 +234,21 @@ def _ask(verb: str, done: str, count: int) -> None:
         raise CommandError(
             f"{counted(count, 'job')} would be {done}, and there is no terminal to ask on; give --yes, or --dry-run"
         )
-    typer.confirm(f"{verb.capitalize()} {counted(count, 'job')}?", abort=True, err=True)
+    jobs = counted(count, "job")
+    typer.confirm(f"Run {jobs} now?" if verb == "run_now" else f"{verb.capitalize()} {jobs}?", abort=True, err=True)
+
+
+def _progress(done: str, total: int | None) -> Callable[[int], None]:
+    """Return a callback that reports a large change's progress on stderr."""
+    reported = 0
+
+    def report(count: int) -> None:
+        nonlocal reported
+        if count - reported >= PROGRESS_STEP:
+            reported = count
+            output.note(f"{count:,}{'' if total is None else f' of {total:,}'} jobs {done} so far")
+
+    return report
 
 
 def _print_result(result: BulkResult, done: str, *, dry_run: bool, json: bool) -> None:
@@ -200,10 +260,13 @@ def _print_result(result: BulkResult, done: str, *, dry_run: bool, json: bool) -
             f"; this program doesn't know the name or signature of {result.unknown} of them, so they wait for one that "
             f"does"
         )
+    if len(result.new_ids) == 1:
+        more = f" as job {result.new_ids[0]}{more}"
+    new_ids = {"new_ids": result.new_ids} if result.new_ids else {}
     unknown = {"unknown": result.unknown} if result.unknown else {}
     output.answer(
         f"{counted(result.count, 'job')} {'would be ' if dry_run else ''}{done}{more}",
-        {"count": result.count, "conflicts": result.conflicts, **unknown, "dry_run": dry_run},
+        {"count": result.count, "conflicts": result.conflicts, **unknown, **new_ids, "dry_run": dry_run},
         json=json,
     )
 

@@ -31,7 +31,7 @@ def _tree(help: str, **commands: Callable[..., Any]) -> typer.Typer:
         context_settings={"help_option_names": ["-h", "--help"]},
     )
     for name, command in commands.items():
-        tree.command(name, help=unwrapped(command))(command)
+        tree.command(name.replace("_", "-"), help=unwrapped(command))(command)
     return tree
 
 
@@ -55,7 +55,7 @@ root = _tree(
 )
 root.add_typer(
     _tree(
-        "Inspect jobs, and replay, purge, release or cancel them.",
+        "Inspect jobs, and run, cancel, restore or purge them.",
         list=records.list_,
         show=records.show,
         counts=records.counts,
@@ -64,6 +64,9 @@ root.add_typer(
         purge=bulk.purge,
         release=bulk.release,
         cancel=bulk.cancel,
+        run_now=bulk.run_now,
+        restore=bulk.restore,
+        rerun=bulk.rerun,
     ),
     name="jobs",
 )

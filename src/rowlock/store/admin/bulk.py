@@ -1,4 +1,4 @@
-"""Replay, release and purge: one job, or all that match a filter, each change with a row in the audit table.
+"""Change one job, or all that match a filter, with a row in the audit table.
 
 Bulk changes run oldest first, 200 jobs per transaction. After an interruption, the audit row has the committed count,
 and running the change again does the rest. Jobs locked by another transaction are skipped.
@@ -13,12 +13,11 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
-from sqlalchemy import ColumnElement, select, text
+from sqlalchemy import BigInteger, ColumnElement, column, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
 from rowlock.model.settlement import State
-from rowlock.store import schema
 from rowlock.store.admin.audit import Action, Told, note_more
 from rowlock.store.admin.by_state import among, oldest
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
@@ -39,7 +38,8 @@ PAGE = 5_000
 """Max ids returned per query."""
 Page = tuple[list[int], int | None]
 """A sorted list of ids, and the cursor for the next page. The cursor is None on the last page."""
-_COLUMNS = ("id", "job", "fingerprint", "key", "max_attempts", "timeout_ms", "state", "error_category")
+_COLUMNS = ("id", "job", "fingerprint", "key", "max_attempts", "timeout_ms", "state", "error_category", "run_at")
+ProgressCallback = Callable[[int], object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +55,12 @@ class BulkResult:
     unknown: int = 0
     ids: tuple[int, ...] = field(default=(), compare=False, repr=False)
     """The jobs that are counted in `count`."""
+    new_ids: tuple[int, ...] = field(default=(), compare=False, repr=False)
+    """The jobs that `rerun` created, in the order of `ids`."""
 
 
 class Change(ABC):
-    """A change that operators can make to jobs: replay, release or purge."""
+    """A change that operators can make to jobs, such as a replay or a purge."""
 
     action: ClassVar[Action]
     done: ClassVar[str]
@@ -71,13 +73,17 @@ class Change(ABC):
     def __init__(self, db: Database) -> None:
         self.db = db
 
+    def begin(self) -> Operation[None]:
+        """Read the values that stay fixed during the whole change."""
+        yield from ()
+
     def among(self) -> list[ColumnElement[bool]]:
         """Return extra WHERE conditions for selecting jobs."""
         return []
 
-    @abstractmethod
     def why_not(self, row: Any) -> str | None:
         """Return why this job can't be changed, or None if it can."""
+        return None if row.state in self.states else f"it is {row.state}, not {' or '.join(self.states)}"
 
     def names(self, row: Any) -> tuple[str, ...]:
         """Return the job's name followed by its aliases, which share deduplication keys."""
@@ -101,8 +107,9 @@ class _Written(NamedTuple):
 
 def one(change: Change, id: int, *, dry_run: bool = False, by: str | None = None) -> Operation[BulkResult]:
     """Change one job. Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`."""
+    yield from change.begin()
     yield Step(lambda conn: _check(conn, change, id))
-    written = yield from _batch(change, [id], {}, None, Told({"id": id}, by), dry_run=dry_run)
+    written = yield from _batch(change, Filter(ids=(id,)), {}, None, Told({"id": id}, by), dry_run=dry_run)
     batch = written.batch
     if id in batch.conflicts:
         if batch.conflicts[id] == UNSEEN:
@@ -110,24 +117,33 @@ def one(change: Change, id: int, *, dry_run: bool = False, by: str | None = None
         raise KeyTaken(id, batch.conflicts[id])
     if id not in batch.ids:
         raise InvalidState(f"job {id} is being changed by another transaction; check its state, then try again")
-    return BulkResult(1, 0, written.unknown, (id,))
+    return BulkResult(1, 0, written.unknown, (id,), batch.new_ids)
 
 
 def many(
-    change: Change, filter: Filter, *, limit: int | None = None, dry_run: bool = False, by: str | None = None
+    change: Change,
+    filter: Filter,
+    *,
+    limit: int | None = None,
+    dry_run: bool = False,
+    by: str | None = None,
+    progress: ProgressCallback | None = None,
 ) -> Operation[BulkResult]:
     """Change all jobs that match, or the `limit` oldest of them, in order of id. Raises `InvalidState`."""
     refuse_state(filter, change.states, change.done)
+    yield from change.begin()
     would: Holders = {}
     told = Told(told_of(filter), by)
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
-        batch, entry, unknown = yield from _batch(change, ids, would, entry, told, dry_run=dry_run)
+        batch, entry, unknown = yield from _batch(
+            change, replace(filter, ids=tuple(ids)), would, entry, told, dry_run=dry_run
+        )
         if dry_run:
             would.update(batch.keys)
-        return BulkResult(len(batch.ids), len(batch.conflicts), unknown, tuple(batch.ids)), entry
+        return BulkResult(len(batch.ids), len(batch.conflicts), unknown, tuple(batch.ids), batch.new_ids), entry
 
-    return (yield from in_batches(partial(_page, change, filter), next_batch, limit))
+    return (yield from in_batches(partial(_page, change, filter), next_batch, limit, progress))
 
 
 def refuse_state(filter: Filter, states: Sequence[State], done: str) -> None:
@@ -140,6 +156,7 @@ def in_batches(
     look: Callable[[int, Connection], Page],
     change: Callable[[list[int], int | None], Operation[tuple[BulkResult, int | None]]],
     limit: int | None,
+    progress: ProgressCallback | None,
 ) -> Operation[BulkResult]:
     """Change the jobs that `look` finds, 200 in a transaction, until none is left or `limit` are changed.
 
@@ -147,6 +164,7 @@ def in_batches(
     id of the audit row.
     """
     changed: list[int] = []
+    new_ids: list[int] = []
     conflicts = unknown = 0
     after: int | None = 0
     entry: int | None = None
@@ -156,37 +174,55 @@ def in_batches(
         while ids:
             size = BATCH if limit is None else min(BATCH, limit - len(changed))
             if size <= 0:
-                return BulkResult(len(changed), conflicts, unknown, tuple(changed))
+                return BulkResult(len(changed), conflicts, unknown, tuple(changed), tuple(new_ids))
             done, entry = yield from change(ids[:size], entry)
             del ids[:size]
             changed += done.ids
+            new_ids += done.new_ids
             conflicts, unknown = conflicts + done.conflicts, unknown + done.unknown
-    return BulkResult(len(changed), conflicts, unknown, tuple(changed))
+            if progress is not None:
+                progress(len(changed))
+    return BulkResult(len(changed), conflicts, unknown, tuple(changed), tuple(new_ids))
 
 
 def _batch(
-    change: Change, ids: list[int], would: Holders, entry: int | None, told: Told, *, dry_run: bool
+    change: Change, filter: Filter, would: Holders, entry: int | None, told: Told, *, dry_run: bool
 ) -> Operation[_Written]:
-    held = dict(would)
+    ids, held = filter.ids or (), dict(would)
     unseen: list[int] = []
     if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
         rows: list[Row] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
         unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.BESIDE)
-    written: _Written = yield Step(lambda conn: _written(conn, change, ids, held, entry, told, dry_run=dry_run))
+    written: _Written = yield Step(lambda conn: _written(conn, change, filter, held, entry, told, dry_run=dry_run))
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
         yield Step(lambda conn: forget(conn, change.db, late))
     return written
 
 
 def _written(
-    conn: Connection, change: Change, ids: list[int], held: Holders, entry: int | None, told: Told, *, dry_run: bool
+    conn: Connection, change: Change, filter: Filter, held: Holders, entry: int | None, told: Told, *, dry_run: bool
 ) -> _Written:
-    batch = change.apply(conn, _rows(conn, change, ids, lock=not dry_run), held, dry_run=dry_run)
+    rows = _rows(conn, change, filter.ids or (), lock=not dry_run)
+    if not dry_run:
+        matches = still_matching(conn, change.db, filter, [row.id for row in rows])
+        rows = [row for row in rows if row.id in matches]
+    batch = change.apply(conn, rows, held, dry_run=dry_run)
     if batch.ids and not dry_run:
         entry = note_more(conn, change.db, change.action, told, entry, len(batch.ids))
     return _Written(batch, entry, change.unknown(conn, batch.ids) if batch.ids else 0)
+
+
+def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequence[int]) -> set[int]:
+    """Return the `ids` that match. Call it after locking the jobs, which may have changed since they were found."""
+    wanted: list[Any] = conditions(conn, db, replace(filter, state=None))
+    if filter.state is not None:
+        wanted.append(text(db.dialect.is_still(filter.state)))
+    if not wanted or not ids:
+        return set(ids)
+    found = select(column("id", BigInteger)).select_from(text(f"rowlock_job {db.dialect.index_hints.by_id}"))
+    return set(conn.execute(found.where(text(f"id {db.dialect.in_ids(ids)}"), *wanted)).scalars())
 
 
 def told_of(filter: Filter) -> dict[str, object]:
@@ -199,11 +235,15 @@ def told_of(filter: Filter) -> dict[str, object]:
 def _check(conn: Connection, change: Change, id: int) -> None:
     if not 0 <= id <= MAX_ID:  # outside the bigint range
         raise no_record(change.db, id)
-    row = conn.execute(select(*(schema.job.c[name] for name in _COLUMNS)).where(schema.job.c.id == id)).first()
+    row = conn.execute(text(f"SELECT {_columns(change.db)} FROM rowlock_job WHERE id = {id}")).first()
     if row is None:
         raise no_record(change.db, id)
     if why := change.why_not(row):
         raise InvalidState(f"job {id} can't be {change.done}: {why}")
+
+
+def _columns(db: SqlContext) -> str:
+    return ", ".join(db.dialect.quoted(name) for name in _COLUMNS)
 
 
 def _page(change: Change, filter: Filter, after: int, conn: Connection) -> Page:
@@ -239,10 +279,10 @@ def oldest_page(
     return ids, ids[-1] if len(ids) == PAGE else None
 
 
-def _rows(conn: Connection, change: Change, ids: list[int], *, lock: bool) -> list[Row]:
+def _rows(conn: Connection, change: Change, ids: Sequence[int], *, lock: bool) -> list[Row]:
     """Return the jobs that can still be changed. With `lock`, also lock them."""
     dialect = change.db.dialect
-    columns = ", ".join(dialect.quoted(name) for name in _COLUMNS)
+    columns = _columns(change.db)
     still, hint = dialect.is_still(*change.states), dialect.index_hints.by_id if lock else ""
     statement = f"SELECT {columns} FROM rowlock_job {hint} WHERE id {dialect.in_ids(ids)} AND {still} ORDER BY id"
     rows = fetch(conn, text(f"{statement} {dialect.skip_locked() if lock else ''}"))

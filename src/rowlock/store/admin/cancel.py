@@ -15,7 +15,15 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import InvalidState
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action, Told, note_more
-from rowlock.store.admin.bulk import BulkResult, in_batches, oldest_page, refuse_state, told_of
+from rowlock.store.admin.bulk import (
+    BulkResult,
+    ProgressCallback,
+    in_batches,
+    oldest_page,
+    refuse_state,
+    still_matching,
+    told_of,
+)
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.cancel_requests import AS_CANCELLED
@@ -47,7 +55,7 @@ def cancel_one(db: Database, id: int, *, by: str | None = None, dry_run: bool = 
     """
     if not 0 <= id <= MAX_ID:
         raise no_record(db, id)
-    left = yield from _batch(db, [id], Told({"id": id}, by), None, dry_run=dry_run)
+    left = yield from _batch(db, Filter(), [id], Told({"id": id}, by), None, dry_run=dry_run)
     if id in left.cancelled:
         return State.CANCELLED
     if id in left.asked:
@@ -58,7 +66,13 @@ def cancel_one(db: Database, id: int, *, by: str | None = None, dry_run: bool = 
 
 
 def cancel_all(
-    db: Database, filter: Filter, *, limit: int | None = None, by: str | None = None, dry_run: bool = False
+    db: Database,
+    filter: Filter,
+    *,
+    limit: int | None = None,
+    by: str | None = None,
+    dry_run: bool = False,
+    progress: ProgressCallback | None = None,
 ) -> Operation[BulkResult]:
     """Cancel all pending and running records that match, or the `limit` oldest of them, in order of id.
 
@@ -68,16 +82,20 @@ def cancel_all(
     told = Told(told_of(filter), by)
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
-        left = yield from _batch(db, ids, told, entry, dry_run=dry_run)
+        left = yield from _batch(db, filter, ids, told, entry, dry_run=dry_run)
         changed = tuple(sorted(left.cancelled | left.asked))
         return BulkResult(len(changed), 0, ids=changed), left.entry
 
     return (
-        yield from in_batches(lambda after, conn: oldest_page(conn, db, filter, ACTIVE, after, ()), next_batch, limit)
+        yield from in_batches(
+            lambda after, conn: oldest_page(conn, db, filter, ACTIVE, after, ()), next_batch, limit, progress
+        )
     )
 
 
-def _batch(db: Database, ids: list[int], told: Told, entry: int | None, *, dry_run: bool) -> Operation[Left]:
+def _batch(
+    db: Database, filter: Filter, ids: list[int], told: Told, entry: int | None, *, dry_run: bool
+) -> Operation[Left]:
     inside: States = yield Step(lambda conn: _states(conn, db, ids))
     seen = dict(inside)
     if db.dialect.enqueue.checks_keys_on_own_connection:
@@ -88,7 +106,7 @@ def _batch(db: Database, ids: list[int], told: Told, entry: int | None, *, dry_r
     waiting = {id_ for id_, state in seen.items() if state == State.PENDING}
     if dry_run or not (running or waiting):
         return Left(waiting, running, seen, entry)
-    left: Left = yield Step(lambda conn: at_once_or_beside(conn, db, waiting, running, told, entry))
+    left: Left = yield Step(lambda conn: at_once_or_beside(conn, db, waiting, running, told, entry, filter))
     return left._replace(seen=seen | left.seen)
 
 
@@ -98,11 +116,13 @@ def _states(conn: Connection, db: Database, ids: Sequence[int]) -> States:
 
 
 def at_once_or_beside(
-    conn: Connection, db: Database, waiting: set[int], running: set[int], told: Told, entry: int | None
+    conn: Connection, db: Database, waiting: set[int], running: set[int], told: Told, entry: int | None, filter: Filter
 ) -> Left:
     """Cancel pending jobs, and write cancel requests for running or locked ones. `entry` is the audit row's id."""
     found = _locked(conn, db, waiting)
-    ending = {id_ for id_, state in found.items() if state == State.PENDING}
+    matches = still_matching(conn, db, filter, sorted(waiting | running))
+    waiting, running = waiting & matches, running & matches
+    ending = {id_ for id_ in waiting if found.get(id_) == State.PENDING}
     if ending and _end(conn, db, sorted(ending)) < len(ending):
         # A caller's connection in autocommit mode holds no lock from one statement to the next.
         found = _states(conn, db, sorted(waiting))

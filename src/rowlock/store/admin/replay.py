@@ -1,4 +1,4 @@
-"""Replay or purge dead and blocked records."""
+"""Replay or purge dead and blocked jobs, and restore cancelled ones."""
 
 from __future__ import annotations
 
@@ -30,19 +30,8 @@ DEAD_LETTERS = (State.DEAD, State.BLOCKED)
 _ANEW = "attempt = 0, handed_back = 0"
 
 
-class _OfDeadLetters(Change):
-    states: ClassVar[tuple[State, ...]] = DEAD_LETTERS
-
-    @override
-    def why_not(self, row: Any) -> str | None:
-        return None if row.state in DEAD_LETTERS else f"it is {row.state}, not dead or blocked"
-
-
-class Replay(_OfDeadLetters):
-    """A change that makes dead or blocked jobs pending and due now, and resets their attempt counts."""
-
-    action: ClassVar[Action] = Action.REPLAY
-    done: ClassVar[str] = "replayed"
+class RunAgain(Change):
+    """The base of the changes that run finished jobs again."""
 
     def __init__(self, db: Database, program: KnownVersions) -> None:
         super().__init__(db)
@@ -52,10 +41,6 @@ class Replay(_OfDeadLetters):
     @override
     def names(self, row: Any) -> tuple[str, ...]:
         return self._names.get(row.job, (row.job,))
-
-    @override
-    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, _ANEW, held, dry_run=dry_run).run(conn, rows)
 
     @override
     def unknown(self, conn: Connection, ids: Sequence[int]) -> int:
@@ -71,11 +56,36 @@ class Replay(_OfDeadLetters):
         return sum(counts[version] for version in possibly_unserved(conn, self.db, counts, own_jobs(self._program)))
 
 
-class Purge(_OfDeadLetters):
+class Replay(RunAgain):
+    """A change that makes dead or blocked jobs pending and due now, and resets their attempt counts."""
+
+    action: ClassVar[Action] = Action.REPLAY
+    done: ClassVar[str] = "replayed"
+    states: ClassVar[tuple[State, ...]] = DEAD_LETTERS
+
+    @override
+    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+        return Requeue(self.db, _ANEW, held, dry_run=dry_run).run(conn, rows)
+
+
+class Restore(RunAgain):
+    """A change that makes cancelled jobs pending, and resets their attempt counts."""
+
+    action: ClassVar[Action] = Action.RESTORE
+    done: ClassVar[str] = "restored"
+    states: ClassVar[tuple[State, ...]] = (State.CANCELLED,)
+
+    @override
+    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+        return Requeue(self.db, f"{_ANEW}, error_category = NULL", held, dry_run=dry_run).run(conn, rows)
+
+
+class Purge(Change):
     """A change that deletes dead or blocked jobs."""
 
     action: ClassVar[Action] = Action.PURGE
     done: ClassVar[str] = "purged"
+    states: ClassVar[tuple[State, ...]] = DEAD_LETTERS
     takes_keys: ClassVar[bool] = False
 
     @override

@@ -16,6 +16,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from rowlock.model.settlement import State
+from rowlock.store.db import database_now
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.operation import On, Operation, Step
@@ -40,9 +41,11 @@ UNSEEN = 0
 """A placeholder id for a job whose INSERT isn't committed yet."""
 
 _BACK = (
-    "UPDATE rowlock_job {hint} SET state = 'pending', run_at = {now},"
+    "UPDATE rowlock_job {hint} SET run_at = {run_at}, state = 'pending',"
     " finished_at = NULL, lease_expires_at = NULL, {more}, " + UNPARK + " WHERE id {ids} AND {still}"
 )
+_RUN_AT = "CASE WHEN state = 'cancelled' AND run_at > :now THEN run_at ELSE :now END"
+"""A job that was cancelled before it was due keeps its time. Set it before `state`: MySQL assigns in order."""
 
 
 class Requeued(NamedTuple):
@@ -54,6 +57,8 @@ class Requeued(NamedTuple):
     """Maps each skipped job's id to the id of the active job with the same key."""
     keys: Holders
     """The deduplication keys that the requeued jobs now hold."""
+    new_ids: tuple[int, ...] = ()
+    """The jobs that a rerun created."""
 
 
 def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
@@ -72,7 +77,7 @@ def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
 
 
 class Requeue:
-    """An update that makes jobs pending and due now, skipping key conflicts. `more` has extra SET assignments."""
+    """An update that makes jobs pending again, skipping key conflicts. `more` has extra SET assignments."""
 
     def __init__(self, db: SqlContext, more: str, held: Holders, *, dry_run: bool) -> None:
         self._db = db
@@ -121,13 +126,12 @@ class Requeue:
     def _update(self, conn: Connection, rows: Sequence[Row]) -> bool:
         """Make the jobs pending. Return False and change nothing if a deduplication key conflicts."""
         dialect = self._db.dialect
-        ids, still = dialect.in_ids([row.id for row in rows]), dialect.is_still(State.BLOCKED, State.DEAD)
-        statement = _BACK.format(
-            now=dialect.callers_now(self._db), ids=ids, still=still, more=self._more, hint=dialect.index_hints.by_id
-        )
+        ids = dialect.in_ids([row.id for row in rows])
+        still = dialect.is_still(State.BLOCKED, State.DEAD, State.CANCELLED)
+        statement = _BACK.format(run_at=_RUN_AT, ids=ids, still=still, more=self._more, hint=dialect.index_hints.by_id)
         try:
             with _savepoint(conn, self._db):
-                conn.execute(text(statement), self._db.now_params())
+                conn.execute(text(statement), {"now": dialect.to_db(database_now(conn, self._db))})
                 # Delete stale cancel requests, or they would cancel the requeued job.
                 forget(conn, self._db, cancel_requested(conn, self._db, [row.id for row in rows]))
         except DBAPIError as error:

@@ -165,7 +165,7 @@ class Dialect(ABC):
         return name if db.schema is None else f"{self.quoted(db.schema)}.{name}"
 
     def raw(self, column: str) -> str:
-        """Return SQL that reads a text column. SQLite returns bytes, so invalid UTF-8 can't fail the fetch."""
+        """Return SQL that reads a text column as stored: a string, or bytes if decoding could fail or lose data."""
         return self.quoted(column)
 
     def is_still(self, *states: str) -> str:

@@ -1,0 +1,104 @@
+"""Run succeeded jobs again, as new jobs. The originals, their results and their batches don't change."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from types import SimpleNamespace
+from typing import Any, ClassVar
+
+from sqlalchemy import ColumnElement, column, func, select, text
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.model.batches import HEADER
+from rowlock.model.context import headers_of
+from rowlock.model.enqueue_options import EnqueueRequest
+from rowlock.model.settlement import State
+from rowlock.store import schema
+from rowlock.store.admin.audit import Action
+from rowlock.store.admin.replay import RunAgain
+from rowlock.store.admin.requeue import Holders, Requeue, Requeued, Row
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.insert import Insertion
+from rowlock.store.operation import Operation, Step
+
+_STRINGS = ("job", "fingerprint", "payload", "key", "queue", "headers", "lock_name", "limit_name")
+
+
+@dataclass(slots=True)
+class _StoredPolicy:
+    name: str
+    names: tuple[str, ...]
+    max_attempts: int
+    timeout_ms: int
+    dedupe_ms: int = 0  # with `dedupe_for`, the original would count as a duplicate
+
+
+class Rerun(RunAgain):
+    """A change that enqueues a copy of each succeeded job, unless an active job has its key."""
+
+    action: ClassVar[Action] = Action.RERUN
+    done: ClassVar[str] = "run again"
+    states: ClassVar[tuple[State, ...]] = (State.SUCCEEDED,)
+
+    @override
+    def begin(self) -> Operation[None]:
+        self._max_id = yield Step(lambda conn: conn.execute(select(func.max(schema.job.c.id))).scalar() or 0)
+
+    @override
+    def among(self) -> list[ColumnElement[bool]]:
+        return [column("id") <= self._max_id]  # a copy can succeed before the change ends, and would be copied again
+
+    @override
+    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+        planned = Requeue(self.db, "", held, dry_run=True).run(conn, rows)
+        if dry_run or not planned.ids:
+            return planned
+        copies: dict[int, int] = {}
+        for policy, group in groupby(self._read(conn, planned.ids), self._policy):
+            originals = list(group)
+            insertion = Insertion(self.db, policy, [_copy(each) for each in originals])
+            insertion.join(conn)
+            for original, enqueued in zip(originals, insertion.results(), strict=True):
+                (copies if enqueued.created else planned.conflicts)[original.id] = enqueued.id
+        return planned._replace(ids=list(copies), new_ids=tuple(copies.values()))
+
+    def _policy(self, row: Any) -> _StoredPolicy:
+        names = self.names(row)
+        return _StoredPolicy(names[0], names, row.max_attempts, row.timeout_ms)
+
+    def _read(self, conn: Connection, ids: Sequence[int]) -> list[SimpleNamespace]:
+        """Return the jobs with their exact strings, whatever the character set of a caller's connection."""
+        dialect = self.db.dialect
+        strings = ", ".join(f"{dialect.raw(name)} AS {dialect.quoted(name)}" for name in _STRINGS)
+        statement = (
+            f"SELECT id, priority, max_attempts, timeout_ms, {strings} FROM rowlock_job"
+            f" WHERE id {dialect.in_ids(ids)} ORDER BY id"
+        )
+        return [
+            SimpleNamespace(**{name: _decoded(value) for name, value in row._asdict().items()})
+            for row in fetch(conn, text(statement))
+        ]
+
+
+def _decoded(value: object) -> object:
+    return value.decode("utf-8", "replace") if isinstance(value, bytes) else value
+
+
+def _copy(row: Any) -> EnqueueRequest:
+    headers = {name: value for name, value in headers_of(row.headers).items() if name != HEADER}
+    return EnqueueRequest(
+        payload=row.payload,
+        fingerprint=row.fingerprint,
+        key=row.key,
+        run_at=None,
+        delay_ms=None,
+        priority=row.priority,
+        queue=row.queue,
+        headers=json.dumps(headers, separators=(",", ":")) if headers else None,
+        lock=row.lock_name,
+        limit=row.limit_name,
+    )

@@ -1,0 +1,52 @@
+"""Make scheduled and retrying jobs due now."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, ClassVar
+
+from sqlalchemy import ColumnElement, column, text
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.model.settlement import State
+from rowlock.store.admin.audit import Action
+from rowlock.store.admin.bulk import Change
+from rowlock.store.admin.requeue import Holders, Requeued, Row
+from rowlock.store.db import database_now
+from rowlock.store.operation import Operation, Step
+from rowlock.store.utc_datetime import Instant
+
+
+class RunNow(Change):
+    """A change that moves `run_at` to now. Jobs that are due already keep their position in the queue."""
+
+    action: ClassVar[Action] = Action.RUN_NOW
+    done: ClassVar[str] = "made due"
+    states: ClassVar[tuple[State, ...]] = (State.PENDING,)
+    takes_keys: ClassVar[bool] = False
+
+    @override
+    def begin(self) -> Operation[None]:
+        self._now = yield Step(lambda conn: database_now(conn, self.db))
+
+    @override
+    def among(self) -> list[ColumnElement[bool]]:
+        return [column("run_at", Instant) > self._now]
+
+    @override
+    def why_not(self, row: Any) -> str | None:
+        if row.state == State.PENDING and self.db.dialect.from_db(row.run_at) <= self._now:
+            return f"it is due already; `rowlock jobs explain {row.id}` says what it waits for"
+        return super().why_not(row)
+
+    @override
+    def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
+        ids, dialect = [row.id for row in rows], self.db.dialect
+        if ids and not dry_run:
+            statement = (
+                f"UPDATE rowlock_job {dialect.index_hints.by_id} SET run_at = :now"
+                f" WHERE id {dialect.in_ids(ids)} AND {dialect.is_still(State.PENDING)}"
+            )
+            conn.execute(text(statement), {"now": dialect.to_db(self._now)})
+        return Requeued(ids, {}, {})

@@ -1,0 +1,142 @@
+"""Run now, restore and rerun, and the rules that all changes share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, JobGroup
+from rowlock.errors import ArgumentError, InvalidState, KeyTaken
+from rowlock.store import schema
+from rowlock.store.admin import bulk
+from rowlock.testing import TestApp
+from rowlock.types import BulkResult
+
+jobs = JobGroup()
+calls: list[str] = []
+STATES = {
+    "run_now": "pending", "cancel": "pending", "restore": "cancelled", "rerun": "succeeded",
+    "replay": "dead", "purge": "dead",
+}  # fmt: skip
+
+
+@jobs.job(name="send", max_attempts=3, timeout=5, dedupe_for="1h")
+def send(text: str) -> None:
+    calls.append(text)
+
+
+@pytest.fixture
+def app(app_factory: Callable[..., App]) -> App:
+    calls.clear()
+    return app_factory(jobs)
+
+
+def update(app: App, ids: list[int] | None = None, **values: Any) -> None:
+    statement = schema.job.update().where(sa.true() if ids is None else schema.job.c.id.in_(ids)).values(values)
+    app.databases["default"].run(lambda conn, _db: conn.execute(statement).rowcount)
+
+
+def test_run_now_skips_the_wait_and_keeps_the_attempts(app: App) -> None:  # contract: O7, O6
+    with TestApp(app) as case:
+        due, later = send.enqueue("due").id, send.using(delay="1h").enqueue("later").id
+        update(app, [later], attempt=1)
+        before = app.jobs.get(due)
+        case.advance(minutes=1)
+        with pytest.raises(InvalidState, match="due already"):
+            app.jobs.run_now(due)
+        assert app.jobs.run_now(later, dry_run=True).ids == (later,)
+        assert app.jobs.run_now(job="send", by="ann").ids == (later,)
+        assert app.jobs.get(due) == before
+        case.drain()
+        assert (app.jobs.get(later).state, app.jobs.get(later).attempt) == ("succeeded", 2)
+        assert [(each.action, each.count, each.by) for each in app.audit.list().items] == [("run_now", 1, "ann")]
+
+
+async def test_restore_respects_keys_and_future_times(app: App) -> None:  # contract: O7
+    first = (await send.using(key="k", delay="1d").aenqueue("first")).id
+    before = await app.jobs.aget(first)
+    await app.jobs.acancel(first)
+    second = (await send.using(key="k").aenqueue("second")).id
+    with pytest.raises(KeyTaken) as raised:
+        await app.jobs.arestore(first)
+    assert raised.value.holder == second
+    await app.jobs.acancel(second)
+    assert await app.jobs.arestore(state="cancelled") == BulkResult(1, 1)
+    assert await app.jobs.aget(first) == before
+
+
+def test_a_batch_calls_back_once_after_restore_and_rerun(app: App) -> None:  # contract: O7
+    with TestApp(app) as case:
+        with app.batch(then=send.prepare("callback")) as batch:
+            done, cancelled = (send.using(batch=batch).enqueue(text).id for text in ("done", "cancelled"))
+        app.jobs.cancel(cancelled)
+        case.drain()
+        ended = app.batches.get(batch.id)
+        app.jobs.restore(cancelled)
+        [copy] = app.jobs.rerun(done).new_ids
+        case.drain()
+        assert sorted(calls) == ["callback", "cancelled", "done", "done"]
+        assert app.jobs.get(copy).batch is None
+        assert app.batches.get(batch.id) == ended
+
+
+def test_rerun_copies_the_job_and_respects_its_key(app: App, engine: sa.Engine) -> None:  # contract: O7
+    configured = send.using(key="ключ", queue="mail", priority=3, lock="🔒", headers={"tenant": "a"}, timeout=2)
+    id = configured.enqueue("🧾").id
+    update(app, state="succeeded", attempt=2)
+    original = app.jobs.get(id)
+    with engine.begin() as conn:
+        [new] = app.jobs.rerun(id, connection=conn).new_ids
+    copy = app.jobs.get(new)
+    for name in ("job", "fingerprint", "key", "queue", "priority", "lock_name", "headers", "timeout_ms"):
+        assert getattr(copy, name) == getattr(original, name)
+    assert (copy.state, copy.attempt, app.jobs.payload(new)) == ("pending", 0, app.jobs.payload(id))
+    with pytest.raises(KeyTaken):
+        app.jobs.rerun(id)
+    assert app.jobs.get(id) == original
+
+
+def test_rerun_never_copies_its_own_copies(app: App, monkeypatch: pytest.MonkeyPatch) -> None:  # contract: O7
+    monkeypatch.setattr(bulk, "PAGE", 2)
+    send.enqueue_many(["a", "b", "c"])
+    update(app, state="succeeded")
+    assert app.jobs.rerun(job="send", limit=20, progress=lambda _: update(app, state="succeeded")).count == 3
+
+
+@pytest.mark.parametrize("action", ["run_now", "restore", "rerun"])
+def test_an_action_joins_the_callers_transaction(app: App, engine: sa.Engine, action: str) -> None:  # contract: O7
+    id = send.using(key="k", delay="1h").enqueue("a").id
+    update(app, state=STATES[action])
+    before = app.jobs.list().items
+    with engine.connect() as conn:
+        assert getattr(app.jobs, action)(id, connection=conn).count == 1
+        conn.rollback()
+    assert (app.jobs.list().items, app.audit.list().items) == (before, [])
+    update(app, state="dead")
+    with pytest.raises(InvalidState, match=f"dead, not {STATES[action]}"):
+        getattr(app.jobs, action)(id)
+    with pytest.raises(ArgumentError, match=f"state='{STATES[action]}'"):
+        getattr(app.jobs, action)()
+
+
+@pytest.mark.parametrize("action", STATES)
+def test_a_job_that_stops_matching_during_a_change_is_skipped(
+    app: App, action: str, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: O7, D2
+    monkeypatch.setattr(bulk, "BATCH", 1)
+    ids = [send.using(delay="1h").enqueue(text).id for text in "abcd"]
+    update(app, state=STATES[action], error_class="Timeout")
+    lease = app.jobs.get(ids[0]).created_at + timedelta(hours=1)
+    reported: list[int] = []
+
+    def interfere(count: int) -> None:
+        reported.append(count)
+        update(app, [ids[1]], error_class="Other")
+        update(app, [ids[2]], state="running" if action == "cancel" else "blocked", lease_expires_at=lease)
+
+    done = getattr(app.jobs, action)(state=STATES[action], error="Timeout", progress=interfere)
+    assert (done.ids, reported) == ((ids[0], ids[3]), [1, 1, 1, 2])
