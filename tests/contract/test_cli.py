@@ -204,7 +204,7 @@ def test_a_record_is_shown_without_its_payload_unless_asked_for(cli: Cli, news: 
     assert (damaged["payload"], damaged["headers"]) == ('{"x', "{")
 
 
-def test_counts_keep_due_and_future_apart(cli: Cli, news: Any) -> None:
+def test_counts_keep_due_and_scheduled_apart(cli: Cli, news: Any) -> None:
     # contract: O1
     news.publish.enqueue_many([news.Publish(n) for n in range(3)])
     news.publish.using(delay=timedelta(days=1)).enqueue(news.Publish(3))
@@ -212,12 +212,20 @@ def test_counts_keep_due_and_future_apart(cli: Cli, news: Any) -> None:
     found = cli("jobs", "counts", "--json").json
     assert all(count.pop("oldest").endswith("Z") for count in found)
     assert found == [
-        {"queue": "default", "state": "pending", "count": 4, "future": 1, "estimated": False, "due": 3},
-        {"queue": "mail", "state": "pending", "count": 1, "future": 0, "estimated": False, "due": 1},
+        {
+            "queue": "default",
+            "state": "pending",
+            "count": 4,
+            "retrying": 0,
+            "scheduled": 1,
+            "estimated": False,
+            "due": 3,
+        },
+        {"queue": "mail", "state": "pending", "count": 1, "retrying": 0, "scheduled": 0, "estimated": False, "due": 1},
     ]
     assert [line.split() for line in cli("jobs", "counts").out.splitlines()[1:]] == [
-        ["default", "pending", "4", "3", "1"],
-        ["mail", "pending", "1", "1", "0"],
+        ["default", "pending", "4", "3", "0", "1"],
+        ["mail", "pending", "1", "1", "0", "0"],
     ]
 
 

@@ -8,18 +8,21 @@ from typing import TypedDict
 
 from rowlock.errors import ArgumentError
 from rowlock.model.durations import MAX_DELAY, Duration
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Phase, State
 from rowlock.model.validation import QUEUE_BYTES, check_int, check_span, check_text, shown
 from rowlock.store.admin.records import MAX_ID, Filter
+from rowlock.store.admin.text_search import TextSearch
 
 LIMIT_MAX = 1_000
 BY_BYTES = 255
+SEARCH_LENGTH = 200
 
 
 class JobFilter(TypedDict, total=False):
     """Filters that choose jobs. Every given filter must match."""
 
     state: State | str | None
+    """A state, or one kind of pending jobs: "due", "retrying" or "scheduled"."""
     job: str | None
     queue: str | None
     category: str | None
@@ -28,6 +31,19 @@ class JobFilter(TypedDict, total=False):
     """The class of the last exception, as `error_class` has it, for example "httpx.ConnectError"."""
     older_than: Duration | None
     """The minimum age since the job's creation: a timedelta, seconds, or a string such as "12h" or "1d"."""
+    since: Duration | None
+    """The maximum age since the job's creation."""
+    lock: str | None
+    """The name of the job's lock, with its arguments filled in, for example "customer:7"."""
+    worker: str | None
+    """The name of the worker that runs the job, or ran its last attempt."""
+    batch: int | None
+    """The id of a batch that the job is a member of."""
+    search: str | None
+    """Words, at most 200 characters in all. Each must be the job's id, or a part of its name, key, last error, lock
+    or arguments. Case is ignored, and there are no wildcards."""
+    search_payloads: bool
+    """False keeps `search` out of arguments, locks and error messages. The default is True."""
 
 
 class ActionOptions(TypedDict, total=False):
@@ -61,17 +77,26 @@ def checked_filter(
     key: str | None = None,
     error: str | None = None,
     older_than: Duration | None = None,
+    since: Duration | None = None,
+    lock: str | None = None,
+    worker: str | None = None,
+    batch: int | None = None,
+    search: str | None = None,
+    search_payloads: bool = True,
 ) -> Filter:
     """Check the filters. Raises ArgumentError."""
     texts = {"state": state, "job": job, "queue": queue, "category": category, "key": key, "error": error}
+    texts |= {"lock": lock, "worker": worker, "search": search}
     for name, value in texts.items():
         if value is not None and not isinstance(value, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers need not be typed
             raise ArgumentError(f"{name} is {shown(value)}, not a str; give a string")
         if value is not None and ("\0" in value or not _is_utf8(value)):  # some drivers would raise their own error
             raise ArgumentError(f"{name} is {shown(value)}, with a NUL or a lone surrogate in it; no job has one")
-    if state is not None and state not in tuple(State):
-        raise ArgumentError(f"state is {shown(state)}; the states are {', '.join(State)}")
-    age = None if older_than is None else _age(older_than)
+    if state is not None and state not in (*State, *Phase):
+        raise ArgumentError(f"state is {shown(state)}; the states are {', '.join((*State, *Phase))}")
+    phase = Phase(state) if state in tuple(Phase) else None
+    if phase is not None:
+        state = State.PENDING
     return Filter(
         state=None if state is None else State(state),
         job=job,
@@ -79,12 +104,28 @@ def checked_filter(
         category=category,
         key=key,
         error=error,
-        older_than=age,
+        older_than=_age(older_than, "older_than"),
+        since=_age(since, "since"),
+        phase=phase,
+        lock=lock,
+        worker=worker,
+        batch=None if batch is None else checked_number(batch, what="batch", high=MAX_ID),
+        search=None if search is None else TextSearch(_words(search), search_payloads),
     )
 
 
-def _age(older_than: Duration) -> timedelta:
-    return check_span(older_than, what="older_than", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
+def _words(search: str) -> tuple[str, ...]:
+    if not search.strip():  # it would match all jobs, also in a purge
+        raise ArgumentError("search is blank; give at least one word, or leave it out")
+    if len(search) > SEARCH_LENGTH:
+        raise ArgumentError(f"search has {len(search):,} characters; give at most {SEARCH_LENGTH}")
+    return tuple(dict.fromkeys(search.split()))
+
+
+def _age(age: Duration | None, what: str) -> timedelta | None:
+    if age is None:
+        return None
+    return check_span(age, what=what, low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
 
 
 def _is_utf8(value: str) -> bool:

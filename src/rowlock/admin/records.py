@@ -137,7 +137,7 @@ class StoredJobs:
         return await self._database(database).aread(in_snapshot(records.list_), wanted, limit=limit, after=after)
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
-        """Return the number of jobs by queue and state. Pending jobs are split into due and future ones.
+        """Return the number of jobs by queue and state. Pending jobs are split into due, retrying and scheduled.
 
         More than 10,000 succeeded or cancelled jobs are estimated. `count.estimated` says so.
 

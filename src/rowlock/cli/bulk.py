@@ -17,13 +17,18 @@ from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.records import (
     MAX_BIGINT,
+    Batch,
     Error,
     ErrorCategory,
     Key,
+    Lock,
     Name,
     OlderThan,
     Queue,
+    Search,
+    Since,
     StateOption,
+    Worker,
     age,
     note_unknown,
 )
@@ -61,6 +66,11 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         error: Error = None,
         key: Key = None,
         older_than: OlderThan = None,
+        since: Since = None,
+        lock: Lock = None,
+        worker: Worker = None,
+        batch: Batch = None,
+        search: Search = None,
         limit: MaxOption = None,
         by: By = None,
         database: DatabaseOption = None,
@@ -77,6 +87,11 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
             "error": error,
             "key": key,
             "older_than": age(older_than),
+            "since": age(since, "--since"),
+            "lock": lock,
+            "worker": worker,
+            "batch": batch,
+            "search": search,
         }
         filtered = any(value is not None for value in filter.values())
         if id is not None and (filtered or limit is not None):

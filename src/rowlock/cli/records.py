@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from dataclasses import asdict
 from datetime import datetime, timedelta
+from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,7 +16,7 @@ from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.output import instant, shortened
 from rowlock.model.durations import SPANS, parsed
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Phase, State
 from rowlock.model.validation import did_you_mean
 
 if TYPE_CHECKING:
@@ -25,7 +26,17 @@ if TYPE_CHECKING:
     from rowlock.store.failed_attempts import FailedAttempt
 
 MAX_BIGINT = 2**63 - 1
-StateOption = Annotated[State | None, typer.Option("--state", "-s", help="Only in this state.", show_default=False)]
+StateChoice = StrEnum("StateChoice", [each.value for each in (*State, *Phase)])
+StateOption = Annotated[
+    StateChoice | None,
+    typer.Option(
+        "--state",
+        "-s",
+        metavar="STATE",
+        help=f"Only in this state: {', '.join(StateChoice)}. The last three are the kinds of pending jobs.",
+        show_default=False,
+    ),
+]
 Name = Annotated[str | None, typer.Option("--job", "-j", metavar="NAME", help="Only of this job.", show_default=False)]
 Queue = Annotated[
     str | None, typer.Option("--queue", "-q", metavar="NAME", help="Only of this queue.", show_default=False)
@@ -44,6 +55,22 @@ Key = Annotated[str | None, typer.Option(metavar="KEY", help="Only with exactly 
 OlderThan = Annotated[
     str | None,
     typer.Option(metavar="SPAN", help="Only created at least this long ago: 90s, 12h, 7d.", show_default=False),
+]
+Since = Annotated[
+    str | None, typer.Option(metavar="SPAN", help="Only created at most this long ago.", show_default=False)
+]
+Lock = Annotated[str | None, typer.Option(metavar="NAME", help="Only with exactly this lock.", show_default=False)]
+Worker = Annotated[
+    str | None, typer.Option(metavar="NAME", help="Only running or last run on this worker.", show_default=False)
+]
+Batch = Annotated[int | None, typer.Option(metavar="ID", help="Only members of this batch.", show_default=False)]
+Search = Annotated[
+    str | None,
+    typer.Option(
+        metavar="WORDS",
+        help="Only with all these words in the id, name, key, last error, lock or arguments.",
+        show_default=False,
+    ),
 ]
 Limit = Annotated[int, typer.Option(min=1, max=1000, help="The page size.")]
 After = Annotated[
@@ -66,6 +93,11 @@ def list_(
     error: Error = None,
     key: Key = None,
     older_than: OlderThan = None,
+    since: Since = None,
+    lock: Lock = None,
+    worker: Worker = None,
+    batch: Batch = None,
+    search: Search = None,
     limit: Limit = 50,
     after: After = None,
     database: DatabaseOption = None,
@@ -87,6 +119,11 @@ def list_(
             error=error,
             key=key,
             older_than=age(older_than),
+            since=age(since, "--since"),
+            lock=lock,
+            worker=worker,
+            batch=batch,
+            search=search,
             limit=limit,
             after=after,
             database=database,
@@ -145,7 +182,7 @@ def show(
 
 @sentences
 def counts(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
-    """Count jobs by queue and state. Pending ones that are due are counted separately.
+    """Count jobs by queue and state. Pending ones are split into due, retrying and scheduled.
 
     More than 10,000 succeeded or cancelled jobs are estimated. Such a count begins with ~.
 
@@ -158,7 +195,7 @@ def counts(app: Application = None, database: DatabaseOption = None, json: Json 
     if json:
         output.document(list(map(count_as_json, found)))
         return
-    output.table(("queue", "state", "jobs", "due", "future"), list(map(_count, found)))
+    output.table(("queue", "state", "jobs", "due", "retrying", "scheduled"), list(map(_count, found)))
 
 
 @sentences
@@ -183,21 +220,22 @@ def note_unknown(program: App, job: str | None) -> None:
         output.note(output.readable(f"this application has no job {job!r}{did_you_mean(job, program.declared_jobs)}"))
 
 
-def age(older_than: str | None) -> timedelta | None:
-    """Return the duration that --older-than asks for. Raises CommandError."""
-    found = None if older_than is None else parsed(older_than)
-    if found is None and older_than is not None:
-        raise CommandError(f"--older-than is {older_than[:60]!r}; write {SPANS}")
+def age(span: str | None, option: str = "--older-than") -> timedelta | None:
+    """Return the duration that an option asks for. Raises CommandError."""
+    found = None if span is None else parsed(span)
+    if found is None and span is not None:
+        raise CommandError(f"{option} is {span[:60]!r}; write {SPANS}")
     return found
 
 
 def count_as_json(count: Count) -> dict[str, Any]:
-    """Return a count with its number of due jobs."""
-    return {**asdict(count), "due": count.due}
+    """Return a count with its numbers of due, retrying and scheduled jobs."""
+    fields = {name: value for name, value in asdict(count).items() if name != "future"}
+    return {**fields, "due": count.due, "scheduled": count.scheduled}
 
 
 def _count(count: Count) -> tuple[str, ...]:
-    pending = (str(count.due), str(count.future)) if count.state == "pending" else ("", "")
+    pending = map(str, (count.due, count.retrying, count.scheduled)) if count.state == "pending" else ("", "", "")
     return count.queue, str(count.state), f"{'~' if count.estimated else ''}{count.count}", *pending
 
 

@@ -27,6 +27,17 @@ class State(StrEnum):
     CANCELLED = "cancelled"
 
 
+class Phase(StrEnum):
+    """The three kinds of pending jobs. Filters accept them in place of a state."""
+
+    DUE = "due"
+    """Its `run_at` has passed."""
+    RETRYING = "retrying"
+    """It has used an attempt, and the next one isn't due yet."""
+    SCHEDULED = "scheduled"
+    """Its first attempt isn't due yet."""
+
+
 class ErrorCategory(StrEnum):
     """Why a job failed, is dead or is blocked."""
 

@@ -295,13 +295,13 @@ wait_list = Table(
 """The lists of jobs that wait for a full lock or limit. Before `opens_at`, none of them can start."""
 
 INDEXES = (
-    # For claiming due jobs.
+    # For claiming due jobs. With `attempt`, retrying jobs can be counted without reading their rows.
     Index(
         job.name,
         "due",
-        "queue, wait_key, priority, run_at, id",
+        "queue, wait_key, priority, run_at, id, attempt",
         where="state = 'pending'",
-        mysql="state, queue, wait_key, priority, run_at, id",
+        mysql="state, queue, wait_key, priority, run_at, id, attempt",
     ),
     # For finding pending jobs whose version no worker can run.
     Index(job.name, "version", "job, fingerprint, run_at", where=BY_VERSION, mysql="pending_version, run_at"),

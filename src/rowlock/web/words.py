@@ -6,13 +6,13 @@ import json
 from datetime import UTC, datetime, timedelta
 
 from rowlock.model.durations import about
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.settlement import ErrorCategory, Phase, State
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
 
 SHOWN = 100_000
 """The maximum length of a payload or result that a page shows."""
-STATES = (State.PENDING, State.RUNNING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
+STATES = (*Phase, State.RUNNING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
 CATEGORIES = {
     ErrorCategory.FAILED: "failed",
     ErrorCategory.TIMED_OUT: "took too long",
@@ -40,6 +40,12 @@ FIELDS = {
     "error": "Error",
     "key": "Key",
     "older_than": "Older than",
+    "since": "In the last",
+    "lock": "Lock",
+    "worker": "Worker",
+    "batch": "Batch",
+    "search": "Search",
+    "search_payloads": "Search in arguments",
 }
 
 

@@ -229,6 +229,8 @@ def told_of(filter: Filter) -> dict[str, object]:
     """Return a filter as the audit table shows it."""
     ids = filter.ids if filter.ids and len(filter.ids) <= AUDITED_IDS else None
     given = asdict(replace(filter, ids=None)) | {"ids": ids and " ".join(map(str, ids))}
+    given["state"] = given.pop("phase") or filter.state
+    given |= {name: "(not recorded)" for name in ("search", "lock") if given[name]}  # they can contain arguments
     return {name: value for name, value in given.items() if value is not None}
 
 

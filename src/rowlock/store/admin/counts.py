@@ -38,7 +38,7 @@ _NEWEST = 1_000
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many jobs of a queue are in a state. `future` of them are pending and not due yet.
+    """How many jobs of a queue are in a state. `future` of them aren't due yet: `retrying` plus `scheduled`.
 
     More than 10,000 succeeded or cancelled jobs are `estimated`, to within a few percent.
     """
@@ -50,6 +50,13 @@ class Count:
     estimated: bool = False
     oldest: datetime | None = None
     """The earliest `run_at` of the due pending jobs."""
+    retrying: int = 0
+    """The number of pending jobs that have used an attempt, and whose next one isn't due yet."""
+
+    @property
+    def scheduled(self) -> int:
+        """The number of pending jobs whose first attempt isn't due yet."""
+        return self.future - self.retrying
 
     @property
     def due(self) -> int:
@@ -72,10 +79,11 @@ def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(S
 
 def _pending(conn: Connection, db: SqlContext) -> list[Count]:
     later = f"SUM(CASE WHEN run_at > {db.dialect.scan_now(db)} THEN 1 ELSE 0 END)"
+    retrying = f"SUM(CASE WHEN attempt > 0 AND run_at > {db.dialect.scan_now(db)} THEN 1 ELSE 0 END)"
     statement = text(
-        f"SELECT queue, COUNT(*) AS records, {later} AS future, MIN(run_at) AS first"
+        f"SELECT queue, COUNT(*) AS records, {later} AS future, {retrying} AS retrying, MIN(run_at) AS first"
         f" FROM {table_of(db, State.PENDING)} GROUP BY queue"
-    ).columns(column("queue"), column("records"), column("future"), column("first", Instant))
+    ).columns(column("queue"), column("records"), column("future"), column("retrying"), column("first", Instant))
     return [
         Count(
             row.queue,
@@ -83,6 +91,7 @@ def _pending(conn: Connection, db: SqlContext) -> list[Count]:
             int(row.records),
             int(row.future),
             oldest=row.first if row.records > row.future else None,
+            retrying=int(row.retrying),
         )
         for row in fetch(conn, statement, db.now_params())
     ]

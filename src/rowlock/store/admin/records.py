@@ -7,15 +7,16 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import ColumnElement, Row, column, func, literal_column, select, text
+from sqlalchemy import BigInteger, ColumnElement, Row, column, func, literal_column, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
 from rowlock.model.context import headers_of
 from rowlock.model.progress import Progress
-from rowlock.model.settlement import ErrorCategory, State
+from rowlock.model.settlement import ErrorCategory, Phase, State
 from rowlock.store import schema
 from rowlock.store.admin.by_state import newest, oldest
+from rowlock.store.admin.text_search import TextSearch
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import places_of
@@ -89,6 +90,13 @@ class Filter:
     older_than: timedelta | None = None
     ids: tuple[int, ...] | None = None
     """The job ids to match, in ascending order. Only bulk changes use this field."""
+    phase: Phase | None = None
+    """Narrows the state `pending`."""
+    since: timedelta | None = None
+    lock: str | None = None
+    worker: str | None = None
+    batch: int | None = None
+    search: TextSearch | None = None
 
 
 def no_record(db: SqlContext, id: int) -> NotFound:
@@ -171,13 +179,37 @@ def _shown(conn: Connection, db: SqlContext, ids: Sequence[int], wanted: Sequenc
 def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnElement[bool]]:
     """Return a filter as conditions on the columns of the job table."""
     equal = {"job": filter.job, "queue": filter.queue, "error_category": filter.category, "key": filter.key}
-    equal["error_class"] = filter.error
+    equal |= {"error_class": filter.error, "lock_name": filter.lock, "claimed_by": filter.worker}
     wanted = [column(name) == db.dialect.as_text(value) for name, value in equal.items() if value is not None]
     if filter.state is not None:  # inline the state, because a bound parameter rules out partial indexes
         wanted.append(column("state") == literal_column(f"'{filter.state.value}'"))
     if filter.older_than is not None:
         wanted.append(column("created_at", Instant) <= database_now(conn, db) - filter.older_than)
+    if filter.since is not None:
+        wanted.append(column("created_at", Instant) >= database_now(conn, db) - filter.since)
+    if filter.phase is not None:
+        wanted.append(in_phase(filter.phase, database_now(conn, db)))
+    if filter.batch is not None:
+        wanted += _in_batch(conn, filter.batch)
+    if filter.search is not None:
+        wanted.append(filter.search.condition(db))
     return wanted
+
+
+def in_phase(phase: Phase, now: datetime) -> ColumnElement[bool]:
+    """Return the condition that a pending job is in this phase."""
+    run_at, attempt = column("run_at", Instant), column("attempt", BigInteger)
+    if phase is Phase.DUE:
+        return run_at <= now
+    return (run_at > now) & (attempt > 0 if phase is Phase.RETRYING else attempt <= 0)
+
+
+def _in_batch(conn: Connection, batch: int) -> list[ColumnElement[bool]]:
+    member, id = schema.batch_job.c, column("id", BigInteger)
+    members = select(member.job_id).where(member.batch == batch)
+    # The id range keeps a plan that reads jobs in id order from scanning all newer jobs.
+    first, last = (conn.scalar(members.order_by(order).limit(1)) for order in (member.job_id, member.job_id.desc()))
+    return [id.between(first or 0, last or 0), id.in_(members)]
 
 
 def _told(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:

@@ -180,6 +180,13 @@ class Dialect(ABC):
         """Return a string as a SQL expression that is safe in any session character set."""
         return literal(value)
 
+    @abstractmethod
+    def contains(self, columns: Sequence[str], characters: Sequence[str]) -> ColumnElement[bool]:
+        """Return the condition that one of the columns contains a word, which has no spaces.
+
+        For each character of the word, `characters` has a string of its case variants, the lowercase one first.
+        """
+
     def or_update(self, key: str, *columns: str) -> str:
         """Return the end of an INSERT that sets these columns if there is a row with the same `key` already."""
         changes = ", ".join(f"{column} = excluded.{column}" for column in columns)

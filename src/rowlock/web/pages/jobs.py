@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from starlette.responses import Response
 
 from rowlock.admin.filters import checked_filter
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Phase, State
 from rowlock.store.admin.records import below_newest, list_
 from rowlock.store.db import in_snapshot
 from rowlock.web.page import FAILED, Page
@@ -27,10 +27,12 @@ def jobs(page: Page) -> Response:
     if filter.keys() - {"state"} and wanted.state in {None, State.SUCCEEDED} and not page.asked("all"):
         floor = db.run(below_newest, SEARCHED)
     found = db.run(in_snapshot(list_), wanted, limit=PAGE, after=after, above=floor)
-    counts: dict[State, tuple[int, bool]] = dict.fromkeys(State, (0, False))
+    counts: dict[str, tuple[int, bool]] = dict.fromkeys((*State, *Phase), (0, False))
     for each in page.views.jobs.counts(database=page.database):
         count, estimated = counts[each.state]
         counts[each.state] = (count + each.count, estimated or each.estimated)
+        for phase in Phase:
+            counts[phase] = (counts[phase][0] + getattr(each, phase), False)
     page.failed = sum(counts[state][0] for state in FAILED)
     return page.draw(
         "jobs.html",
@@ -38,7 +40,7 @@ def jobs(page: Page) -> Response:
         searched=SEARCHED if floor and not found.next else None,
         counts=counts,
         filter=filter,
-        actions=ACTIONS.get(State(filter.get("state") or State.SUCCEEDED), ()),
+        actions=ACTIONS.get(wanted.state or State.SUCCEEDED, ()),
         names=sorted({job.name for job in page.views.program.declared_jobs.values()}),
         now=datetime.now(UTC),
     )

@@ -11,12 +11,31 @@ from rowlock.web.page import Page
 
 PAGE = 50
 """The maximum number of rows of a list."""
-FILTERS = ("state", "job", "queue", "category", "error", "key", "older_than")
+FILTERS = (
+    "state",
+    "job",
+    "queue",
+    "category",
+    "error",
+    "key",
+    "older_than",
+    "since",
+    "lock",
+    "worker",
+    "batch",
+    "search",
+)
 
 
 def job_filter(page: Page) -> JobFilter:
-    """Return the job filter that the request specifies."""
-    given = {name: value for name in FILTERS if (value := page.asked(name))}
+    """Return the job filter that the request specifies. It matches only fields that the user may see."""
+    given: dict[str, object] = {name: value for name in FILTERS if (value := page.asked(name))}
+    if "batch" in given:
+        given["batch"] = whole_number(page.asked("batch"))
+    if "lock" in given and not page.access.payloads:
+        raise HTTPException(403, f"{page.access.name} may not see locks, and so can't filter by them.")
+    if "search" in given and not page.access.payloads:
+        given["search_payloads"] = False
     return cast("JobFilter", given)
 
 

@@ -9,6 +9,7 @@ from datetime import datetime
 from itertools import islice, zip_longest
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from sqlalchemy import ColumnElement, Text, literal_column
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import Dialect
@@ -107,6 +108,12 @@ class SQLite(Dialect):
                 return set(conn.exec_driver_sql(*sql.fenced(assignments, records, now)).scalars().all())
             each = sql.fenced_each(assignments)
             return {one["id"] for one in records if conn.exec_driver_sql(each, {**one, "rl_now": now}).rowcount}
+
+    def contains(self, columns: Sequence[str], characters: Sequence[str]) -> ColumnElement[bool]:
+        # LIKE and lower() know only the case of ASCII letters.
+        pattern = "".join(f"[{each}]" if len(each) > 1 or each in "*?[" else each for each in characters)
+        value = literal_column(" || ' ' || ".join(f"coalesce({self.quoted(name)}, '')" for name in columns), Text)
+        return value.bool_op("GLOB")(f"*{pattern}*")
 
     def raw(self, column: str) -> str:
         return f"CAST({self.quoted(column)} AS BLOB)"
