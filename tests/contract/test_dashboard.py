@@ -403,6 +403,7 @@ def test_a_login_leads_to_no_other_host_and_cannot_be_guessed(
     for then in ("//evil.example", "/\\evil.example", "https://evil.example"):
         response = visitor.post(f"/login?then={then}", name="ann", password=PASSWORD)
         assert re.match(r"/(?![/\\])", response.headers["location"])
+    visitor.client.cookies.clear()
     codes = [visitor.post("/login", name="ann", password=f"guess {n}").status_code for n in range(11)]
     assert codes == [403] * 10 + [429]
     assert visitor.post("/login", name="ann", password=PASSWORD).status_code == 429

@@ -97,7 +97,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
                 "timeout_max_ms": 3_600_000,
                 "errors": "safe",
             },
-            "web": {"host": "127.0.0.1", "port": 8001},
+            "web": {"host": "127.0.0.1", "port": 8001, "path": "/"},
         }
     assert Settings.load(settings) is settings
 

@@ -67,11 +67,16 @@ def _findings(argument: str | None, *, strict: bool) -> Iterator[Finding]:
 
 def _of_start(app: App, found: list[Finding]) -> Iterator[Finding]:
     """Run the startup checks that need no database. `found` has the problems found so far."""
-    from rowlock.errors import StartRefused
+    from rowlock.errors import SettingsError, StartRefused
     from rowlock.worker.findings import Finding
     from rowlock.worker.process import startup
 
     settings = app.settings
+    try:
+        if settings.web.password is not None:
+            settings.web.password.check()
+    except SettingsError as refused:
+        yield Finding(settings.origin, 1, "start", str(refused))
     if not (startup.has_work(app) or app._lifecycles or settings.runtime.mode or settings.http.app):
         return  # an application that only enqueues starts no worker, so these checks don't apply
     try:

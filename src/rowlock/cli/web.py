@@ -14,13 +14,16 @@ def web(app: Application = None) -> None:
     """Serve the dashboard, until SIGTERM or SIGINT: what waits, what runs, what failed and why.
 
     Without settings, it listens on 127.0.0.1:8001 and prints an address with a random token, which you need to get in.
-    web.host, web.port and web.password in the settings open it to others. Needs `pip install 'rowlock\\[web]'`.
+    web.host, web.port and web.password in the settings open it to others, and web.path serves it under a path behind
+    a proxy. Needs `pip install 'rowlock\\[web]'`.
 
     \b
     Examples:
       rowlock web newsroom.main:app
     """
+    from rowlock.cli import logs
     from rowlock.web.serve import serve
 
     with closing(application(app)) as program:
+        logs.set_up()
         serve(program)

@@ -230,6 +230,15 @@ audit = Table(
     Column("actor", String(255)),
 )
 
+login = Table(
+    "rowlock_login",
+    metadata,
+    Column("digest", String(64), primary_key=True),
+    Column("name", String(255), nullable=False),
+    Column("expires_at", Instant, nullable=False),
+)
+"""The dashboard's login sessions, by the SHA-256 of their cookies."""
+
 pause = Table(
     "rowlock_pause",
     metadata,
@@ -348,6 +357,7 @@ INDEXES = (
     Index(history.name, "at", "at"),
     Index(schedule.name, "name", mysql="name_hash", unique=True),
     Index(audit.name, "at", "at, id"),
+    Index(login.name, "expires_at", "expires_at"),
     Index(row_start.name, "started_at", "started_at"),
     Index(rate.name, "limit", "limit_hash, until"),
     Index(rate.name, "until", "until"),

@@ -20,11 +20,12 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from rowlock.errors import DatabaseError, DeclarationError, NotFound, NotMigrated, RowlockError, SettingsError
+from rowlock.errors import DeclarationError
 from rowlock.model.durations import about
 from rowlock.web import words
 from rowlock.web.access import Access, Authorize
-from rowlock.web.guards import LOGIN, LOGIN_S, PasswordGuard, TokenGuard, check_sender
+from rowlock.web.errors import check_request, report
+from rowlock.web.guards import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
 from rowlock.web.page import Page, Views
 from rowlock.web.pages import (
     actions,
@@ -60,7 +61,7 @@ def dashboard(program: AppView, authorize: Authorize | None = None) -> Starlette
     """Return the dashboard of a program. Raises DeclarationError without `authorize` or a password."""
     password = program.settings.web.password
     if authorize is None and password is not None:
-        authorize = PasswordGuard(password)
+        authorize = PasswordGuard(program, password)
     if authorize is None:
         raise DeclarationError(
             "the dashboard is closed until you say who may open it: give app.dashboard(authorize=…), or set "
@@ -110,11 +111,13 @@ class _Dashboard:
         for path, (show, do) in shown.items():
             endpoint, methods = self._endpoint(show, do), ["GET"] if do is None else ["GET", "POST"]
             routes += [Route(prefix + path, endpoint, methods=methods) for prefix in ("", "/in/{database}")]
-        return Starlette(
+        application = Starlette(
             routes=routes,
-            middleware=[Middleware(_SafeHeaders)],
-            exception_handlers={HTTPException: self._failed, RowlockError: self._failed},
+            middleware=[Middleware(_SafeHeaders), Middleware(_ErrorPages, self._failed)],
+            exception_handlers={HTTPException: self._failed},
         )
+        application.router.redirect_slashes = False  # it redirects to the Host header, which a proxy may have changed
+        return application
 
     def _endpoint(self, show: Show, do: Show | None) -> Callable[[Request], Awaitable[Response]]:
         async def answer(request: Request) -> Response:
@@ -137,7 +140,8 @@ class _Dashboard:
         found = await run_in_threadpool(self._authorize, request)
         if inspect.isawaitable(found):
             found = await found
-        return found if isinstance(found, Access) else None  # `user.is_staff and Access(…)` can be False
+        # `user.is_staff and Access(…)` can be False, and an anonymous user's name is empty.
+        return found if isinstance(found, Access) and found.name else None
 
     def _store_token(self, request: Request, guard: TokenGuard) -> Response:
         """Move the token from the URL into a cookie, so that it isn't in links that people copy."""
@@ -173,15 +177,18 @@ class _Dashboard:
         if not name:
             return page.draw("login.html", 400, then=then, wrong="Enter your name, too. The audit log records it.")
         try:
-            cookie = await run_in_threadpool(guard.log_in, name, password)
+            cookies = await run_in_threadpool(guard.log_in, request, name, password)
         except HTTPException as error:
             return page.draw("login.html", error.status_code, then=then, wrong=error.detail)
         response = RedirectResponse(page.base + then, 303)
-        page.set_cookie(response, LOGIN, cookie, LOGIN_S)
+        for kind, cookie in cookies.items():
+            page.set_cookie(response, kind, cookie, MAX_AGE_S[kind])
         return response
 
     async def _logout(self, request: Request) -> Response:
         await _form_of(request)
+        if isinstance(self._authorize, PasswordGuard):
+            await run_in_threadpool(self._authorize.log_out, request)
         page = Page(self._views, request)
         response = RedirectResponse(page.url("/login"), 303)
         page.set_cookie(response, LOGIN, "", 0)
@@ -189,16 +196,7 @@ class _Dashboard:
 
     def _failed(self, request: Request, error: Exception) -> Response:
         """Show an error as a page. An automatic refresh leaves the current page in place."""
-        status, said = 400, f"{str(error)[:1].upper()}{str(error)[1:]}"
-        match error:
-            case HTTPException():
-                status, said = error.status_code, error.detail
-            case NotFound():
-                status = 404
-            case NotMigrated() | DatabaseError() | SettingsError():
-                status = 503
-            case _:
-                pass
+        status, said = report(request, error)
         if "hx-request" in request.headers:
             return Response(status_code=204, headers={"X-Status": str(status)})
         response = Page(self._views, request).draw("error.html", status, said=said)
@@ -214,9 +212,32 @@ async def _form_of(request: Request) -> dict[str, list[str]]:
         body += part
         if len(body) > FORM_BYTES:
             raise HTTPException(413, "This form is too large.")
+    if b"\0" in body or b"%00" in body:
+        raise HTTPException(400, "This form contains a NUL character.")
     form = parse_qs(body.decode("utf-8", "replace"))
     check_sender(request, form.pop("token", [""])[0])
     return form
+
+
+class _ErrorPages:
+    """ASGI middleware that checks each request, and answers every exception with a page."""
+
+    def __init__(self, app: ASGIApp, render: Callable[[Request, Exception], Response]) -> None:
+        self._app = app
+        self._render = render
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        request = Request(dict(scope))  # routing changes the scope
+        try:
+            check_request(request)
+            lacks_slash = scope["path"] == scope.get("root_path", "").rstrip("/")
+            respond = RedirectResponse(f"{scope['path']}/") if lacks_slash else self._app
+            await respond(scope, receive, send)
+        except Exception as error:  # noqa: BLE001 - the top-level error handler
+            await self._render(request, error)(scope, receive, send)
 
 
 class _SafeHeaders:

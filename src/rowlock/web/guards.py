@@ -6,71 +6,96 @@ import getpass
 import hashlib
 import hmac
 import secrets
-from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections import deque
+from collections.abc import Mapping
+from datetime import timedelta
 from functools import cached_property
 from ipaddress import ip_address
-from time import monotonic, time
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-from rowlock.errors import SettingsError
+from rowlock.databases import pick
 from rowlock.model.settings.url import Password
+from rowlock.store.admin import logins
+from rowlock.store.database import Database
 from rowlock.web.access import Access
+from rowlock.web.throttle import PER_CLIENT, Throttle, address_limits, addresses
+from rowlock.worker.application import AppView
+from rowlock.worker.monitoring.error_log import log
 
-SHORTEST = 12
-"""The minimum length of the password."""
-LOGIN_S = 7 * 86_400
-"""How long a login lasts."""
-WRONG = 10
-"""The maximum number of wrong passwords in a minute, all visitors together."""
-LOGIN, TOKEN = "rowlock_login", "rowlock_token"
+LOGIN, DEVICE, TOKEN = "rowlock_login", "rowlock_device", "rowlock_token"
+MAX_AGE_S = {LOGIN: 7 * 86_400, DEVICE: 365 * 86_400}
 
 
 class PasswordGuard:
     """Authentication by one shared password. Users enter their name at login, for the audit log.
 
-    The cookie is signed with a key that is derived from the password. So there are no sessions to store, every process
-    accepts it, and a new password ends all logins.
+    A session is a row in the database. Its cookie is signed with a key that is derived from the password, so a new
+    password ends all sessions, and a forged cookie causes no query.
+
+    A device cookie (see OWASP) marks a browser that has logged in before. It grants no access, only a separate limit
+    for wrong passwords. So an attacker at the same address can't lock that browser out.
     """
 
-    def __init__(self, password: Password) -> None:
+    def __init__(self, program: AppView, password: Password) -> None:
+        password.check()
+        self._program = program
         self._setting = password
-        self._wrong = deque[float](maxlen=WRONG)
+        self._throttle = Throttle()
 
     @cached_property
     def _password(self) -> bytes:
-        found = self._setting.resolve()
-        if len(found) < SHORTEST:
-            raise SettingsError(f"{self._setting.path} has {len(found)} characters; use at least {SHORTEST}")
-        return found.encode()
+        return self._setting.resolve().encode()
 
     @cached_property
     def _key(self) -> bytes:
         # Slow on purpose: somebody who gets hold of a cookie could otherwise try out passwords quickly.
         return hashlib.scrypt(self._password, salt=b"rowlock dashboard", n=2**14, r=8, p=1)
 
+    @property
+    def _db(self) -> Database:
+        databases = self._program.databases
+        return pick(databases, "default" if "default" in databases else min(databases, default=None))
+
     def __call__(self, request: Request) -> Access | None:
         """Return the logged-in user's permissions, or None without a valid login."""
-        said, _, signature = request.cookies.get(LOGIN, "").rpartition(".")
-        if not hmac.compare_digest(signature.encode(), self._signature(said)):
-            return None
-        until, _, name = said.partition(".")
-        return Access(urlsafe_b64decode(name).decode(), act=True, payloads=True) if int(until) > time() else None
+        cookie = self._verified(request, LOGIN)
+        name = cookie and self._db.run(logins.user_name, _digest(cookie))
+        return Access(name, act=True, payloads=True) if name else None
 
-    def log_in(self, name: str, password: str) -> str:
-        """Return the cookie of a new login. Raises HTTPException if the password is wrong."""
-        if len(self._wrong) == WRONG and monotonic() - self._wrong[0] < 60:
+    def log_in(self, request: Request, name: str, password: str) -> Mapping[str, str]:
+        """Start a session, and return the cookies to set. Raises HTTPException if the login is refused."""
+        device = self._verified(request, DEVICE)
+        failed = not hmac.compare_digest(password.encode(), self._password)
+        if not self._throttle.admit({device: PER_CLIENT} if device else address_limits(request), failed=failed):
             raise HTTPException(429, "There were too many wrong passwords. Wait a minute, and try again.")
-        if not hmac.compare_digest(password.encode(), self._password):
-            self._wrong.append(monotonic())
+        if failed:
+            # The name is left out, because people type their password into the wrong field.
+            log.warning("dashboard login with a wrong password from %r (peer %r)", *addresses(request))
             raise HTTPException(403, "The password is wrong.")
-        said = f"{int(time()) + LOGIN_S}.{urlsafe_b64encode(name.encode()).decode()}"
-        return f"{said}.{self._signature(said).decode()}"
+        self.log_out(request)
+        cookies = {kind: self._signed(kind, secrets.token_urlsafe(32)) for kind in (LOGIN, DEVICE)}
+        self._db.run(logins.add, _digest(cookies[LOGIN]), name, timedelta(seconds=MAX_AGE_S[LOGIN]))
+        log.info("dashboard login of %r from %r (peer %r)", name, *addresses(request))
+        return cookies
 
-    def _signature(self, said: str) -> bytes:
-        return hmac.new(self._key, said.encode(), hashlib.sha256).hexdigest().encode()
+    def log_out(self, request: Request) -> None:
+        """End the request's session, if it has one."""
+        if access := self(request):
+            self._db.run(logins.delete, _digest(request.cookies[LOGIN]))
+            log.info("dashboard logout of %r", access.name)
+
+    def _signed(self, kind: str, value: str) -> str:
+        return f"{value}.{hmac.new(self._key, f'{kind}.{value}'.encode(), hashlib.sha256).hexdigest()}"
+
+    def _verified(self, request: Request, kind: str) -> str | None:
+        cookie = request.cookies.get(kind, "")
+        expected = self._signed(kind, cookie.partition(".")[0])
+        return cookie if hmac.compare_digest(cookie.encode(), expected.encode()) else None
+
+
+def _digest(cookie: str) -> str:
+    return hashlib.sha256(cookie.encode()).hexdigest()
 
 
 class TokenGuard:
@@ -105,6 +130,13 @@ def is_loopback(host: str) -> bool:
         return ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def is_https(request: Request) -> bool:
+    """Return whether the browser uses HTTPS. A client that forges these headers only restricts its own cookies."""
+    headers = request.headers
+    schemes = (request.scope.get("scheme", ""), headers.get("x-forwarded-proto", ""), headers.get("origin", ""))
+    return any(scheme.lower().startswith("https") for scheme in schemes)
 
 
 def token_of(request: Request) -> str:

@@ -23,7 +23,7 @@ from rowlock.features.schedules.operations import Schedules
 from rowlock.model.settlement import State
 from rowlock.store.database import Database
 from rowlock.web.access import Access
-from rowlock.web.guards import TOKEN, token_of
+from rowlock.web.guards import TOKEN, is_https, token_of
 from rowlock.worker.application import AppView
 
 SAID = "rowlock_said"
@@ -120,7 +120,7 @@ class Page:
             path=f"{self.base}/",
             httponly=True,
             samesite="lax",
-            secure=self._request.url.scheme == "https",
+            secure=is_https(self._request),
         )
 
     # --- what the frame of each page shows ----------------------------------------------------------------

@@ -2,27 +2,44 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from rowlock.errors import StartRefused
 from rowlock.worker.application import AppView
 
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Receive, Scope, Send
 
-def serve(program: AppView) -> None:
-    """Serve the dashboard at `web.host` and `web.port` until SIGTERM or SIGINT. Raises StartRefused."""
+
+def require_web_extra() -> None:
+    """Raise StartRefused unless the dashboard's dependencies are installed."""
     try:
-        import uvicorn
-
-        from rowlock.web.dashboard import dashboard
-        from rowlock.web.guards import TokenGuard, is_loopback
+        for name in ("uvicorn", "starlette", "jinja2"):
+            import_module(name)
     except ImportError as error:
         raise StartRefused(
             f"the dashboard needs {error.name}, which isn't installed; pip install 'rowlock[web]'"
         ) from None
+
+
+def serve(program: AppView) -> None:
+    """Serve the dashboard at `web.host` and `web.port` until SIGTERM or SIGINT. Raises StartRefused, SettingsError."""
+    require_web_extra()
+    import uvicorn
+
+    from rowlock.web.dashboard import dashboard
+    from rowlock.web.guards import TokenGuard, is_loopback
+    from rowlock.web.protocol import BACKLOG, DeadlineProtocol
+
     host, port, password = program.settings.web.host, program.settings.web.port, program.settings.web.password
-    if password is None and not is_loopback(host):
+    if password is not None:
+        password.resolve()
+    elif not is_loopback(host):
         raise StartRefused(
             f"web.host is {host!r}, so others could open the dashboard, and it has no password; set web.password"
         )
@@ -34,11 +51,35 @@ def serve(program: AppView) -> None:
             f"web.host {host!r}, web.port {port}: can't listen there ({error.strerror or error}); free the port, or "
             f"set another one in the settings"
         ) from error
-    with closing(listening):
+    with closing(listening), suppress(KeyboardInterrupt):
         shown = f"[{host}]" if ":" in host else host
         guard = TokenGuard() if password is None else None
         query = f"?token={guard.token}" if guard else ""
-        sys.stderr.write(f"ready: http://{shown}:{listening.getsockname()[1]}/{query}\n")
+        prefix = program.settings.web.path.rstrip("/")
+        config = uvicorn.Config(
+            _with_prefix(dashboard(program, guard), prefix),
+            http=DeadlineProtocol,
+            backlog=BACKLOG,
+            headers=[("Connection", "close")],  # so that pipelined requests can't hold a connection
+            proxy_headers=False,  # the login's rate limit needs the real peer
+            server_header=False,
+            timeout_graceful_shutdown=5,
+            ws="none",
+            lifespan="off",
+            log_config=None,
+            log_level=logging.WARNING,
+            access_log=False,
+        )
+        sys.stderr.write(f"ready: http://{shown}:{listening.getsockname()[1]}{prefix}/{query}\n")
         sys.stderr.flush()
-        config = uvicorn.Config(dashboard(program, guard), log_config=None, access_log=False, lifespan="off")
         uvicorn.Server(config).run(sockets=[listening])
+
+
+def _with_prefix(app: ASGIApp, prefix: str) -> ASGIApp:
+    """Serve `app` under `prefix`, also behind a proxy that removes the prefix."""
+
+    async def prefixed(scope: Scope, receive: Receive, send: Send) -> None:
+        path = scope["path"] if f"{scope['path']}/".startswith(f"{prefix}/") else prefix + scope["path"]
+        await app({**scope, "root_path": prefix, "path": path}, receive, send)
+
+    return prefixed

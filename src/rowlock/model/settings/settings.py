@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from os import PathLike
@@ -72,6 +73,8 @@ class WebSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     host: Annotated[str, Meta(max_length=255)] = "127.0.0.1"
     port: _Port = 8001
+    path: Annotated[str, Meta(max_length=255)] = "/"
+    """The path under which a reverse proxy serves `rowlock web`."""
     password: Password | None = None
 
 
@@ -228,6 +231,8 @@ def _read(source: object, origin: str) -> Settings:
             raise SettingsError(
                 f"{origin}: job.{name} is {value:,}; it can be up to {job.lease_max_ms:,}, twice job.timeout_max_ms"
             )
+    if not re.fullmatch(r"(/[\w~-][\w.~-]*)*/?", settings.web.path, re.ASCII):
+        Node(settings.web.path, "web.path", origin).refuse('a path such as "/rowlock"')
     if "health" in paths and settings.health.port is None:
         raise SettingsError(f"{origin}: health.port is missing; say on which port to serve health, or remove health")
     return msgspec.structs.replace(settings, origin=origin, paths=paths)

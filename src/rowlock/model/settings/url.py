@@ -69,6 +69,23 @@ class Password(Url):
     """A password, or a reference to an environment variable or a file."""
 
     what: ClassVar[str] = "password"
+    min_length: ClassVar[int] = 12
+
+    @override
+    def resolve(self) -> str:
+        """Return the password. Raises `SettingsError` if it is missing or too short."""
+        found = super().resolve()
+        if len(found) < self.min_length:
+            raise SettingsError(f"{self.path} has {len(found)} characters; use at least {self.min_length}")
+        return found
+
+    def check(self) -> None:
+        """Raise `SettingsError` if the password is too short. It may be missing, as it is in CI and in workers."""
+        try:
+            super().resolve()
+        except SettingsError:
+            return
+        self.resolve()
 
     @override
     def shown(self) -> str | dict[str, str]:

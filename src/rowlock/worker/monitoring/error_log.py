@@ -25,11 +25,11 @@ def log_failure(
         log.log(level, f"{message}; its traceback can't be shown", *args, extra=extra)  # noqa: G004
 
 
-def brief(error: BaseException) -> str:
+def brief(error: BaseException, *, location: bool = True) -> str:
     """Describe a failure of Rowlock's own work in one sentence.
 
     Rowlock's errors have no secrets in their text, so it is shown. A database's errors may quote a payload, so only
-    their class and last frame are.
+    their class and, with `location`, their last frame are.
     """
     if isinstance(error, DatabaseError) or (isinstance(error, RowlockError) and not isinstance(error, SafeError)):
         return str(error)
@@ -38,4 +38,4 @@ def brief(error: BaseException) -> str:
     if cause is not None and number is not None:
         name = f"{name}, error {number}"
     where = last_frame(error)
-    return f"{name} at {where}" if where else name
+    return f"{name} at {where}" if where and location else name

@@ -76,7 +76,7 @@ class Beat:
         self.failures += 1
         self.failing = True
         self.error_at = time.time()
-        self.error = error if isinstance(error, str) else brief(error)
+        self.error = error if isinstance(error, str) else brief(error, location=False)
 
     def report(self) -> LoopReport:
         """Return this loop's entry for `app.health()`."""

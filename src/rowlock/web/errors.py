@@ -1,0 +1,50 @@
+"""Reject malformed requests, and explain every failure."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import urlsplit
+
+from sqlalchemy.exc import DBAPIError
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+
+from rowlock.errors import DatabaseError, NotFound, RowlockError, SettingsError
+from rowlock.worker.monitoring.error_log import brief, log, log_failure
+
+
+def check_request(request: Request) -> None:
+    """Raise HTTPException for a request that no route could handle."""
+    path, query = request.scope["path"], request.scope["query_string"]
+    try:
+        urlsplit(f"//{request.headers.get('host', '')}")
+    except ValueError:
+        raise HTTPException(400, "The Host header isn't valid.") from None
+    if "\0" in path or b"%00" in query or not query.isascii():
+        raise HTTPException(400, "The URL contains an invalid character.")
+    if any(len(id) > 19 or int(id) >= 2**63 for id in re.findall(r"/([0-9]+)(?=/|$)", path)):
+        raise HTTPException(404, "There is nothing with such a large id.")
+
+
+def report(request: Request, error: Exception) -> tuple[int, str]:
+    """Return the status and the message of an error page. Details that can contain secrets go only to the log."""
+    match error:
+        case HTTPException():
+            return error.status_code, error.detail
+        case ClientDisconnect():
+            return 400, "The request is incomplete."
+        case SettingsError():
+            log.error("the dashboard can't respond: %s", error)
+            return 503, "A setting of the dashboard is wrong. Its log says which."
+        case RowlockError():
+            status = 404 if isinstance(error, NotFound) else 503 if isinstance(error, DatabaseError) else 400
+            return status, f"{str(error)[:1].upper()}{str(error)[1:]}"
+        case DBAPIError():
+            log.error("a query of the dashboard failed at %r: %s", request.scope["path"], brief(error))
+            return 503, (
+                "The database didn't complete the query. A migration or another transaction may hold a lock. "
+                "Try again in a moment. The dashboard's log has the error."
+            )
+        case _:
+            log_failure(error, "the dashboard failed at %r", request.scope["path"])
+            return 500, "The dashboard had an unexpected error. Its log has the traceback."

@@ -1,0 +1,75 @@
+"""Protect `rowlock web` from slow clients. Uvicorn alone would wait for an incomplete request forever."""
+
+from __future__ import annotations
+
+import asyncio
+from time import monotonic
+from typing import ClassVar
+
+from typing_extensions import override
+from uvicorn.protocols.http.h11_impl import H11Protocol
+
+from rowlock.worker.monitoring.error_log import log
+
+TIMEOUT_S = 20.0
+"""How long a client may take to send its whole request, and again to read the response."""
+MAX_CONNECTIONS = 256
+BACKLOG = 128
+"""The event loop accepts this many connections at a time. Both limits keep the process below 1,024 open files."""
+
+
+class DeadlineProtocol(H11Protocol):
+    """An HTTP connection with a deadline. If there are too many, the oldest that waits for its client is dropped."""
+
+    _timers: ClassVar[dict[DeadlineProtocol, asyncio.TimerHandle]] = {}
+    """The open connections of this process, the oldest first."""
+    _next_warning: ClassVar[float] = float("-inf")
+
+    @override
+    def connection_made(self, transport: asyncio.Transport) -> None:
+        super().connection_made(transport)
+        self._restart_timer()
+        if len(self._timers) > MAX_CONNECTIONS:
+            next(each for each in self._timers if not each.is_processing).abort()
+            self._warn()
+
+    @override
+    def on_response_complete(self) -> None:
+        if self in self._timers:
+            self._restart_timer()
+        super().on_response_complete()
+
+    @override
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._cancel_timer()
+        super().connection_lost(exc)
+
+    @property
+    def is_processing(self) -> bool:
+        """Whether the request is complete, and the client waits for the dashboard."""
+        return bool(self.cycle) and not self.cycle.more_body and not self.cycle.response_started
+
+    def abort(self) -> None:
+        """Close the connection without waiting for the client."""
+        self._cancel_timer()
+        self.transport.abort()
+
+    def _restart_timer(self) -> None:
+        self._cancel_timer()
+        self._timers[self] = self.loop.call_later(TIMEOUT_S, self._on_timeout)
+
+    def _cancel_timer(self) -> None:
+        if timer := self._timers.pop(self, None):
+            timer.cancel()
+
+    def _on_timeout(self) -> None:
+        if self.is_processing:
+            self._restart_timer()
+        else:
+            self.abort()
+
+    @classmethod
+    def _warn(cls) -> None:
+        if monotonic() >= cls._next_warning:
+            cls._next_warning = monotonic() + 60
+            log.warning("the dashboard has %d open connections, and drops the slowest clients", MAX_CONNECTIONS)
