@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import CommandError, sentences
 
 Input = Annotated[
     list[Path] | None,
@@ -29,24 +29,33 @@ Output = Annotated[
     ),
 ]
 Keep = Annotated[bool, typer.Option("--keep", help="Keep the temporary directory.")]
+Web = Annotated[bool, typer.Option("--web", help="Serve a live dashboard instead, until Ctrl-C. Needs the web extra.")]
 
 
 @sentences
-def demo(input: Input = None, output: Output = None, keep: Keep = False) -> None:
+def demo(input: Input = None, output: Output = None, keep: Keep = False, web: Web = False) -> None:
     """Run a newsroom on one SQLite file, with two workers. One of them is killed in the middle of a job.
 
     Each article is written in one transaction with the job that publishes it. Jobs render articles to HTML when they
     are due, are tried again when a source fails, and go on when a worker dies. It takes about ten seconds. At the end
     it prints a summary, read from the tables. The exit code is 1 if anything in it is wrong.
 
+    With --web, it runs a shop with continuous traffic and failures to explore, and prints the dashboard's address.
+
     \b
     Examples:
       rowlock demo
+      rowlock demo --web
       rowlock demo --input docs --output demo-out
     """
-    from rowlock.demo import show
+    from rowlock.demo import show, show_dashboard
 
     signal.signal(signal.SIGTERM, _end)
+    if web and input:
+        raise CommandError("--web runs a shop, which reads no articles; leave out --input")
+    if web:
+        show_dashboard(output, keep=keep)
+        return
     raise typer.Exit(show(list(input or []), output, keep=keep))
 
 

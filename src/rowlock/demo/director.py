@@ -6,7 +6,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from rowlock.demo.reading import DemoError, Story, stories
@@ -17,6 +17,7 @@ OWN = Path(__file__).parent / "articles"
 FEWEST = 3
 """The demo needs three articles: one that fails, one whose worker is killed, and one with an embargo."""
 LEFTOVERS = {"newsroom.db", "newsroom.db-wal", "newsroom.db-shm", "worker-a.log", "worker-b.log", "pages"}
+LEFTOVERS |= {"demo-shop.db", "demo-shop.db-wal", "demo-shop.db-shm"}
 
 
 def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> int:
@@ -39,6 +40,19 @@ def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> 
     if output is not None or keep:
         screen.text(f"\nThe pages: {home / 'pages' / 'index.html'}\nThe tables: {home / 'newsroom.db'}")
     return 0 if held else 1
+
+
+def show_dashboard(output: Path | None, *, keep: bool = False) -> None:
+    """Serve the dashboard of a live shop until Ctrl-C. The arguments are those of `show`. Raises StartRefused."""
+    from rowlock.demo import live
+    from rowlock.web.serve import require_web_extra
+
+    require_web_extra()
+    screen = Screen()
+    with _home(output, keep=keep) as home, suppress(KeyboardInterrupt):
+        live.run(home, screen)
+    if output is not None or keep:
+        screen.text(f"\nThe tables: {home / 'demo-shop.db'}")
 
 
 def _read(inputs: Sequence[Path]) -> tuple[list[Story], list[str]]:

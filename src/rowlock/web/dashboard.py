@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
-from urllib.parse import parse_qs
+from urllib.parse import parse_qs, urlencode
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from starlette.applications import Starlette
@@ -163,7 +163,8 @@ class _Dashboard:
             return Response(status_code=204, headers={"HX-Refresh": "true"})
         page = Page(self._views, request)
         here = request.url.path.removeprefix(page.base)
-        return RedirectResponse(page.url("/login", then=f"{here}?{request.url.query}".rstrip("?")), 303)
+        query = urlencode({"then": f"{here}?{request.url.query}".rstrip("?")})
+        return RedirectResponse(f"{page.base}/login?{query}", 303)  # all databases share one login
 
     async def _login(self, request: Request) -> Response:
         guard, page = self._authorize, Page(self._views, request)
