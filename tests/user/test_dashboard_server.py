@@ -129,7 +129,8 @@ PARTIAL = (b"", b"GET / HTTP/1.1\r\nX: ", b"POST /login HTTP/1.1\r\nHost: x\r\nC
 
 
 def test_slow_clients_dont_exhaust_file_descriptors(tmp_path: Path) -> None:  # contract: D3
-    limits = "import resource, rowlock.web.protocol as p; p.TIMEOUT_S = 600; resource.setrlimit(resource.RLIMIT_NOFILE, (700, 700))"
+    limits = "import rowlock.web.protocol as p; p.TIMEOUT_S = 600\n"
+    limits += "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (700, 700))"
     write_program(tmp_path, limits, password=PASSWORD)
     with command(tmp_path, "web", "shop:app") as (_, url), ExitStack() as stack:
         for start in PARTIAL * 250:
