@@ -8,6 +8,7 @@
 #   make lock       updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
 #   make demo       two workers, one of which is killed; INPUT=path names a folder of Markdown
 #   make mutants    mutation tests: removes each ownership check in a copy, and shows which test fails
+#   make chaos      a mixed workload under random faults, and a checker; SEED=1 DURATION=60 TARGET=postgresql or URL=…
 #   make docs       the documentation as a site, in site/      make screenshots   the dashboard's pictures; needs Chromium
 #   make bench      compares with other libraries         ARGS="…" is passed to pytest, the demo or the bench
 
@@ -77,6 +78,15 @@ fmt: $(STAMP)
 
 mutants: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m mutants $(ARGS)
+
+.PHONY: chaos
+# The URL goes through the environment, so that the shell leaves a password alone. Variables with these common names
+# count only on make's command line.
+given = $(if $(filter command line,$(origin $(1))),$(2)$(value $(1)))
+chaos: export ROWLOCK_CHAOS_URL ?= $(call given,URL)
+chaos: $(STAMP)
+	@PYTHONPATH=tests $(BIN)/python -m chaos $(call given,TARGET,--target=) $(call given,SEED,--seed=) \
+		$(call given,DURATION,--duration=) $(call given,JOBS,--jobs=) $(call given,FAULTS,--faults=) $(ARGS)
 
 demo: $(STAMP)
 	@$(BIN)/python -m rowlock demo $(if $(INPUT),--input "$(INPUT)",--input README.md --input docs) --output demo-out $(ARGS)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import errno
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +10,7 @@ import sqlalchemy as sa
 
 from rowlock.errors import DatabaseUnavailable
 from support.databases import SQLite
+from support.disk import CannotMount, RamDisk
 from support.story import Table, complaints, logged, wait_logged
 from support.waiting import wait_until
 
@@ -29,46 +28,21 @@ async def work(input: Input) -> None:
 """
 
 
-class SmallDisk:
-    """A file system of a few megabytes."""
-
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
-        self._filler = folder / "filler"
-
-    def fill(self) -> None:
-        """To the last byte."""
-        with self._filler.open("ab", buffering=0) as file:
-            for size in (1 << 16, 1 << 9, 1):
-                try:
-                    while file.write(b"x" * size) == size:
-                        pass
-                except OSError as error:
-                    if error.errno != errno.ENOSPC:
-                        raise
-
-    def free(self) -> None:
-        self._filler.unlink()
-
-
 @pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[SmallDisk]:
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    mounting = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=12m", "rowlock-test", str(folder)], capture_output=True, check=False
-    )
-    if mounting.returncode:
-        pytest.skip(f"K2: a disk of its own takes the right to mount one: {mounting.stderr.decode().strip()}")
-    yield SmallDisk(folder)
-    subprocess.run(["umount", "-l", str(folder)], check=True)
+def small_disk(tmp_path: Path) -> Iterator[RamDisk]:
+    try:
+        disk = RamDisk(tmp_path / "disk", megabytes=12)
+    except CannotMount as error:
+        pytest.skip(f"K2: {error}")
+    yield disk
+    disk.unmount()
 
 
 # contract: K2, E8
 @pytest.mark.databases(
     "sqlite", reason="K2: a server's disk is the server's; its answers are in tests/contract/test_worker.py"
 )
-def test_a_disk_that_is_full_for_a_while(kill_kit, small_disk: SmallDisk, tmp_path: Path, dialect: str) -> None:
+def test_a_disk_that_is_full_for_a_while(kill_kit, small_disk: RamDisk, tmp_path: Path, dialect: str) -> None:
     kit = kill_kit(JOBS, SQLite(small_disk.folder / "test.db"), job={"poll_ms": 50, "workers": 20})
     module = kit.module
     engine = sa.create_engine(kit.url.replace("sqlite:", "sqlite+pysqlite:"), poolclass=sa.NullPool)

@@ -106,6 +106,10 @@ class Proxy:
         self.cut.clear()
         self._armed = (re.compile(rb"(?<!AUTO)" + re.escape(pattern)), then, commit)
 
+    def disarm(self) -> None:
+        """Undo an `after` that hasn't triggered."""
+        self._armed = None
+
     def _do(self, action: Callable[[], Awaitable[T]]) -> T:
         async def run() -> T:
             return await action()
@@ -168,8 +172,8 @@ class Proxy:
 
     async def _up(self, link: _Link, reader: asyncio.StreamReader) -> None:
         async for data in self._chunks(reader):
-            if self._armed and self._armed[0].search(data):
-                (_, then, commit), self._armed = self._armed, None
+            if (armed := self._armed) and armed[0].search(data):
+                (_, then, commit), self._armed = armed, None
                 link.cut, link.cut_at_commit = (None, then) if commit else (then, None)
             if link.cut_at_commit and b"COMMIT" in data:
                 link.cut = link.cut_at_commit

@@ -1,0 +1,93 @@
+"""Run a mixed workload under random faults, check the outcome, and write a report.
+
+Faults go on until every given minimum is reached, or for 60 seconds if none is given.
+The exit code is 0 without violations, 1 with violations, and 2 if the run couldn't start.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import pkgutil
+import secrets
+import signal
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from chaos import checker, report, targets
+from chaos.history import History
+from chaos.run import Options, Run
+from support.own import CannotStart
+
+
+def positive_integer(text: str) -> int:
+    if not text.isdecimal() or int(text) == 0:
+        raise argparse.ArgumentTypeError(f"{text!r} isn't a whole number above 0")
+    return int(text)
+
+
+def duration(text: str) -> int:
+    units = {"s": 1, "m": 60, "h": 3600}
+    return positive_integer(text[:-1]) * units[text[-1]] if text[-1:] in units else positive_integer(text)
+
+
+def parse() -> tuple[targets.Target, Options]:
+    parser = argparse.ArgumentParser(prog="make chaos ARGS=", description=__doc__)
+    add, minimum = parser.add_argument, {"type": positive_integer, "default": 0, "metavar": "N"}
+    add("--target", choices=targets.TARGETS, help="a database that the run starts and removes (default: postgresql)")
+    add("--url", default=os.environ.get("ROWLOCK_CHAOS_URL"), help="your server; the run creates a database there")
+    add("--seed", type=int, default=secrets.randbelow(1_000_000), help="chooses jobs and faults (default: random)")
+    add("--duration", type=duration, default=0, help="the minimum time with faults: 90, 90s, 5m or 1h")
+    add("--jobs", **minimum, help="the minimum number of committed jobs")
+    add("--faults", **minimum, help="the minimum number of faults")
+    add("--target-faults", **minimum, help="the minimum number of faults of the database itself")
+    add("--rate", type=positive_integer, default=700, metavar="N", help="the maximum jobs a second (default: 700)")
+    add("--only", action="append", default=[], metavar="FAULT", help="inject only this kind of fault; can be repeated")
+    add("--output", type=Path, metavar="FOLDER", help="a new folder for the report and logs (default: in chaos-out/)")
+    values = vars(parser.parse_args())
+    name, url = values.pop("target"), values.pop("url")
+    if name and url:
+        parser.error("give a target or a URL, not both")
+    if not any(values[minimum] for minimum in ("duration", "jobs", "faults", "target_faults")):
+        values["duration"] = 60
+    output = values.pop("output") or Path("chaos-out", f"{time.strftime('%Y%m%d-%H%M%S')}-{values['seed']}")
+    if output.exists() and (not output.is_dir() or any(output.iterdir())):
+        parser.error(f"{output} isn't an empty folder; name another with --output")
+    target = targets.from_url(url) if url else pkgutil.resolve_name(targets.TARGETS[name or "postgresql"])()
+    if not url:  # PyMySQL would parse the system's CA bundle for each connection
+        os.environ["SSL_CERT_FILE"] = os.devnull
+    return target, Options(**values, output=output.absolute())
+
+
+def main() -> int:
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    try:
+        target, options = parse()
+        (options.output / "logs").mkdir(parents=True)
+        logging.basicConfig(filename=options.output / "logs" / "producers.log", format="%(asctime)s %(message)s")
+        print(f"Seed {options.seed}. Starting the database and the workers.", flush=True)
+        with ExitStack() as cleanup:
+            try:
+                Run(target, options, cleanup).execute()
+            finally:  # make forwards signals, and a second one must not interrupt the clean-up
+                for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+                    signal.signal(number, lambda *_: None)
+    except CannotStart as error:
+        print(f"The run can't start: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        print("Interrupted. The run's workers and database are removed, and nothing was checked.", file=sys.stderr)
+        return 130
+    history = History.load(options.output)
+    verdicts = checker.check(history)
+    print(f"\n{checker.summary(history, verdicts)}")
+    print(f"Report: {report.write(history, verdicts, options.output)}")
+    return int(any(verdict.violations for verdict in verdicts))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,51 @@
+"""Decides when each fault happens."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from random import Random
+from typing import Any
+
+from chaos.effects import EffectsLog
+
+Fault = Callable[[Random], str | None]
+"""Injects a fault and repairs it. Returns a description for the report, or None if the fault didn't trigger."""
+
+
+class Injector:
+    """A sequence of faults on one component. All injectors run at the same time, so their faults overlap.
+
+    `pause` is the mean number of seconds between two faults. `guard` is entered around each fault.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        faults: Mapping[str, Fault],
+        pause: float,
+        guard: Callable[[], AbstractContextManager[Any]] = nullcontext,
+    ) -> None:
+        self.name, self.faults, self._pause, self._guard = name, faults, pause, guard
+        self.count = 0
+
+    def kinds(self, only: Collection[str]) -> list[str]:
+        return [kind for kind in self.faults if not only or kind in only]
+
+    def run(self, seed: int, only: Collection[str], log: EffectsLog, stop: threading.Event) -> None:
+        """Inject faults until `stop` is set. Each kind happens once before any is repeated."""
+        random, kinds = Random(f"{seed} {self.name}"), self.kinds(only)
+        while kinds:
+            for kind in random.sample(kinds, len(kinds)):
+                if stop.wait(self._pause * random.uniform(0.3, 1.7)):
+                    return
+                with self._guard():
+                    if stop.is_set():
+                        return
+                    start = time.monotonic()
+                    detail = self.faults[kind](Random(random.random()))
+                if detail is not None:
+                    self.count += 1
+                    log.write("fault", kind=kind, start=start, detail=detail)

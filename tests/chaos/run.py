@@ -1,0 +1,237 @@
+"""The phases of a run: start, inject faults, drain, and copy the tables."""
+
+from __future__ import annotations
+
+import faulthandler
+import math
+import tempfile
+import threading
+import time
+import traceback
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import sqlalchemy as sa
+
+from chaos import snapshot, workload
+from chaos.effects import EffectsLog
+from chaos.faults import Injector
+from chaos.fleet import Fleet, Host
+from chaos.network import Network
+from chaos.producer import Producer
+from chaos.targets import Target, create_engine
+from support.own import CannotStart
+from support.urls import plain
+
+WORKERS = 3
+PRODUCERS = 2
+MAX_BACKLOG = 2_000
+STALL_TIMEOUT = 180
+"""Seconds without any progress after which a run gives up, and fails."""
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of a run. Faults go on until `duration`, `jobs`, `faults` and `target_faults` are all reached."""
+
+    seed: int
+    duration: float
+    jobs: int
+    faults: int
+    target_faults: int
+    rate: float
+    only: Collection[str]
+    output: Path
+
+
+class Run:
+    """One run, which leaves the effects log and the tables in `options.output`. `cleanup` stops what it starts."""
+
+    def __init__(self, target: Target, options: Options, cleanup: ExitStack) -> None:
+        self._target, self._options, self._cleanup = target, options, cleanup
+        self._log = EffectsLog(options.output)
+        self._stop_faults, self._finished = threading.Event(), threading.Event()
+        self._threads: list[threading.Thread] = []
+        self._backlog = 0
+        self._started = self._printed = time.monotonic()
+
+        url = target.start(cleanup, options.output / "logs")
+        self._engine = create_engine(url)
+        cleanup.callback(self._engine.dispose)
+        self._config = workload.Config(plain(url), str(options.output), dict(target.settings), target.claim_forms)
+        with closing(workload.create_app(self._config)) as app:
+            app.migrate()
+        workload.metadata.create_all(self._engine)
+
+        self._network = Network(url, cleanup, proxied=target.proxied)
+        scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
+        self._fleet = Fleet([self._start_host(number, scratch) for number in range(1, WORKERS + 1)])
+        config = replace(self._config, url=self._network.add_client("producers"))
+        self._producers = [
+            Producer(f"p{number}", config, self._log, options.seed, lambda: self._fleet.release)
+            for number in range(1, PRODUCERS + 1)
+        ]
+        self._target_injector = Injector("database", target.faults(), target.pause)
+        self._injectors = [self._target_injector, *self._client_injectors()]
+        self._check_options()
+        cleanup.callback(self._stop_threads)
+
+    def _start_host(self, number: int, scratch: Path) -> Host:
+        name, queues = f"worker-{number}", [*workload.QUEUES, *self._config.queue_tables]
+        if number != WORKERS:  # starting handler processes takes much CPU
+            queues.remove("processes")
+        if number != 1 and self._config.is_sqlite:  # there, only one process may serve advisory locks
+            queues.remove("chaos_advisory_lock")
+        host = Host(name, replace(self._config, url=self._network.add_client(name)), queues, self._log, scratch)
+        self._cleanup.callback(host.kill)
+        return host
+
+    def _client_injectors(self) -> list[Injector]:
+        fleet, sqlite = self._fleet, self._config.is_sqlite
+        return [
+            *(Injector(host.name, host.faults(), 3.5 if sqlite else 6, host.reserved) for host in fleet.hosts),
+            Injector("fleet", {"rolling-deploy": fleet.deploy, "all-workers-killed": fleet.kill_all}, 18),
+            Injector("network", self._network.faults(), 1),
+            Injector("clocks", {} if sqlite else {"clock-skew": fleet.skew_clock}, 7),
+        ]
+
+    def _check_options(self) -> None:
+        kinds = {kind for injector in self._injectors for kind in injector.faults}
+        if unknown := set(self._options.only) - kinds:
+            raise CannotStart(f"this target has no fault {min(unknown)!r}. It has {', '.join(sorted(kinds))}")
+        if self._options.target_faults and not self._target_injector.kinds(self._options.only):
+            raise CannotStart("--target-faults can't be reached, because this run has no faults of the database")
+
+    def execute(self) -> None:
+        options, hosts = self._options, self._fleet.hosts
+        for omission in self._target.omissions():
+            print(omission)
+        if not self._wait("starting", lambda: sum(not host.is_ready() for host in hosts)):
+            raise CannotStart(f"the workers didn't start; see {options.output / 'logs'}")
+        since = self._query(snapshot.database_time)
+        self._started = time.monotonic()
+        self._log_setup(since)
+
+        self._spawn("monitor", self._monitor)
+        for producer in self._producers:
+            arguments = (options.rate / PRODUCERS, lambda: self._backlog < MAX_BACKLOG, self._stop_faults)
+            self._threads.append(self._spawn(producer.name, producer.run, *arguments))
+        for injector in self._injectors:
+            arguments = (options.seed, options.only, self._log, self._stop_faults)
+            self._threads.append(self._spawn(injector.name, injector.run, *arguments))
+        self._wait("injecting faults", lambda: not self._is_complete(), progress=lambda: self._jobs)
+        self._stop_faults.set()
+        self._wait("repairing", lambda: sum(thread.is_alive() for thread in self._threads))
+
+        # No worker is restarted for the drain: those that lived through the last faults must do it.
+        until = self._query(snapshot.database_time)
+        self._log.write("drain", database_time=until)
+        self._wait("draining", lambda: self._query(snapshot.backlog))
+        self._wait("draining schedules", lambda: self._query(snapshot.schedule_backlog, since, until))
+        self._finished.set()
+        for host in hosts:
+            host.terminate()
+        self._query(snapshot.save, options.output / "tables.json")
+        self._log.write("finish")
+
+    def _log_setup(self, database_time: float) -> None:
+        dialect = self._engine.dialect
+        names = {"sqlite": "SQLite", "postgresql": "PostgreSQL", "mysql": "MySQL"}
+        name = "MariaDB" if getattr(dialect, "is_mariadb", False) else names[dialect.name]
+        self._log.write(
+            "setup",
+            database=f"{name} {'.'.join(map(str, dialect.server_version_info[:3]))}",
+            database_time=database_time,
+            seed=self._options.seed,
+            omissions=self._target.omissions(),
+            fault_kinds={kind: each.name for each in self._injectors for kind in each.kinds(self._options.only)},
+            lease=workload.LEASE,
+            transaction_lease=self._config.transaction_lease,
+            limits=workload.LIMITS,
+            schedules=workload.SCHEDULES,
+            queue_tables=workload.QUEUE_TABLES,
+        )
+
+    @property
+    def _jobs(self) -> int:
+        return sum(producer.jobs for producer in self._producers)
+
+    @property
+    def _faults(self) -> int:
+        return sum(injector.count for injector in self._injectors)
+
+    def _is_complete(self) -> bool:
+        return self._stop_faults.is_set() or (
+            time.monotonic() - self._started >= self._options.duration
+            and self._jobs >= self._options.jobs
+            and self._faults >= self._options.faults
+            and self._target_injector.count >= self._options.target_faults
+        )
+
+    def _wait(self, phase: str, remaining: Callable[[], int], progress: Callable[[], int] | None = None) -> bool:
+        """Wait until nothing remains. A slow machine may take any time; only a standstill is a failure."""
+        best, improved = -math.inf, time.monotonic()
+        while left := remaining():
+            now = time.monotonic()
+            if (score := progress() if progress else -left) > best:
+                best, improved = score, now
+            if now - improved > STALL_TIMEOUT:
+                self._log.write("failure", detail=f"no progress for {STALL_TIMEOUT} s while {phase}; see logs/")
+                self._dump_stacks()
+                return False
+            if now - self._printed >= 5:
+                self._printed = now
+                counts = f"{self._jobs:>9,} jobs  {self._backlog:>6,} waiting  {self._faults:>5,} faults"
+                print(f"{now - self._started:5.0f} s {counts}  {phase}", flush=True)
+            for host in self._fleet.hosts:
+                host.supervise()
+            time.sleep(0.5)
+        return True
+
+    def _dump_stacks(self) -> None:
+        with (self._options.output / "logs" / "producers.log").open("a") as file:
+            faulthandler.dump_traceback(file)
+        for host in self._fleet.hosts:
+            host.dump_stacks()
+
+    def _query(self, read: Callable[..., Any], *arguments: Any) -> Any:
+        """Call `read` with a connection. Retry while the database recovers from the last fault."""
+        deadline = time.monotonic() + STALL_TIMEOUT
+        while True:
+            try:
+                with self._engine.connect() as connection:
+                    return read(connection, *arguments)
+            except sa.exc.OperationalError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.5)
+
+    def _monitor(self) -> None:
+        while not self._finished.wait(1):
+            with suppress(sa.exc.DBAPIError), self._engine.connect() as connection:
+                self._backlog = snapshot.backlog(connection)
+                self._log.write("backlog", count=self._backlog)
+
+    def _spawn(self, name: str, function: Callable[..., None], *arguments: Any) -> threading.Thread:
+        def run() -> None:
+            try:
+                function(*arguments)
+            except Exception:
+                traceback.print_exc()
+                self._log.write("failure", detail=f"the thread {name!r} raised {traceback.format_exc()}")
+                self._stop_faults.set()
+
+        thread = threading.Thread(target=run, name=name, daemon=True)
+        thread.start()
+        return thread
+
+    def _stop_threads(self) -> None:
+        """Let faults in progress finish, so that none restarts a server or a worker after the clean-up."""
+        self._stop_faults.set()
+        self._finished.set()
+        deadline = time.monotonic() + STALL_TIMEOUT
+        for thread in self._threads:
+            thread.join(max(0, deadline - time.monotonic()))

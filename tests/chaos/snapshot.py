@@ -1,0 +1,74 @@
+"""Reads the tables with plain SQL: the backlog during a run, and a copy for the checker at its end."""
+
+from __future__ import annotations
+
+import json
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import sqlalchemy as sa
+
+from chaos.workload import QUEUE_TABLES, SCHEDULES
+
+COLUMNS = {
+    "rowlock_job": "id job payload key state attempt max_attempts claimed_by run_at created_at claimed_at finished_at",
+    "rowlock_attempt": "job_id attempt worker outcome error_class started_at ended_at",
+    "rowlock_result": "job_id value",
+    "chaos_commit": "request",
+    "chaos_effect": "execution item",
+    **dict.fromkeys(QUEUE_TABLES, "id item attempt processed_at"),
+}
+_ACTIVE = "(state = 'pending' OR state = 'running')"
+
+
+def database_time(connection: sa.Connection) -> float:
+    """Return the database's clock in seconds since 1970."""
+    if connection.dialect.name == "sqlite":
+        return time.time()
+    now = "clock_timestamp()" if connection.dialect.name == "postgresql" else "utc_timestamp(6)"
+    return _seconds(connection.scalar(sa.text(f"SELECT {now}")))
+
+
+def backlog(connection: sa.Connection) -> int:
+    """Count the jobs, batches and rows that haven't ended, without those of schedules."""
+    sources = [
+        f"rowlock_job WHERE {_ACTIVE} AND job NOT LIKE 'schedule.%'",
+        "rowlock_batch WHERE ended_at IS NULL",
+        *(f"{name} WHERE processed_at IS NULL" for name in QUEUE_TABLES),
+    ]
+    return connection.scalar(sa.text("SELECT " + " + ".join(f"(SELECT count(*) FROM {each})" for each in sources)))
+
+
+def schedule_backlog(connection: sa.Connection, since: float, until: float) -> int:
+    """Count the schedules that haven't reached `until`, and their unfinished jobs from before it."""
+    query = f"SELECT job, run_at, created_at, {_ACTIVE} AS active FROM rowlock_job WHERE job LIKE 'schedule.%'"
+    rows = connection.execute(sa.text(query)).all()
+    count = sum(bool(row.active) and _seconds(row.created_at) <= until for row in rows)
+    for name, schedule in SCHEDULES.items():
+        period = schedule["period"]
+        last = until // period * period
+        times = [_seconds(row.run_at) for row in rows if row.job == name]
+        count += last > since and not any(at >= last and at % period == 0 for at in times)  # a retry moves run_at
+    return count
+
+
+def save(connection: sa.Connection, path: Path) -> None:
+    """Write the tables as JSON, with times in seconds since 1970."""
+    tables = {}
+    for name, columns in COLUMNS.items():
+        rows = connection.execute(sa.table(name, *map(sa.column, columns.split())).select()).mappings()
+        tables[name] = [{column: _plain(column, value) for column, value in row.items()} for row in rows]
+    path.write_text(json.dumps(tables))
+
+
+def _plain(column: str, value: Any) -> Any:
+    if value is not None and column.endswith("_at"):
+        return _seconds(value)
+    return value.decode() if isinstance(value, bytes) else value
+
+
+def _seconds(value: datetime | str) -> float:
+    instant = datetime.fromisoformat(value) if isinstance(value, str) else value
+    return (instant if instant.tzinfo else instant.replace(tzinfo=UTC)).timestamp()
