@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, asynccontextmanager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import dataclass, field, replace
 from os import PathLike
 from types import EllipsisType
@@ -16,9 +22,10 @@ from rowlock.admin.audit import Audit
 from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
 from rowlock.admin.records import StoredJobs
+from rowlock.admin.schema_failures import SchemaFailures
 from rowlock.admin.workers import Workers
-from rowlock.connections import Async, Binding, Sync, async_connection, sync_connection
-from rowlock.databases import Databases, configured
+from rowlock.connections import Async, Binding, Sync, async_connection, refuse_thread_pool, sync_connection
+from rowlock.databases import Databases, configured, current_schema, of_call
 from rowlock.declare import checks
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
@@ -35,6 +42,7 @@ from rowlock.features.retention.operations import RetentionView
 from rowlock.features.retention.registry import Lifecycles
 from rowlock.features.schedules.operations import Schedules
 from rowlock.model.calls import shared_connection
+from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob, Job
@@ -66,6 +74,10 @@ async def _worker_until_the_end(app: App) -> AsyncGenerator[None]:
             yield
     finally:
         await app.aclose()
+
+
+def _in_schema_of_job(ctx: Context) -> AbstractContextManager[None]:
+    return current_schema(ctx.schema)
 
 
 @dataclass(frozen=True)
@@ -131,6 +143,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._declared = Declarations(defaults, loaded.job, on_job=self._retain_for_dedupe)
         self._own_group = JobGroup()
         self._hooks = Hooks()
+        if any(loaded.tenants(name) for name in loaded.database):
+            self._hooks.middleware.append(_in_schema_of_job)
         self._events = Events(self._hooks)
         self._results = Results(self)
         self.include(self._own_group, *groups_of(include))
@@ -158,6 +172,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def databases(self) -> Mapping[str, Database]:
         """The configured databases by name. Raises SettingsError if a secret in a URL is missing."""
         return self._parts.databases.all()
+
+    @property
+    def schemas(self) -> tuple[str, ...]:
+        """The schemas that the settings list in `database.<name>.schemas`."""
+        return tuple(dict.fromkeys(db.tenant for db in self.databases.values() if db.tenant is not None))
 
     @property
     def _meter(self) -> Meter:
@@ -310,6 +329,30 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """
         return self._binding.bind(connection)
 
+    @contextmanager
+    def in_schema(self, schema: str | None) -> Generator[None]:
+        """Let the enqueues, results and operations in the `with` block use this schema. Blocks can be nested.
+
+        It changes nothing in your sessions. A handler runs in such a block for its job's schema.
+
+        Args:
+            schema: One of `database.<name>.schemas`, or None for the main schema.
+
+        Returns:
+            A context manager.
+
+        Raises:
+            WrongDatabase: The settings don't list the schema.
+            TransactionMisuse: It is called in a sync FastAPI dependency, whose block wouldn't reach the endpoint.
+        """
+        if schema is not None and not any(
+            schema in (db.tenant, db.configured_schema) for db in self.databases.values()
+        ):
+            raise WrongDatabase(f"there is no schema {schema!r}; add it to database.<name>.schemas in the settings")
+        refuse_thread_pool("app.in_schema", "use the schema")
+        with current_schema(schema):
+            yield
+
     def enqueue_many(
         self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
     ) -> list[Enqueued]:
@@ -379,7 +422,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """
         call = callback_of(then)
         connection, detached = shared_connection([call], self._declared.jobs, connection, False, who="app.batch")
-        job, db = call.job, self._database_of(call.job)
+        job, db = call.job, self._database_of(call)
 
         def joined() -> object:
             found, own = self._joined(job, connection, detached), open_here()
@@ -393,7 +436,14 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     def _target(self, calls: Sequence[Call], connection: object, detached: bool) -> tuple[Database, object]:
         """Return the database of the calls, and the connection that they join."""
         connection, detached = shared_connection(calls, self._declared.jobs, connection, detached)
-        return self._database_of(calls[0].job), self._joined(calls[0].job, connection, detached)
+        db = self._database_of(calls[0])
+        for call in calls:
+            if call.options is not calls[0].options and (other := self._database_of(call)) is not db:
+                raise WrongDatabase(
+                    f"enqueue_many: the calls go to {db.name!r} and to {other.name!r}; enqueue each schema's calls "
+                    f"separately, on the same connection if they must commit together"
+                )
+        return db, self._joined(calls[0].job, connection, detached)
 
     def _joined(self, job: Job[Any, Any], connection: object, detached: bool) -> object:
         """Return the connection for an enqueue: the given, the bound, or the current handler's connection, or None."""
@@ -401,7 +451,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         own = open_here() if joined is None else None
         if own is None or own.db not in self.databases.values():
             return joined
-        same = own.db.name == job.database
+        same = own.db.declared_name == job.database
         if detached:
             if same and own.keeps_writers_out:
                 raise EnqueueValueError(
@@ -434,11 +484,11 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._events.enqueued(self._parts.meter, job.name, db.name, requests, results)
         db.wakeups.enqueued(requests, results)
 
-    def _database_of(self, job: Job[Any, Any]) -> Database:
-        databases = self._parts.databases.all()
+    def _database_of(self, call: Call) -> Database:
+        job, databases = call.job, self._parts.databases.all()
         if job.database not in databases:
             raise DeclarationError(not_configured(job.where, job.database, databases))
-        return databases[job.database]
+        return of_call(databases, call)
 
     # --- the lifecycle ------------------------------------------------------------------------------------
 
@@ -454,6 +504,10 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
                 settings.job.workers,
                 settings.origin,
             )
+
+    def _serve_schemas(self, schemas: Sequence[str]) -> None:
+        """Apply `rowlock run --schema`."""
+        self._parts = replace(self._parts, settings=self.settings.with_served_schemas(schemas))
 
     def findings(self) -> list[Finding]:
         """Return the problems that `rowlock check` reports for this application. Runs no query."""
@@ -472,7 +526,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         checks.refuse(checks.findings(self, self._site, queues))
 
     def migrate(self) -> dict[str, list[str]]:
-        """Create, upgrade and repair Rowlock's tables in every database.
+        """Create, upgrade and repair Rowlock's tables in every database and listed schema.
 
         Returns:
             For the name of each database, a list of what was created there.
@@ -480,11 +534,21 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         Raises:
             DatabaseError: A database is unreachable or unsupported, or its tables are too new.
         """
-        return {name: db.run(migrations.migrate) for name, db in self.databases.items()}
+        made: dict[str, list[str]] = {}
+        with SchemaFailures() as failures:
+            for name, db in self.databases.items():
+                with failures.of(db):
+                    made[name] = db.run(migrations.migrate)
+        return made
 
     async def amigrate(self) -> dict[str, list[str]]:
         """`migrate` for async code, with the same arguments, result and errors."""
-        return {name: await db.arun(migrations.migrate) for name, db in self.databases.items()}
+        made: dict[str, list[str]] = {}
+        with SchemaFailures() as failures:
+            for name, db in self.databases.items():
+                with failures.of(db):
+                    made[name] = await db.arun(migrations.migrate)
+        return made
 
     def close(self) -> None:
         """Close all database connections of this process. The next use opens new ones."""

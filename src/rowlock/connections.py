@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from types import FrameType
 from typing import Any, TypeAlias, TypeVar
 
 from sqlalchemy.engine import Connection
@@ -57,13 +58,7 @@ class Binding:
         """Bind a connection for the block. Raises ConnectionTypeError, TransactionMisuse."""
         if not isinstance(connection, _SYNC + _ASYNC):
             raise _refused(connection, who)
-        if _entered_by_thread_pool():
-            raise TransactionMisuse(
-                f"{who} can't be used in a generator that a thread pool runs, such as a sync FastAPI dependency: "
-                f"enqueues after its `yield` wouldn't join the transaction. Move the block into the endpoint, or into "
-                f"an `async def` dependency, which works for sync sessions and sync endpoints, too. If the block has "
-                f"no `yield` in it, move it into a plain function"
-            )
+        refuse_thread_pool(who, "join the transaction")
         outer = self._variable.get()
         bound = _Bound(connection, outer)
         self._variable.set(bound)
@@ -95,14 +90,25 @@ class Binding:
         return connection
 
 
-def _entered_by_thread_pool() -> bool:
+def refuse_thread_pool(who: str, effect: str) -> None:
+    """Raise TransactionMisuse if a context variable that the calling block sets wouldn't reach its body."""
+    if _entered_by_thread_pool(inspect.currentframe()):
+        raise TransactionMisuse(
+            f"{who} can't be used in a generator that a thread pool runs, such as a sync FastAPI dependency: "
+            f"enqueues after its `yield` wouldn't {effect}. Move the block into the endpoint, or into "
+            f"an `async def` dependency, which works for sync sessions and sync endpoints, too. If the block has "
+            f"no `yield` in it, move it into a plain function"
+        )
+
+
+def _entered_by_thread_pool(frame: FrameType | None) -> bool:
     """Return whether a thread pool is entering the calling block, so that its body will run in another context.
 
     Python can't tell that a context is about to be dropped. But the stack shows who holds the block: the first caller
     that isn't itself a context manager or a generator. If no `with` statement enters it, but a call, such as that of an
     ExitStack, any caller can hold it.
     """
-    frame, entering, by_call = inspect.currentframe(), True, False
+    entering, by_call = True, False
     while frame is not None and (entering or by_call) and (frame := frame.f_back) is not None:
         if frame.f_globals.get("__name__", "").startswith(_THREAD_POOLS):
             return entering

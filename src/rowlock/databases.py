@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from types import MappingProxyType
 
-from rowlock.errors import DeclarationError, SettingsError
+from rowlock.errors import DeclarationError, SettingsError, WrongDatabase
+from rowlock.model.job import Call
 from rowlock.model.job_options import database_name
 from rowlock.model.settings.settings import DatabaseSettings, Settings
-from rowlock.model.validation import shown
+from rowlock.model.validation import did_you_mean, shown
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.store.process_lock import ProcessLock
 from rowlock.store.targets import Target, is_target
 from rowlock.store.telemetry import attach_telemetry
+from rowlock.store.tenant_database import TenantDatabase, tenant_name
+
+_current_schema: ContextVar[str | None] = ContextVar("rowlock_schema", default=None)
 
 
 class Databases:
@@ -63,7 +69,9 @@ def configured(
     databases = Databases(
         names,
         lambda: MappingProxyType(
-            attach_telemetry({name: _database(name, targets.get(name), settings, features) for name in names})
+            attach_telemetry(
+                _with_tenants([_database(name, targets.get(name), settings, features) for name in names], settings)
+            )
         ),
     )
     if not (settings.database or lazy):
@@ -72,13 +80,76 @@ def configured(
 
 
 def pick(databases: Mapping[str, Database], name: str | None) -> Database:
-    """Return the database with this name. Without a name: the only one, or the one named "default"."""
+    """Return the database with this name. A listed schema is named like "default.t7", or "t7" if that is unique.
+
+    Without a name, return the current schema of the only database, or of the one named "default".
+    """
     if name is None:
-        name = next(iter(databases)) if len(databases) == 1 else "default"
+        declared = [key for key, db in databases.items() if db.tenant is None]
+        name = declared[0] if len(declared) == 1 else "default"
+        if name in databases:
+            return in_current_schema(databases, name)
     if name not in databases:
+        if len(found := [db for db in databases.values() if db.tenant == name]) == 1:
+            return found[0]
         there = ", ".join(map(repr, databases)) or "none"
         raise DeclarationError(f"no database {shown(name)} is configured; there is {there}")
     return databases[name]
+
+
+@contextmanager
+def current_schema(schema: str | None) -> Generator[None]:
+    """Make a listed schema the default during the block. None is the main schema."""
+    outer = _current_schema.get()
+    _current_schema.set(schema)
+    try:
+        yield
+    finally:
+        _current_schema.set(outer)  # not `reset`, because a fixture may exit in a copy of its context
+
+
+def in_current_schema(databases: Mapping[str, Database], name: str) -> Database:
+    """Return the current schema of a declared database, if it lists any. Raises WrongDatabase if it lacks that one."""
+    schema = _current_schema.get()
+    if schema is None or not any(db.tenant and db.declared_name == name for db in databases.values()):
+        return pick(databases, name)
+    return _in_schema(databases, name, schema)
+
+
+def of_call(databases: Mapping[str, Database], call: Call) -> Database:
+    """Return the database and schema that a call goes to. Raises WrongDatabase for a schema that isn't listed."""
+    name, batch = call.job.database, call.request.batch
+    if (schema := call.options.get("schema")) is not None:
+        return _in_schema(databases, name, schema)
+    if batch is not None and (db := databases.get(batch.database)) is not None and db.declared_name == name:
+        return db
+    return in_current_schema(databases, name)
+
+
+def _in_schema(databases: Mapping[str, Database], name: str, schema: str) -> Database:
+    if (db := databases.get(tenant_name(name, schema))) is not None and db.tenant == schema:
+        return db
+    if schema == (db := pick(databases, name)).configured_schema:
+        return db
+    listed = [db.tenant for db in databases.values() if db.tenant and db.declared_name == name]
+    raise WrongDatabase(
+        f"database {name!r} has no schema {shown(schema)}; add it to database.{name}.schemas in the settings"
+        f"{did_you_mean(schema, listed)}"
+    )
+
+
+def _with_tenants(declared: Sequence[Database], settings: Settings) -> dict[str, Database]:
+    """Return the databases by name, followed by their listed schemas."""
+    databases = {db.name: db for db in declared}
+    for db in declared:
+        where = f"{settings.origin}: database.{db.name}.schemas"
+        for schema in settings.tenants(db.name):
+            if not db.dialect.catalog.has_schemas:
+                raise SettingsError(f"{where} is given, but {db.dialect.label} has no schemas; leave the setting out")
+            tenant = TenantDatabase(db, schema)
+            if databases.setdefault(tenant.name, tenant) is not tenant:
+                raise SettingsError(f"{where} needs the name {tenant.name!r}, which a database has; rename that one")
+    return databases
 
 
 def _database(name: str, target: Target | None, settings: Settings, features: Sequence[StoreFeature]) -> Database:

@@ -32,7 +32,8 @@ NOW = datetime(2026, 11, 30, 12, 0, tzinfo=UTC)
 class ScriptedDatabase:
     """`answers[name]` is called with a statement's arguments; a coroutine function may wait. `calls` has them all."""
 
-    name = "default"
+    name = declared_name = "default"
+    tenant = None
     pool = None
     writes_alone = False
 

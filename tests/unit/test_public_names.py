@@ -41,6 +41,7 @@ PUBLIC = {
         aclose actor aenqueue_many amigrate audit batch batches before_enqueue bind close dashboard databases declare
         declared_jobs declared_limits declared_queues enqueue enqueue_many findings health include job jobs lifecycle
         lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
+        in_schema schemas
         retention_guard schedules send_task settings stop subscribe subscriptions task validate worker worker_thread
         workers
     """,

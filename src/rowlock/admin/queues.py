@@ -107,7 +107,9 @@ class Queues:
 
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
         program = self._program
-        jobs = {job.queue for job in program.declared_jobs.values() if job.database == db.name and job.has_handler}
+        jobs = {
+            job.queue for job in program.declared_jobs.values() if job.database == db.declared_name and job.has_handler
+        }
         consumed = {each.queue for each in consumed_tables(program)}
         served = jobs | set(program.declared_queues) | (set(program.settings.job.queues) - consumed)
         paused = pause.paused(conn, db)

@@ -14,6 +14,7 @@ from rowlock.cli.options import Application, Json
 
 if TYPE_CHECKING:
     from rowlock.app import App
+    from rowlock.store.database import Database
 
 Check = Annotated[
     bool,
@@ -28,7 +29,9 @@ NewId = Annotated[
     bool, typer.Option("--new-id", help="Give a copy of a database its own id, so that it can't pass for the original.")
 ]
 Sql = Annotated[bool, typer.Option("--sql", help="Print the SQL that creates the tables in an empty database.")]
-Only = Annotated[str | None, typer.Option("--database", metavar="NAME", help="Only this database of the application.")]
+Only = Annotated[
+    str | None, typer.Option("--database", "--schema", metavar="NAME", help="Only this database or listed schema.")
+]
 
 
 @sentences
@@ -42,7 +45,7 @@ def migrate(
     database: Only = None,
     json: Json = False,
 ) -> None:
-    """Create, upgrade and repair Rowlock's tables in every database of the application.
+    """Create, upgrade and repair Rowlock's tables in every database and listed schema of the application.
 
     Several processes can do this at the same time. The command prints one line for each database. It also reports
     pending jobs that no program knows, and schedules whose cron expression has changed: no worker starts before
@@ -57,6 +60,7 @@ def migrate(
       rowlock migrate newsroom.main:app --sql
     """
     from rowlock.admin.deploy import standing_still
+    from rowlock.admin.schema_failures import SchemaFailures
     from rowlock.databases import pick
     from rowlock.store import migrations
     from rowlock.store.driver_errors import where
@@ -65,27 +69,20 @@ def migrate(
     _refuse_together(sql=sql, json=json)
     _refuse_together(database=database is not None, accept_schedules=accept_schedules)
     done: dict[str, list[str]] = {}
-    with closing(application(app)) as program:
+    with closing(application(app)) as program, SchemaFailures() as failures:
         databases = program.databases if database is None else {database: pick(program.databases, database)}
         if (new_id or sql) and len(databases) > 1:
             raise CommandError(f"say which database you mean, with --database: {', '.join(databases)}")
         if sql:
-            typer.echo("\n\n".join(f"{statement};" for statement in migrations.script(pick(databases, None))))
+            typer.echo("\n\n".join(f"{statement};" for statement in migrations.script(*databases.values())))
             return
         for name, db in databases.items():
-            if check:
-                done[name] = db.run(migrations.check) or standing_still(program, db)
-                lines = done[name] or ["nothing is missing"]
-            else:
-                done[name] = db.run(migrations.migrate)
-                if new_id:
-                    done[name].append(f"installation id {db.run(migrations.new_id)}")
-                made = "Rowlock's tables" if "rowlock_job" in done[name] else ", ".join(done[name])
-                lines = [f"made {made}" if made else "nothing to do"]
-            for line in [] if json else lines:
-                output.line(f"{name} ({where(db)}): {line}")
+            with failures.of(db):
+                done[name], lines = _check(program, db) if check else _migrate(db, new_id=new_id)
+                for line in [] if json else lines:
+                    output.line(f"{name} ({where(db)}): {line}")
         accepted = _accepted(program) if accept_schedules else []
-        for sentence in [] if check else [each for db in databases.values() for each in standing_still(program, db)]:
+        for sentence in [] if check else [each for name in done for each in standing_still(program, databases[name])]:
             output.note(f"warning: {sentence}")
     if json:
         document: dict[str, object] = {name: {"problems" if check else "made": each} for name, each in done.items()}
@@ -94,6 +91,26 @@ def migrate(
         output.line(f"accepted schedules: {', '.join(accepted) or 'none has changed'}")
     if check and any(done.values()):
         raise typer.Exit(1)
+
+
+def _check(program: App, db: Database) -> tuple[list[str], list[str]]:
+    """Return the problems of a database, and the lines to print."""
+    from rowlock.admin.deploy import standing_still
+    from rowlock.store import migrations
+
+    problems = db.run(migrations.check) or standing_still(program, db)
+    return problems, problems or ["nothing is missing"]
+
+
+def _migrate(db: Database, *, new_id: bool) -> tuple[list[str], list[str]]:
+    """Migrate a database. Return what was created, and the lines to print."""
+    from rowlock.store import migrations
+
+    done = db.run(migrations.migrate)
+    if new_id:
+        done.append(f"installation id {db.run(migrations.new_id)}")
+    made = "Rowlock's tables" if "rowlock_job" in done else ", ".join(done)
+    return done, [f"made {made}" if made else "nothing to do"]
 
 
 def _refuse_together(**options: bool) -> None:

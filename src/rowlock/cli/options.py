@@ -18,7 +18,14 @@ Application = Annotated[
 ]
 DatabaseOption = Annotated[
     str | None,
-    typer.Option("--database", "-d", metavar="NAME", show_default=False, help="The database, if there are several."),
+    typer.Option(
+        "--database",
+        "--schema",
+        "-d",
+        metavar="NAME",
+        show_default=False,
+        help="The database or the listed schema, if there are several.",
+    ),
 ]
 By = Annotated[str | None, typer.Option(metavar="NAME", help="Your name, for the audit.", show_default=False)]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON document, for programs.")]

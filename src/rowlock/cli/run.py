@@ -30,6 +30,15 @@ Queue = Annotated[
         help="Serve only this queue or subscription. Can be repeated.",
     ),
 ]
+Schema = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--schema",
+        metavar="NAME",
+        show_default=False,
+        help="Serve only this of the listed schemas, and the main one. Can be repeated.",
+    ),
+]
 Wait = Annotated[
     bool, typer.Option("--wait/--no-wait", help="Wait for a database that is down, or fail within 5 seconds.")
 ]
@@ -77,6 +86,7 @@ def run(
     app: Application = None,
     mode: Mode = None,
     queue: Queue = None,
+    schema: Schema = None,
     wait: Wait = True,
     uvloop: Uvloop = None,
     log_format: LogFormat = None,
@@ -118,6 +128,7 @@ def run(
         logs.set_up(log_format)
         options = {"mode": mode, "log-format": log_format, "concurrency": concurrency}
         command = _alone(app, options, queue or [], wait=wait, uvloop=uvloop)
+        command += [f"--schema={name}" for name in schema or ()]
         supervisor = Supervisor(command, processes, max_jobs=max_jobs, max_memory_mb=max_memory, reload=reload)
         raise typer.Exit(supervisor.run())
     from rowlock.cli.attempt_log import AttemptLog
@@ -127,6 +138,8 @@ def run(
     logs.set_up(log_format)
     if concurrency is not None:
         program._set_concurrency(concurrency)  # noqa: SLF001
+    if schema:
+        program._serve_schemas(schema)  # noqa: SLF001
     attempts = AttemptLog()
     program.on("settled")(attempts)
     code = serve.main(program, mode=mode, queues=queue or None, wait=wait, uvloop=there if uvloop is None else uvloop)

@@ -30,7 +30,7 @@ def settings(app: Application = None, json: Json = False) -> None:
     program = application(app)
     effective = program.settings.as_effective()
     for name, db in program.databases.items():
-        if not program.settings.given(f"database.{name}.url"):  # given in code
+        if db.tenant is None and not program.settings.given(f"database.{name}.url"):  # given in code
             url = masked(db.url.render_as_string(hide_password=True))
             effective["database"].setdefault(name, {})["url"] = url
     if json:

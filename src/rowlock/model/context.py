@@ -76,6 +76,7 @@ class Context:
         "max_attempts",
         "queue",
         "run_at",
+        "schema",
         "state",
     )
 
@@ -92,7 +93,9 @@ class Context:
     """When this attempt times out, in UTC."""
     queue: str
     database: str
-    """The name of the database that has the job."""
+    """The name of the database that has the job. For a listed schema, it is like "default.t7"."""
+    schema: str | None
+    """The job's schema, one of `database.<name>.schemas`. None in the database's main schema."""
     run_at: datetime
     """When the job was due, in UTC. For a schedule, this is the scheduled time."""
     state: Any
@@ -112,6 +115,7 @@ class Context:
         headers: Mapping[str, str] | str | bytes | None = None,
         state: Any = None,
         database: str = "default",
+        schema: str | None = None,
     ) -> None:
         self.id = id
         self.job = job
@@ -124,6 +128,7 @@ class Context:
         self.state = state
         self._headers = headers
         self.database = database
+        self.schema = schema
         self._is_held: Callable[[], bool] | None = None
         self._on_attach: Callable[[Attachment], None] | None = None
         self._stopping = False

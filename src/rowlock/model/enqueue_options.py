@@ -71,6 +71,9 @@ class EnqueueOptions(TypedDict, total=False):
     """A small dict of strings, for example a trace context: at most 32 entries and 8 KiB."""
     batch: Batch | None
     """The batch that the job belongs to: that of `app.batch(…)`, or `ctx.batch` in a handler."""
+    schema: str | None
+    """One of `database.<name>.schemas`. The default is the schema of the `batch`, else of `app.in_schema` or the
+    running handler, else the database's main schema."""
 
 
 class EnqueueRequest(msgspec.Struct, gc=False):
@@ -133,6 +136,8 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
         )
     if (own_queue := options.get("queue")) is not None:
         fields["queue"] = check_text(own_queue, what="queue", high=QUEUE_BYTES, error_class=EnqueueValueError)
+    if (schema := options.get("schema")) is not None:
+        check_text(schema, what="schema", high=63, error_class=EnqueueValueError)
     if (lock := options.get("lock")) is not None:
         fields["lock"] = check_text(lock, what="lock", high=KEY_BYTES, error_class=EnqueueValueError)
     if (timeout := options.get("timeout")) is not None:

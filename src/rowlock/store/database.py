@@ -25,6 +25,7 @@ from rowlock.store.engines import PoolerFound
 from rowlock.store.feature import StoreFeature
 from rowlock.store.loop_engine import LoopEngine
 from rowlock.store.process_lock import ProcessLock
+from rowlock.store.qualify import set_verbatim
 from rowlock.store.sqlite_writer import Kind, WriterStopped, WriterThread
 from rowlock.store.targets import Target, given_engines, url_of
 from rowlock.store.types import SYSTEM, Clock
@@ -67,6 +68,8 @@ class Database(SqlContext):
         super().__init__(name, url_of(target, name), clock=clock, wait_ms=wait_ms, pooler=pooler)
         self.target = target
         self.schema = schema
+        self.configured_schema = schema
+        """The schema in the settings. The test kit may keep the tables elsewhere."""
         self.features: Sequence[StoreFeature] = features
         self.pool = pool
         self.telemetry: Database | None = None
@@ -131,6 +134,9 @@ class Database(SqlContext):
 
     def twin(self) -> Database:
         """Return a copy with a separate connection pool, for a thread that must not wait for the shared pool."""
+        return self.per_process(Database._copy) if self.sharing else self._copy()
+
+    def _copy(self) -> Database:
         twin = Database(
             self.name,
             self.target,
@@ -191,6 +197,8 @@ class Database(SqlContext):
 
     def _call(self, conn: Connection, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         """Call a store function. Invalidate the connection after an outage or an interrupt."""
+        if self.tenant is not None:
+            set_verbatim(conn, self, verbatim=False)
         try:
             if not self.pooler:
                 return function(conn, self, *args, **kwargs)
@@ -226,11 +234,7 @@ class Database(SqlContext):
         These transactions can be long, and would starve the worker's pool. They use a separate pool, which keeps one
         connection and opens more as needed.
         """
-        with self._lock:
-            self._after_fork()
-            if self._block_engine is None:
-                self._block_engine = engines.sync_engine(self, self.target, 1, for_handlers=True)
-            engine = self._block_engine
+        engine = self.block_engine()
         with translated(self):
             conn = engine.connect()
         with conn, conn.begin() as transaction:
@@ -272,6 +276,14 @@ class Database(SqlContext):
             if self._engine is None:
                 self._engine = engines.sync_engine(self, self.target, self._max_connections())
             return self._engine
+
+    def block_engine(self) -> Engine:
+        """Return the engine for the transactions of `begin`."""
+        with self._lock:
+            self._after_fork()
+            if self._block_engine is None:
+                self._block_engine = engines.sync_engine(self, self.target, 1, for_handlers=True)
+            return self._block_engine
 
     def async_engine(self, *, for_blocks: bool = False) -> AsyncEngine:
         """Return the async engine of the running loop: a connection never crosses loops."""

@@ -11,6 +11,7 @@ import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from functools import lru_cache
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Connection, Engine, event
@@ -28,29 +29,34 @@ _TABLE = re.compile(
 
 def qualified(db: SqlContext, statement: str) -> str:
     """Return the statement with the database's schema, if it has one, in front of Rowlock's tables."""
-    return statement if db.schema is None else _qualified(db.dialect.quoted(db.schema), statement)
+    return statement if db.schema is None else f"{db.dialect.quoted(db.schema)}.".join(_split(statement))
 
 
 @lru_cache(maxsize=256)
-def _qualified(quoted_schema: str, statement: str) -> str:
-    return _TABLE.sub(lambda found: f"{found[0]}{quoted_schema}." if found["keyword"] else found[0], statement)
+def _split(statement: str) -> tuple[str, ...]:
+    """Split the statement before each of Rowlock's tables."""
+    cuts = [found.end() for found in _TABLE.finditer(statement) if found["keyword"]]
+    return tuple(statement[start:end] for start, end in pairwise([0, *cuts, len(statement)]))
 
 
 def qualify_engine(engine: Engine, db: SqlContext) -> None:
     """Qualify the statements of one of Rowlock's own engines, except where `set_verbatim` turns that off."""
 
     def rewrite(conn: Connection, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
-        verbatim = conn.get_execution_options().get("rowlock_verbatim")
-        return statement if verbatim else qualified(db, statement), parameters
+        target = conn.get_execution_options().get("rowlock_target", db)
+        return statement if target is None else qualified(target, statement), parameters
 
-    if db.schema is not None:
+    if db.schema is not None or db.sharing:
         event.listen(engine, "before_cursor_execute", rewrite, retval=True)
 
 
 def set_verbatim(conn: Connection, db: SqlContext, *, verbatim: bool) -> None:
-    """Set whether one of Rowlock's own connections leaves SQL unchanged, because a handler is using it."""
+    """Set whether one of Rowlock's own connections leaves SQL unchanged, because a handler is using it.
+
+    Otherwise it qualifies with the schema of `db`, also if its engine belongs to another schema.
+    """
     if db.schema is not None:
-        conn.execution_options(rowlock_verbatim=verbatim)
+        conn.execution_options(rowlock_target=None if verbatim else db)
 
 
 @contextmanager

@@ -326,6 +326,13 @@ class SettleResult(StrEnum):
     """Nothing was changed, because the row is locked. It is retried separately, so it doesn't delay others."""
 
 
+class Notification(NamedTuple):
+    """The news that a queue has a new job."""
+
+    schema: str | None
+    queue: str
+
+
 class Signals(Protocol):
     """A connection that receives notifications of other processes' enqueues."""
 
@@ -334,7 +341,7 @@ class Signals(Protocol):
     longest_pause_s: float
     """The max interval for polling `heard` when there is no socket."""
 
-    def heard(self) -> Collection[str] | None:
+    def heard(self) -> Collection[Notification] | None:
         """Return the queues notified since the last call, or None for any queue. This never blocks.
 
         Raises an exception of the driver if the connection is lost.

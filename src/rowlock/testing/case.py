@@ -14,7 +14,8 @@ from sqlalchemy.engine import URL
 from rowlock.admin.limits import Limits
 from rowlock.admin.records import StoredJobs
 from rowlock.app import App
-from rowlock.errors import KitError, KitValueError, MissingDriver
+from rowlock.databases import in_current_schema, pick
+from rowlock.errors import DeclarationError, KitError, KitValueError, MissingDriver
 from rowlock.features.queue_tables.feature import TableConsumer
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.schedules import sql as schedules
@@ -115,8 +116,9 @@ class TestApp:
         if self._open is not None:
             raise KitError("this case is open already; make a second TestApp for a second case")
         with ExitStack() as ending:
-            schemas = {name: entry.schema for name, entry in self.app.settings.database.items()}
-            databases = make_databases(routing.names_of(self.app), self._given, Clock(self._clock.now), ending, schemas)
+            databases = make_databases(
+                routing.names_of(self.app), self._given, Clock(self._clock.now), ending, self.app.settings
+            )
             self._open = routing.OpenCase(self.app, databases, self, lambda: None if self._draining else self)
             routing.enter(self._open)
             ending.callback(routing.leave, self._open)
@@ -369,18 +371,19 @@ class TestApp:
         return program_of(self._opened(), self._running_attempts)
 
     def _one(self, name: str | None) -> Database:
-        if name is None:
-            name = next(iter(self.databases), "default") if len(self.databases) == 1 else "default"
-        if name not in self.databases:
+        try:
+            return pick(self.databases, name)
+        except DeclarationError:
             there = ", ".join(self.databases) or "none"
-            raise KitValueError(f"the application has no database {shown(name)}; there is {there}")
-        return self.databases[name]
+            raise KitValueError(
+                f"the application has no database {shown(name or 'default')}; there is {there}"
+            ) from None
 
     def _of(self, job: Job[Any, Any]) -> Database:
         finding.require_job(job)
         if self.app.declared_jobs.get(job.name) is not job:
             raise KitValueError(f"job {job.name!r} is not one of this application; include its group")
-        return self._one(job.database)
+        return in_current_schema(self.databases, self._one(job.database).name)
 
     def _may_drain(self, limit: int) -> None:
         check_int(limit, what="limit", low=1, high=MAX_LIMIT, error_class=KitValueError)
@@ -401,7 +404,7 @@ class TestApp:
                 if only is not None:
                     registry.claimed_names &= set(only.names)
                     worker.consumers[name] = []
-                    if self._of(only) is not db or not only.has_handler:
+                    if self._of(only).declared_name != db.declared_name or not only.has_handler:
                         worker.served[name] = []
                 elif subscriptions := [each for each in self.app.subscriptions if each.database == name]:
                     existing = await db.aread(rows.with_tables, subscriptions)
@@ -430,7 +433,7 @@ class TestApp:
     def _record(self, error: BaseException, context: Context) -> JobRecord:
         subscription = rows.subscription_of(self.app.subscriptions, context)
         if subscription is None:
-            return self.databases[self.app.declared_jobs[context.job].database].run(records.get, context.id)
+            return self.databases[context.database].run(records.get, context.id)
         return self.databases[subscription.database].run(rows.failed_row, subscription, context, error)
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, T]], name: str) -> T:

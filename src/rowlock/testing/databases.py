@@ -22,6 +22,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.errors import KitError, KitValueError, NotMigrated
 from rowlock.features.installed import FEATURES
+from rowlock.model.settings.settings import Settings
 from rowlock.store import schema
 from rowlock.store.database import Arguments, Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
@@ -33,6 +34,7 @@ from rowlock.store.sessions.handler_pool import Handlers
 from rowlock.store.sqlite_writer import Kind
 from rowlock.store.targets import Target
 from rowlock.store.telemetry import attach_telemetry
+from rowlock.store.tenant_database import tenant_name
 from rowlock.store.types import Clock
 from rowlock.testing.transactions import CaseHandlers
 
@@ -49,8 +51,11 @@ class CaseDatabase(Database):
 
     wrong_database_advice = "in a test, use t.engine(), or give the test kit your engine: TestApp(app, engine=engine)"
 
-    def __init__(self, name: str, target: Target, *, clock: Clock, temporary: bool = False) -> None:
-        super().__init__(name, target, clock=clock, features=FEATURES)
+    def __init__(
+        self, name: str, target: Target, *, clock: Clock, schema: str | None = None, temporary: bool = False
+    ) -> None:
+        super().__init__(name, target, clock=clock, features=FEATURES, schema=schema)
+        self.schema = self.dialect.catalog.test_schema(self.url, schema)
         self._temporary = temporary
         self._ready: Engine | None = None
         self._making = threading.Lock()
@@ -106,7 +111,7 @@ class ConnectionDatabase(Database):
                 f"connection must be a sqlalchemy.Connection, not {type(connection).__name__}; of a Session, give "
                 f"session.connection(), and for async code give the case an engine="
             )
-        super().__init__(name, connection.engine, clock=clock, features=FEATURES)
+        super().__init__(name, connection.engine, clock=clock, features=FEATURES, schema=schema)
         self.schema = self.dialect.catalog.test_schema(self.url, schema)
         self.connection = connection
         self.saves_schemas = False
@@ -222,27 +227,36 @@ def make_databases(
     given: Connection | Engines | None,
     clock: Clock,
     ending: ExitStack,
-    schemas: Mapping[str, str | None],
+    settings: Settings,
 ) -> Mapping[str, Database]:
     """Create the databases of a test: from what was given, and as SQLite files. `ending` closes them."""
     folder = Path(tempfile.gettempdir()) / f"rowlock-case-{secrets.token_hex(8)}"
     ending.callback(shutil.rmtree, folder, ignore_errors=True)
     targets = _by_name(names, given)
     made: dict[str, Database] = {}
-    for name in names:
-        target = targets.get(name)
+
+    def make(name: str, target: Connection | Engine | AsyncEngine | None, schema: str | None) -> Database:
         if target is None:
             file = f"sqlite:///{folder / f'{len(made)}.db'}"
-            made[name] = db = CaseDatabase(name, file, clock=clock, temporary=True)
+            made[name] = db = CaseDatabase(name, file, clock=clock, schema=schema, temporary=True)
             ending.callback(db.close)
         elif isinstance(target, Engine | AsyncEngine):
-            made[name] = db = CaseDatabase(name, target, clock=clock)
+            made[name] = db = CaseDatabase(name, target, clock=clock, schema=schema)
             ending.callback(db.close)
-            db.schema = db.dialect.catalog.test_schema(db.url, schemas.get(name))
             db.run(_empty)
         else:
-            made[name] = db = ConnectionDatabase(name, target, clock=clock, schema=schemas.get(name))
+            made[name] = db = ConnectionDatabase(name, target, clock=clock, schema=schema)
             ending.callback(db.finish)
+        return db
+
+    for name in names:
+        main = make(name, targets.get(name), settings.database[name].schema if name in settings.database else None)
+        for tenant in settings.tenants(name):
+            # Where the test database can't contain the schema, a file stands in for it.
+            is_inside = main.dialect.catalog.test_schema(main.url, tenant) == tenant
+            make(tenant_name(name, tenant), targets.get(name) if is_inside else None, tenant).become_tenant(
+                name, tenant
+            )
     return MappingProxyType(attach_telemetry(made))
 
 

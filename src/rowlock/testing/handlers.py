@@ -33,6 +33,7 @@ def context(
     connection: Given | None = None,
     state: Any = None,
     batch: Batch | None = None,
+    schema: str | None = None,
 ) -> Context:
     """Create a `Context`, to call the `handler` of a job or a subscription in a unit test.
 
@@ -52,6 +53,7 @@ def context(
             test ends its transaction.
         state: Stands for what `App(lifespan=…)` yields.
         batch: The batch that the job belongs to.
+        schema: What `ctx.schema` is.
 
     Raises:
         KitValueError: A value is out of bounds.
@@ -80,6 +82,7 @@ def context(
         headers=headers,
         state=state,
         database="default" if batch is None else batch.database,
+        schema=schema,
     )
     if connection is not None:
         made._join(GivenTransaction(connection))  # noqa: SLF001 - normally the worker's job

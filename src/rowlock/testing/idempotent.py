@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from datetime import timedelta
 from typing import Any
 
+from sqlalchemy import Engine
+
 from rowlock.app import App
+from rowlock.databases import in_current_schema
 from rowlock.errors import KitError
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
@@ -43,7 +46,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
     with ExitStack() as stack:
         t = _case_of(job, stack)
         id_ = job.enqueue_many([input])[0].id
-        restores = [stack.enter_context(snapshot(t.engine(name))) for name in t.databases]
+        restores = [stack.enter_context(snapshot(engine, schemas)) for engine, schemas in _schemas_by_engine(t)]
         clean, points = Crashes(job), list[str]()
         expected = _run(t, job, id_, clean, observe)
         if expected[0] is not State.SUCCEEDED:
@@ -71,6 +74,13 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
         )
 
 
+def _schemas_by_engine(t: TestApp) -> Iterable[tuple[Engine, set[str | None]]]:
+    found: dict[object, tuple[Engine, set[str | None]]] = {}
+    for name, db in t.databases.items():
+        found.setdefault(db.target, (t.engine(name), {None}))[1].add(db.schema)
+    return found.values()
+
+
 def _case_of(job: Job[Any, Any], stack: ExitStack) -> TestApp:
     """Return the open `TestApp` of the job's application, or open a new `TestApp`."""
     app = job._app()  # noqa: SLF001 - shared with the test kit
@@ -93,7 +103,7 @@ def _run(
         for _ in range(ROUNDS):
             with crashes.watched():
                 t.drain()
-            record = t.jobs.get(id, database=job.database)
+            record = t.jobs.get(id, database=in_current_schema(t.databases, job.database).name)
             if record.state is not State.PENDING:
                 return record.state, observe()
             t.advance(max(record.run_at - t.now, timedelta(0)))

@@ -26,6 +26,14 @@ GRACE_MS = 1_000
 """How long handlers may take to end if the test has failed already."""
 
 
+class _LiveDatabase(Database):
+    """A test database with the real clock."""
+
+    def __init__(self, db: Database) -> None:
+        super().__init__(db.name, db.target, features=db.features, schema=db.schema)
+        self.declared_name, self.tenant, self.configured_schema = db.declared_name, db.tenant, db.configured_schema
+
+
 def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
     """Return a copy of the test case that uses the real clock. `ending` closes the copy's connections."""
     databases: dict[str, Database] = {}
@@ -33,7 +41,7 @@ def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
         if isinstance(db, ConnectionDatabase):
             raise KitError("a worker needs connections of its own, and this case lives in one; give the case an engine")
         db.engine()  # creates the file and its tables
-        databases[name] = Database(name, db.target, features=db.features, schema=db.schema)
+        databases[name] = _LiveDatabase(db)
         ending.callback(databases[name].close)
     return replace(case, databases=attach_telemetry(databases))
 

@@ -17,7 +17,7 @@ from typing import Any
 from rowlock.app import App, Parts
 from rowlock.databases import Databases
 from rowlock.errors import KitError
-from rowlock.model.settings.settings import JobSettings, Settings
+from rowlock.model.settings.settings import DatabaseSettings, JobSettings, Settings
 from rowlock.store.database import Database
 from rowlock.testing.production import block_real_databases
 from rowlock.testing.results import CaseResults, Drains
@@ -44,7 +44,6 @@ class Router(Mapping[str, Database]):
     """A proxy for the current test case's databases. It is installed while the application has an open test case."""
 
     def __init__(self, app: App) -> None:
-        self._names = names_of(app)
         self.open: list[OpenCase] = []
         self._ending = ExitStack()
         own = app._parts.databases  # noqa: SLF001 - shared with the test kit
@@ -71,10 +70,10 @@ class Router(Mapping[str, Database]):
         return self.current.databases[name]
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._names)
+        return iter(self.current.databases)
 
     def __len__(self) -> int:
-        return len(self._names)
+        return len(self.current.databases)
 
 
 @contextmanager
@@ -116,7 +115,12 @@ def settings_of(app: App) -> Settings:
         payload_max=own.payload_max,
         errors=own.errors,
     )
-    return Settings(job=job)
+    schemas = {
+        name: DatabaseSettings(schema=each.schema, schemas=each.schemas)
+        for name, each in app.settings.database.items()
+        if each.schema or each.schemas
+    }
+    return Settings(job=job, database=schemas)
 
 
 def enter(case: OpenCase) -> None:

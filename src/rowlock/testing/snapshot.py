@@ -10,12 +10,13 @@ import sqlalchemy as sa
 
 
 @contextmanager
-def snapshot(engine: sa.Engine) -> Generator[Callable[[], None]]:
-    """Copy all tables inside the database. Yield a function that restores their rows."""
+def snapshot(engine: sa.Engine, schemas: set[str | None]) -> Generator[Callable[[], None]]:
+    """Copy all tables of these schemas inside the database. Yield a function that restores their rows."""
     found = sa.MetaData()
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # reflection warns about unknown types and indexes
-        found.reflect(engine)
+        for schema in {None, *(schemas - {sa.inspect(engine).default_schema_name})}:
+            found.reflect(engine, schema)
     tables = found.sorted_tables
     columns = {table: [column for column in table.c if column.computed is None] for table in tables}
     copies = {table: sa.table(f"rowlock_copy_{n}", *map(_plain, columns[table])) for n, table in enumerate(tables)}

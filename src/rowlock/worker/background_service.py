@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.error_log import log_failure
@@ -20,7 +21,9 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
     from rowlock.worker.monitoring.health import Beat
     from rowlock.worker.monitoring.outage import ServiceHealth
+    from rowlock.worker.query_limiter import QueryLimiter
 
+T = TypeVar("T")
 MAX_CRASHES = 5
 WITHIN_S = 60.0
 MIN_POLL_S = 0.005
@@ -43,10 +46,22 @@ class Service(ABC):
     def __init__(self, db: Database, health: ServiceHealth) -> None:
         self.db = db
         self.health = health
-        self.ask = health.ask
+        self._limiter: QueryLimiter | None = None
         self._stopped = False
         self._woken = False
         self._pause: asyncio.Future[None] | None = None
+
+    def limit_queries(self, limiter: QueryLimiter) -> None:
+        """Let each query of `ask` wait for a permit. Call this before the start."""
+        self._limiter = limiter
+
+    async def ask(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+        """Await a query with a timeout. See `ServiceHealth.ask`."""
+        if self._limiter is None:
+            return await self.health.ask(statement, seconds)
+        with closing(statement):  # it may never get a permit
+            async with self._limiter.permit():
+                return await self.health.ask(statement, seconds)
 
     @abstractmethod
     async def work(self) -> float:

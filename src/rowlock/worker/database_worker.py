@@ -14,7 +14,6 @@ from rowlock.worker.claim.slots import Slots
 from rowlock.worker.claim.transaction_slots import PooledTransactions, TransactionSlots
 from rowlock.worker.consumer import Consumer
 from rowlock.worker.feature import ServiceContext, features_of
-from rowlock.worker.handler_processes.pool import ProcessPool
 from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.lease_renewer import RenewalService, RenewedLeases
 from rowlock.worker.maintenance.announcer import Announcer
@@ -23,19 +22,19 @@ from rowlock.worker.maintenance.historian import Historian
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.maintenance.presence import Presence
 from rowlock.worker.maintenance.rescuer import Rescuer
-from rowlock.worker.monitoring.health import Beat
+from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
 from rowlock.worker.settler import Settler
 from rowlock.worker.timeouts import end_all
 
 if TYPE_CHECKING:
-    from rowlock.store.sessions.handler_pool import Handlers
     from rowlock.worker.application import AppView
     from rowlock.worker.attempts.attempt import Attempt
     from rowlock.worker.background_service import Service
     from rowlock.worker.claim.slots import SettlementWriter
     from rowlock.worker.registry import JobRegistry
     from rowlock.worker.resources import WorkerResources
+    from rowlock.worker.schema_group import SchemaGroup
 
 
 class DatabaseWorker:
@@ -51,7 +50,7 @@ class DatabaseWorker:
         registry: JobRegistry,
         queues: Mapping[str, int],
         consumers: Mapping[Consumer, Mapping[str, int]],
-        handlers: Handlers,
+        group: SchemaGroup,
         suffix: str,
     ) -> None:
         db = self.db = registry.db
@@ -61,9 +60,11 @@ class DatabaseWorker:
         self._attachments = AttachmentBuffer()
         self._resources = resources
         self._suffix = suffix
+        self._group = group
+        handlers = group.handlers(db)
         self.outage = Outage(db, resources.events, app._meter)
         # Transactional handlers aren't a loop, but their database failures also belong in `app.health()`.
-        beat = resources.health.beat(f"handlers{suffix}", float("inf")) if handlers.size else Beat("handlers")
+        beat = self._beat("handlers", float("inf")) if handlers.size else Beat("handlers")
         self._handling = TransactionSlots(db, ServiceHealth(self.outage, beat), handlers)
         self.outage.connect(
             writes_wait=self._handling.writes_wait, on_recovery=lambda: resources.threads.call(self.wake)
@@ -75,13 +76,14 @@ class DatabaseWorker:
         self._presence = Presence(db, self._health("heartbeat"), slots)
         self._serving: list[Service] = [self._presence]
         """The services that must run until the last attempt has finished."""
-        self._listener = Listener(db, self._health("listener"), resources, self._wake)
-        self._pollers: list[Service] = [self._listener]
+        group.subscribe(db, self._wake)
+        is_main = db.tenant is None  # the main schema starts and stops what the group shares
+        self._listener = Listener(db, self._health("listener"), resources, group.wakes) if is_main else None
+        self._pollers: list[Service] = [] if self._listener is None else [self._listener]
         """The services that find new work. They stop when the shutdown begins."""
         self._feature_services: list[Service] = []
         self._historian: Historian | None = None
-        modules = sorted({job.module for job in registry.jobs if job.executor == "process"})
-        self._processes = ProcessPool(resources, [*app._imports, *modules]) if modules and app._imports else None
+        self._processes = group.processes if is_main else None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
@@ -91,6 +93,9 @@ class DatabaseWorker:
             self._pollers += services.maintenance
             self._feature_services += services.maintenance
             self.kept += services.renewal
+        if (limiter := group.limiters.get(db.name)) is not None:
+            for service in (*self._serving, *self._pollers, *self.producers):
+                service.limit_queries(limiter)
 
     def _serve_jobs(self, app: AppView, queues: Mapping[str, int]) -> None:
         db, resources, registry, health, settings = (
@@ -131,14 +136,15 @@ class DatabaseWorker:
                 size=queues[queue],
                 hooks=hooks,
                 writer=writer,
-                processes=self._processes,
+                processes=self._group.processes,
+                pool=self._group.pools.get(queue),
             )
             claiming = health(f"claim:{queue}")
             claimer = JobClaimer(slots, claiming, source, settler)
-            self.producers.append(Producer(slots, claimer, claiming, poll_s=poll_s))
+            self.producers.append(Producer(slots, claimer, claiming, poll_s=self._group.idle_poll_s(db)))
         self.kept.append(RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments))
         self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
-        self._historian = Historian(db, health("stats"), resources.tally, registry.names)
+        self._historian = Historian(db, health("stats"), resources.tally.of(db.tenant), registry.names)
         self._serving.append(self._historian)
         self._pollers += [
             Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake),
@@ -241,7 +247,8 @@ class DatabaseWorker:
         await end_all(self._tasks.values())
         if self._processes is not None:
             await self._processes.aclose()
-        await self._listener.aclose()
+        if self._listener is not None:
+            await self._listener.aclose()
         for settler in self._settlers:
             await settler.close()
         await self._handling.aclose()
@@ -272,4 +279,8 @@ class DatabaseWorker:
                 producer.call()
 
     def _health(self, service: str) -> ServiceHealth:
-        return ServiceHealth(self.outage, self._resources.health.beat(service + self._suffix))
+        return ServiceHealth(self.outage, self._beat(service))
+
+    def _beat(self, service: str, within: float = IDLE_HEARTBEAT_S) -> Beat:
+        # One tenant's failure must not make an orchestrator take the process away from the others.
+        return self._resources.health.beat(service + self._suffix, within, optional=self.db.tenant is not None)

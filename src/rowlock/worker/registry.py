@@ -190,7 +190,7 @@ def jobs_of(app: AppView, db: Database) -> list[Job[Any, Any]]:
     return [
         job
         for name, job in app.declared_jobs.items()
-        if name == job.name and job.database == db.name and job.has_handler
+        if name == job.name and job.database == db.declared_name and job.has_handler
     ]
 
 
@@ -199,7 +199,7 @@ def versions_of(app: AppView, db: Database) -> dict[JobVersion, Job[Any, Any]]:
     return {
         JobVersion(name, fingerprint): job
         for job in app.declared_jobs.values()
-        if job.database == db.name
+        if job.database == db.declared_name
         for name in job.names
         for fingerprint in job.fingerprints
     }
@@ -215,7 +215,7 @@ class KnownVersions(Mapping[JobVersion, Known]):
         self._db = db
         self._timeout_max_ms = app.settings.job.timeout_max_ms
         self._lease = timedelta(milliseconds=app.settings.job.lease_ms)
-        self._jobs = {name: job for name, job in app.declared_jobs.items() if job.database == db.name}
+        self._jobs = {name: job for name, job in app.declared_jobs.items() if job.database == db.declared_name}
         self._versions = versions_of(app, db)
 
     def __getitem__(self, version: JobVersion) -> Known:
@@ -237,6 +237,14 @@ def _overrun(milliseconds: int | None) -> timedelta | None:
     return None if milliseconds is None else timedelta(milliseconds=milliseconds)
 
 
+def served_databases(app: AppView) -> dict[str, Database]:
+    """Return the databases, and the listed schemas that `runtime.schemas` allows. Raises `StartRefused`."""
+    known = {name for db in app.databases.values() for name in (db.tenant, db.schema)}
+    if unknown := [name for name in app.settings.runtime.schemas or () if name not in known]:
+        raise StartRefused(f"schema {unknown[0]!r} can't be served; add it to database.<name>.schemas in the settings")
+    return {name: db for name, db in app.databases.items() if app.settings.serves(db.tenant)}
+
+
 def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, list[str]]:
     """Return the queues of jobs that a worker serves, by database. `only` narrows them, and can also name
     features' queues. Raises `StartRefused` for an unknown name.
@@ -244,7 +252,7 @@ def queues_of(app: AppView, only: Collection[str] | None = None) -> dict[str, li
     A queue is served on each database whose jobs name it. If no job names it, but `app.queue(…)` or the settings do, it
     is served on every database with jobs, because any record can be enqueued to it.
     """
-    named = {name: {job.queue for job in jobs_of(app, db)} for name, db in app.databases.items()}
+    named = {name: {job.queue for job in jobs_of(app, db)} for name, db in served_databases(app).items()}
     declared = set[str]().union(*named.values())
     consumed = {table.queue for table in consumed_tables(app)}  # also configured in job.queues
     extra = (set(app.declared_queues) | (set(app.settings.job.queues) - consumed)) - declared

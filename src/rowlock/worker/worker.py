@@ -22,8 +22,10 @@ from rowlock.worker.lifespan import Lifespan
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Health
+from rowlock.worker.query_limiter import Preparation
 from rowlock.worker.registry import JobRegistry, queues_of, slots_of
 from rowlock.worker.resources import WorkerResources
+from rowlock.worker.schema_group import SchemaGroup
 from rowlock.worker.threads import Threads
 from rowlock.worker.timeouts import end_all
 
@@ -63,6 +65,7 @@ class Worker:
         """The features' queues that are served, by database."""
         for name, need in needs_of(app, queues).items():
             app.databases[name].reserve_for_handlers(need.slots)
+        self._unprepared: dict[str, Preparation] = {}
         self.health = Health()
         self.failed_by: str | None = None
         """Why the worker can't go on, or None. If this is set, the process has to stop, with exit code 1."""
@@ -91,6 +94,10 @@ class Worker:
     def is_exclusive(self) -> bool:
         """Whether only one process at a time can run this worker."""
         return any(each.is_exclusive for each in self._all_consumers())
+
+    def prepare_later(self, db: Database, prepare: Preparation) -> None:
+        """Serve this listed schema only after `prepare` has succeeded. The running worker retries it."""
+        self._unprepared[db.name] = prepare
 
     def acquire_locks(self) -> None:
         """Lock out other processes if `is_exclusive`, in all databases or in none. Raises `StartRefused`."""
@@ -202,7 +209,7 @@ class Worker:
             name: {each: {queue: slots or size for queue, size in each.slots.items()} for each in self.consumers[name]}
             for name in names
         }
-        max_threads = sum(number for each in queues.values() for number in each.values())
+        max_threads = sum(sum(queues[name].values()) for name in names if app.databases[name].tenant is None)
         max_threads += sum(sum(sizes.values()) for each in consumed.values() for sizes in each.values())
         # One extra thread opens the next record's connection while all handlers are busy.
         threads = Threads(loop, max_threads + 1)
@@ -221,6 +228,14 @@ class Worker:
         if self._owns_loop:
             stray_tasks.install(loop)
         log_fields.install()
+        tenants: dict[str, dict[str, Preparation | None]] = {app.databases[name].declared_name: {} for name in names}
+        for name in names:
+            if (db := app.databases[name]).tenant is not None and slots is None:  # a drain runs one job at a time
+                tenants[db.declared_name][name] = self._unprepared.get(name)
+        groups = {
+            name: SchemaGroup(app, self._resources, self.jobs[name], queues[name], listed, self._handlers)
+            for name, listed in tenants.items()
+        }
         self.pipelines = [
             DatabaseWorker(
                 app,
@@ -228,7 +243,7 @@ class Worker:
                 registry,
                 queues[name],
                 consumed[name],
-                self._handlers(registry.db, registry.db.for_handlers),
+                groups[registry.db.declared_name],
                 suffix="" if len(names) == 1 else f"@{name}",
             )
             for name in names
@@ -282,7 +297,7 @@ class Worker:
         if self._renewer is not None:
             self._renewer.stop()
         await end_all(self._feature_tasks)
-        for pipeline in self.pipelines:
+        for pipeline in reversed(self.pipelines):  # a main schema closes what its listed schemas use
             await pipeline.stop()
         if self._renewer is not None:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
@@ -311,7 +326,7 @@ class Worker:
             await pipeline.flush()
 
     async def _leave(self) -> None:
-        for pipeline in self.pipelines:
+        for pipeline in sorted(self.pipelines, key=lambda each: each.outage.is_recent):  # a failing one may hang
             await pipeline.leave()
 
     async def _drain_round(self, limit: int) -> int:

@@ -10,7 +10,7 @@ from typing import Any
 
 from rowlock.admin.filters import checked_id, checked_timeout
 from rowlock.admin.records import StoredJobs
-from rowlock.databases import pick
+from rowlock.databases import in_current_schema
 from rowlock.errors import DatabaseUnavailable, DeclarationError, JobFailed, NotFinished, NotFound, ResultExpired
 from rowlock.features.results.poller import ResultPoller
 from rowlock.features.results.sql import Found, find
@@ -67,7 +67,7 @@ class Results:
                 raise NotFinished(f"job {id} ({job.name!r}) is {found.state}, so it has no result yet")
             # `explain` reads the job again. If the job has succeeded or was deleted meanwhile, repeat the lookup.
             with suppress(NotFound):
-                why = self._records.explain(id, database=job.database)
+                why = self._records.explain(id, database=db.name)
                 if why.state is not State.SUCCEEDED:
                     raise _nothing(job, why)
             found = db.run(find, id)
@@ -81,7 +81,7 @@ class Results:
             )
         if not 0 <= checked_id(id) <= MAX_ID:  # out of range for BIGINT
             raise _not_found(job, id)
-        return pick(self._program.databases, job.database)
+        return in_current_schema(self._program.databases, job.database)
 
 
 def _own(job: Job[Any, Any], id: int, found: Found) -> Found:

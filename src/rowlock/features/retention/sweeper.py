@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import secrets
 from collections.abc import Mapping
 from dataclasses import replace
@@ -22,6 +23,7 @@ from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import log
 from rowlock.worker.monitoring.events import Event, Events
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
+from rowlock.worker.registry import served_databases
 from rowlock.worker.threads import on_a_thread
 
 if TYPE_CHECKING:
@@ -61,8 +63,10 @@ class Sweeper(Service):
 
     async def run(self) -> None:
         """Wait one minute, then sweep periodically until cancelled."""
-        self.health.rests(FIRST_S)
-        await asyncio.sleep(FIRST_S)
+        # Spread the sweeps of many schemas, which share their connections.
+        first_s = FIRST_S + (0 if self.db.tenant is None else random.uniform(0, LONGEST_PAUSE_S))  # noqa: S311
+        self.health.rests(first_s)
+        await asyncio.sleep(first_s)
         await super().run()
 
     async def work(self) -> float:
@@ -153,8 +157,10 @@ class Sweeper(Service):
 def sweepers(program: AppView, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:
     """Create a sweeper for each database, even without queues. `outages` has the existing outage trackers."""
     made: list[Sweeper] = []
-    for name, db in program.databases.items():
-        beat = resources.health.beat("sweeper" if len(program.databases) == 1 else f"sweeper@{name}")
+    for name, db in served_databases(program).items():
+        beat = resources.health.beat(
+            "sweeper" if len(program.databases) == 1 else f"sweeper@{name}", optional=db.tenant is not None
+        )
         outage = outages.get(name) or Outage(db, resources.events, program._meter)
         made.append(Sweeper(program, db, ServiceHealth(outage, beat), resources.events))
     return made

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, cast, get_args, get_type_hints
 
 import msgspec
-from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, type_info
+from msgspec.inspect import BoolType, DictType, IntType, LiteralType, StrType, StructType, Type, VarTupleType, type_info
 
 from rowlock.errors import SettingsError
 from rowlock.model.durations import parsed, show, whole_ms
@@ -77,6 +77,8 @@ def read(node: Node, hint: Any) -> Any:
         case DictType():
             key, value = get_args(hint)
             return {_read_name(node, name, key): read(node.child(name, item), value) for name, item in _items(node)}
+        case VarTupleType():
+            return _read_list(_from_environment(node), get_args(hint)[0])
         case _ if isinstance(hint, type) and issubclass(hint, Url):
             return _read_secret(node, hint)
         case _:
@@ -102,6 +104,17 @@ def bounds_of(hint: Any, path: str = "") -> Iterator[tuple[str, IntType | Litera
             yield from bounds_of(get_args(hint)[1], f"{path}.*")
         case _:
             pass
+
+
+def _read_list(node: Node, hint: Any) -> tuple[Any, ...]:
+    """Read a list. In an environment variable, commas separate the items."""
+    items = node.value
+    if node.variable is not None:
+        items = [item.strip() for item in str(items).split(",") if item.strip()]
+    if not isinstance(items, list | tuple):
+        node.refuse("a list")
+    numbered = enumerate(cast("list[object]", items))
+    return tuple(_read_value(node._replace(value=item, path=f"{node.path}[{n}]"), hint) for n, item in numbered)
 
 
 def _read_value(node: Node, hint: Any) -> Any:

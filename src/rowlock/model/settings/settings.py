@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import timedelta
 from os import PathLike
 from pathlib import Path
@@ -35,6 +35,8 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The maximum number of connections. None: Rowlock decides."""
     schema: _SchemaName | None = None
     """The schema (on MySQL and MariaDB, the database) of Rowlock's tables. None uses the connection's default."""
+    schemas: tuple[_SchemaName, ...] | None = None
+    """More schemas, each with its own copy of Rowlock's tables: one for each tenant or partition."""
     auto_migrate: bool = True
     """Whether a start creates and upgrades Rowlock's tables."""
     pooler: Literal["transaction"] | None = None
@@ -49,6 +51,8 @@ class RuntimeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The settings under `runtime`."""
 
     mode: Mode | None = None
+    schemas: tuple[_SchemaName, ...] | None = None
+    """Those of `database.<name>.schemas` that workers serve. None means all."""
     shutdown_ms: Annotated[int, Meta(ge=1, le=300_000)] = 30_000
     """How long attempts and requests may take to finish at a shutdown."""
 
@@ -179,6 +183,19 @@ class Settings(_Sections, frozen=True, kw_only=True):
     def with_workers(self, slots: int) -> Settings:
         """Return the settings with another `job.workers`."""
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, workers=slots))
+
+    def with_served_schemas(self, schemas: Iterable[str]) -> Settings:
+        """Return the settings with `schemas` as `runtime.schemas`."""
+        return msgspec.structs.replace(self, runtime=msgspec.structs.replace(self.runtime, schemas=tuple(schemas)))
+
+    def tenants(self, database: str) -> tuple[str, ...]:
+        """Return the `schemas` of `database`, each once, and without its own `schema`."""
+        entry = self.database.get(database) or DatabaseSettings()
+        return tuple(each for each in dict.fromkeys(entry.schemas or ()) if each != entry.schema)
+
+    def serves(self, tenant: str | None) -> bool:
+        """Return whether workers serve the listed schema `tenant`. None is a main schema, which they always do."""
+        return tenant is None or self.runtime.schemas is None or tenant in self.runtime.schemas
 
     def workers_for(self, queue: str) -> int:
         """Return the slots of `queue` in one process."""

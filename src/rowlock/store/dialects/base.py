@@ -74,7 +74,7 @@ class Dialect(ABC):
     has_signals: ClassVar[bool] = False
     """Whether workers can be notified of other processes' enqueues. Otherwise they rely on polling."""
 
-    def signals(self, connection: Any, db: DialectContext) -> Signals:
+    def signals(self, connection: Any, *schemas: DialectContext) -> Signals:
         """Start listening for notifications on a dedicated DBAPI connection."""
         raise NotImplementedError
 

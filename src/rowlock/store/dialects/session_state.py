@@ -25,6 +25,9 @@ class SessionState:
     def __init__(self, conn: Connection) -> None:
         """Capture the session's initial settings."""
 
+    def use_schema(self, conn: Connection, quoted: str) -> None:
+        """Let a handler's SQL find the tables of this schema, until `restore_for_settlement`."""
+
     def restore_for_settlement(self, conn: Connection) -> None:
         """Restore the settings that decide which tables the settlement finds, and how it reads the clock."""
 
@@ -47,6 +50,9 @@ class MySQLSessionState(SessionState):
     @staticmethod
     def _read(conn: Connection) -> tuple[Any, ...]:
         return tuple(conn.exec_driver_sql("SELECT DATABASE(), @@time_zone, @@sql_mode, @@foreign_key_checks").one())
+
+    def use_schema(self, conn: Connection, quoted: str) -> None:
+        conn.exec_driver_sql(f"USE {quoted}")
 
     def restore_for_settlement(self, conn: Connection) -> None:
         if self._read(conn) != self._initial:
@@ -77,6 +83,10 @@ SELECT 'EXECUTE ''CLOSE ALL''; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNL
     def __init__(self, conn: Connection) -> None:
         row: Any = conn.execute(text(f"SELECT ({self._RESET}), {self._LOOKUP}")).one()
         self._reset, *self._initial = row
+
+    def use_schema(self, conn: Connection, quoted: str) -> None:
+        path = ", ".join(filter(None, [quoted, self._initial[0]]))
+        conn.execute(text("SELECT set_config('search_path', :path, true)"), {"path": path})
 
     def restore_for_settlement(self, conn: Connection) -> None:
         if list(conn.exec_driver_sql(f"SELECT {self._LOOKUP}").one()) != self._initial:

@@ -30,6 +30,10 @@ class Handlers:
         self._engine: Engine | None = None
         self._async_engine: AsyncEngine | None = None
 
+    def shared_with(self, db: Database) -> Handlers:
+        """Return a view of this pool for another schema of its database."""
+        return _SharedHandlers(db, self)
+
     @contextmanager
     def open(self, source: PooledSource) -> Generator[HandlerTransaction]:
         """Begin a transaction for a sync handler, on the handler's thread. Roll it back unless it was committed."""
@@ -113,3 +117,17 @@ class Handlers:
         if self._async_engine is None:
             self._async_engine = engines.async_engine(self.db, self.db.target, max(1, self.size), for_handlers=True)
         return self._async_engine
+
+
+class _SharedHandlers(Handlers):
+    """The transactions of one schema, on the connections of another pool."""
+
+    def __init__(self, db: Database, pool: Handlers) -> None:
+        super().__init__(db, pool.size)
+        self._pool = pool
+
+    def sync_engine(self) -> Engine:
+        return self._pool.sync_engine()
+
+    def async_engine(self) -> AsyncEngine:
+        return self._pool.async_engine()

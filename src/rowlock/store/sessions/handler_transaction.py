@@ -130,7 +130,9 @@ class HandlerTransaction:
         """Begin the transaction, with a savepoint to detect a handler's COMMIT or ROLLBACK. Raises database errors."""
         self._raw = self.sync.connection.driver_connection
         self._prepare_session()
-        self._initial = self.sync.info[INITIAL_STATE]
+        initial = self._initial = self.sync.info[INITIAL_STATE]
+        if self.db.tenant is not None:
+            initial.use_schema(self.sync, self.db.dialect.quoted(self.db.tenant))
         self.sync.exec_driver_sql(f"SAVEPOINT {self._mark}")
         listeners: dict[str, Callable[..., None]] = {
             "commit": self._refuse_commit,

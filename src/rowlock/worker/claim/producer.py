@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rowlock.store.sessions.protocols import Skip
@@ -58,7 +59,7 @@ class Producer(Service):
         self._poll_s = poll_s
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
-        self._expects_work = True
+        self._expects_work = slots.db.tenant is None  # most listed schemas are idle
         """Whether work is likely due, so that the next iteration claims without polling first."""
         self._called = False
         """Whether `call` was invoked since the last claim began."""
@@ -70,9 +71,12 @@ class Producer(Service):
 
     async def work(self) -> float:
         """Claim due records. An idle iteration costs one read."""
-        slots, sure = self.slots, self._expects_work
+        slots = self.slots
+        sure = self._expects_work and not (self._limiter is not None and self._limiter.is_failing)
         free = slots.size - len(slots.running)
         self._is_full = free <= 0 or slots.settler.backlog >= self._max_unsettled
+        if slots.pool is not None and (self._is_full or not sure):
+            slots.pool.withdraw(slots)
         if self._is_full or slots.resources.draining:
             return IDLE_HEARTBEAT_S
         fault_points.hit("claiming")
@@ -88,7 +92,10 @@ class Producer(Service):
             if slots.resources.draining:
                 return IDLE_HEARTBEAT_S
         self._called = False
-        started = await self.claimer.claim(free)
+        with self._reserve(free) as reserved:
+            if not reserved:
+                return IDLE_HEARTBEAT_S
+            started = await self.claimer.claim(reserved)
         more = started > 0 and not self.claimer.drained
         self._expects_work = more or self._called
         if started:
@@ -99,6 +106,12 @@ class Producer(Service):
         if sure and self.claimer.met_limited:
             return 0.0  # poll now, to learn when the next limited job can start
         return adaptive_interval(self._worked_at, self._poll_s)
+
+    def _reserve(self, free: int) -> AbstractContextManager[int]:
+        """Reserve slots for a claim, if other schemas share them. After a failure, a claim only risks one."""
+        if self.slots.pool is None:
+            return nullcontext(free)
+        return self.slots.pool.reserve(self.slots, 1 if self.health.is_failing else free, self.wake)
 
     def call(self) -> None:
         """Claim now, because work may be due."""

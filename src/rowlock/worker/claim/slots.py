@@ -38,6 +38,7 @@ from rowlock.worker.monitoring.events import Event
 if TYPE_CHECKING:
     from rowlock.store.types import Claimed
     from rowlock.worker.attempts.handler import HandlerRegistry
+    from rowlock.worker.claim.slot_pool import SlotPool
     from rowlock.worker.claim.transaction_slots import WriterSlot
     from rowlock.worker.handler_processes.pool import ProcessPool
     from rowlock.worker.resources import WorkerResources
@@ -93,6 +94,7 @@ class Slots:
         hooks: JobHooks | None = None,
         writer: WriterSlot | None = None,
         processes: ProcessPool | None = None,
+        pool: SlotPool | None = None,
     ) -> None:
         self.resources = resources
         self.registry = registry
@@ -102,6 +104,8 @@ class Slots:
         self.transactions = transactions
         self.queue = queue
         self.size = size
+        self.pool = pool
+        """Divides the `size` slots among several schemas. None if there is only one."""
         self.batch = registry.batch
         """Max records per handler call, or None if it isn't a batch handler."""
         self.running: dict[str, Attempt] = {}
@@ -116,7 +120,7 @@ class Slots:
         """Runs handlers with `executor="process"`. With None, they run on threads."""
         self._on_free_slot: Callable[[], None] = lambda: None
         self._nothing_due_at = float("-inf")
-        self._overran: set[Attempt] = set()
+        self._overran = set[object]() if pool is None else pool.overran
         self._short_in_a_row = 0
         self.here: dict[Any, Attempt] = {}
         """The running attempts, by record id. Prevents starting a record twice in this process."""
@@ -198,7 +202,7 @@ class Slots:
         if record.cancelled:  # a cancel request arrived before this claim
             self._settle_unstarted(attempt, self.settlement(attempt, Cancelled(started=False)))
             return False
-        if self.resources.draining:
+        if self.resources.draining or (self.pool is not None and not self.pool.admit(self)):
             self._give_back(attempt)
             return False
         if (earlier := self.here.get(attempt.id)) is not None:
@@ -334,6 +338,8 @@ class Slots:
             if self.writer is not None and self.writer.token == part.token:
                 self.writer.leave(self.resources.loop)
         self._on_free_slot()
+        if self.pool is not None:
+            self.pool.wake_next()
         if self._changed is not None:
             self._notify_change()
 

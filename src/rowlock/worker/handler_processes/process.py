@@ -32,7 +32,7 @@ START_S = 60.0
 ANSWER_S = 3.0
 """How long an idle process may take for a ping, or for its `atexit` functions."""
 _COMMAND = "from rowlock.worker.handler_processes.child import main; main({})"
-_FIELDS = ("id", "job", "key", "attempt", "max_attempts", "deadline", "queue", "run_at")
+_FIELDS = ("id", "job", "key", "attempt", "max_attempts", "deadline", "queue", "run_at", "schema")
 
 
 class HandlerProcess:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,7 +15,7 @@ from rowlock.worker.threads import ThreadCall, Threads
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
-    from rowlock.store.types import Signals
+    from rowlock.store.types import Notification, Signals
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.resources import WorkerResources
 
@@ -27,9 +27,12 @@ STOP_S = 1.0
 RENEW_S = 300.0
 """Max age of the connection. It may have died silently, or the SQLite file may have been replaced."""
 
+Wake = Callable[[Collection[str] | None], object]
+"""A callback that gets the names of the queues with new jobs, or None for any queue."""
+
 
 class Listener(Service):
-    """A service that listens for enqueue notifications. `wake` gets the queue names, or None for any queue.
+    """A service that listens for enqueue notifications, with one connection for all schemas in `wakes`.
 
     Producers also poll, so a failure here isn't an outage. It only appears in `app.health()`.
     """
@@ -39,11 +42,11 @@ class Listener(Service):
         db: Database,
         health: ServiceHealth,
         resources: WorkerResources,
-        wake: Callable[[Collection[str] | None], object],
+        wakes: Mapping[Database, Wake],
     ) -> None:
         super().__init__(db, health)
         self._resources = resources
-        self._wake = wake
+        self._wakes = wakes
         self._thread = Threads(resources.loop, 1)
         self._signals: Signals | None = None
         self._heard_at = self._opened_at = monotonic()
@@ -52,11 +55,14 @@ class Listener(Service):
 
     async def run(self) -> None:
         """Listen until cancelled."""
-        self.db.wakeups.workers.append(self._enqueued_here)
+        callbacks = {db: partial(self._enqueued_here, wake) for db, wake in self._wakes.items()}
+        for db, callback in callbacks.items():
+            db.wakeups.workers.append(callback)
         try:
             await super().run()
         finally:
-            self.db.wakeups.workers.remove(self._enqueued_here)
+            for db, callback in callbacks.items():
+                db.wakeups.workers.remove(callback)
             self._close()
 
     async def aclose(self) -> None:
@@ -84,12 +90,19 @@ class Listener(Service):
             return IDLE_HEARTBEAT_S if signals is None else RETRY_S
         if heard is None or heard:
             self._heard_at = monotonic()
-            self._wake(heard)
+            self._dispatch(heard)
         return (
             IDLE_HEARTBEAT_S
             if signals.socket is not None
             else adaptive_interval(self._heard_at, signals.longest_pause_s)
         )
+
+    def _dispatch(self, heard: Collection[Notification] | None) -> None:
+        for db, wake in self._wakes.items():
+            if heard is None:
+                wake(None)
+            elif queues := {each.queue for each in heard if each.schema == db.schema}:
+                wake(queues)
 
     async def _open(self) -> Signals | None:
         self._trusted_from = self.db.trusted_from
@@ -111,7 +124,7 @@ class Listener(Service):
             stack.callback(pooled.close)
             if not self.db.has_signals:  # connecting detected a transaction pooler
                 return None
-            signals = self.db.dialect.signals(pooled.dbapi_connection, self.db)
+            signals = self.db.dialect.signals(pooled.dbapi_connection, *self._wakes)
             stack.pop_all()
             pooled.detach()  # don't occupy a pool slot
             return signals
@@ -123,5 +136,5 @@ class Listener(Service):
                 self._resources.loop.remove_reader(signals.socket)
             signals.close()
 
-    def _enqueued_here(self, queues: Collection[str]) -> None:
-        self._resources.threads.call(partial(self._wake, queues))
+    def _enqueued_here(self, wake: Wake, queues: Collection[str]) -> None:
+        self._resources.threads.call(partial(wake, queues))

@@ -94,6 +94,7 @@ class Health:
 
     def __init__(self) -> None:
         self.beats: dict[str, Beat] = {}
+        self._optional: set[str] = set()
         self.status: Status = "starting"
 
     def report_started(self) -> None:
@@ -108,15 +109,22 @@ class Health:
         """Record that the shutdown is complete."""
         self.status = "stopped"
 
-    def beat(self, name: str, within: float = IDLE_HEARTBEAT_S) -> Beat:
-        """Return the heartbeat of the loop `name`, creating it on first use."""
+    def beat(self, name: str, within: float = IDLE_HEARTBEAT_S, *, optional: bool = False) -> Beat:
+        """Return the heartbeat of the loop `name`, creating it on first use.
+
+        An `optional` loop is reported, but doesn't make the worker unhealthy.
+        """
+        if optional:
+            self._optional.add(name)
         found = self.beats.get(name)
         return found if found is not None else self.beats.setdefault(name, Beat(name, within))
 
     def loops(self) -> tuple[Status, dict[str, LoopReport]]:
         """Return the status and each loop's report. The status is "failing" if a loop of a started worker fails."""
         loops = {beat.name: beat.report() for beat in tuple(self.beats.values())}
-        failing = self.status == "ok" and not all(loop["working"] for loop in loops.values())
+        failing = self.status == "ok" and not all(
+            loop["working"] or name in self._optional for name, loop in loops.items()
+        )
         return "failing" if failing else self.status, loops
 
 

@@ -151,6 +151,13 @@ class Tally:
 
     def __init__(self) -> None:
         self._series: dict[tuple[str, str], Series] = {}
+        self._tenants: dict[str, Tally] = {}
+
+    def of(self, tenant: str | None) -> Tally:
+        """Return the separate counts of a listed schema, or these for None."""
+        if tenant is None:
+            return self
+        return self._tenants.get(tenant) or self._tenants.setdefault(tenant, Tally())
 
     def series(self, queue: str, job: str) -> Series:
         """Return the counts of a job in a queue."""
@@ -165,7 +172,9 @@ class Tally:
         return list(self._series.copy().values())
 
     def add(self, other: Tally) -> None:
-        """Add the counts of another tally."""
+        """Add the counts of another tally, and of its listed schemas."""
+        for tenant in other._tenants.copy().values():
+            self.add(tenant)
         for series in other.every():
             self.series(*series.labels.values()).add(series)
 

@@ -146,6 +146,11 @@ class ServiceHealth:
         self._failing = False
         self._in_a_row = 0
 
+    @property
+    def is_failing(self) -> bool:
+        """Whether no query has succeeded since the last failure."""
+        return self._in_a_row > 0
+
     def begin_round(self) -> None:
         """Forget whether the database answered in the last round."""
         self.answered = False

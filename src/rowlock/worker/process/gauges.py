@@ -21,7 +21,7 @@ def gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
         for pipeline in worker.pipelines:
             waiting[pipeline.db.name] += pipeline.backlog
             for each in pipeline.slots:
-                slots[each.queue] += each.size
+                slots[each.queue] += each.size if pipeline.db.tenant is None else 0  # schemas share their slots
                 running[each.queue] += len(each.running)
         for beat in tuple(worker.health.beats.values()):
             failures[beat.name] += beat.failures

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
+from time import monotonic
 from typing import Any, TypeVar
 
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
@@ -20,9 +21,10 @@ from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
-from rowlock.worker.monitoring.error_log import log
-from rowlock.worker.monitoring.outage import Pauses
+from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Pauses
 from rowlock.worker.process.http import application
+from rowlock.worker.registry import served_databases
 from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
 from rowlock.worker.worker import Worker
@@ -45,7 +47,7 @@ async def prepare(
     """
     refuse_green_threads()
     worker = planned(app, queues=queues)
-    databases = list(app.databases.values())
+    databases = [db for db in app.databases.values() if db.tenant is None]
     installations: dict[str, str] = {}
     for db in databases:
         seconds, automatic = TRY_S if wait else FAIL_FAST_S, _auto_migrate(app, db.name)
@@ -63,7 +65,40 @@ async def prepare(
     for db in databases:
         queues = await _retry_while_unavailable(partial(_check_database, app, db, worker, dead), wait=wait)
         _warn(db, worker, sorted(queues))
+    await _prepare_tenants(app, worker, dead)
     return worker
+
+
+async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) -> None:
+    """Prepare the listed schemas. The running worker retries those that fail, so that they don't stop the others."""
+    lost_s = 0.0
+    for db in (db for db in served_databases(app).values() if db.tenant is not None):
+        step, began = partial(_prepare_tenant, app, db, worker, dead), monotonic()
+        if lost_s >= FAIL_FAST_S:  # a node is probably down, and each of its schemas would delay the start
+            worker.prepare_later(db, step)
+            continue
+        try:
+            await step()
+        except DATABASE_FAILURES as error:
+            log.error("schema %r isn't served until this is fixed: %s", db.tenant, brief(error))
+            worker.prepare_later(db, step)
+            lost_s += monotonic() - began
+        if db.installation == app.databases[db.declared_name].installation:
+            raise StartRefused(
+                f"schema {db.tenant!r} has the main tables of database {db.declared_name!r}; name it in "
+                f"database.{db.declared_name}.schema. If it is a copy, run `rowlock migrate --new-id --schema NAME`"
+            )
+
+
+async def _prepare_tenant(app: AppView, db: Database, worker: Worker, dead: Collection[str]) -> None:
+    try:  # a repair reads the catalog, which is too slow for each of many schemas; `rowlock migrate` does it
+        installation = await bounded(db, db.aread(verify), FAIL_FAST_S)
+    except NotMigrated:
+        installation = await _installation(db, FAIL_FAST_S, automatic=_auto_migrate(app, db.declared_name))
+    db.remember_installation(installation)
+    if dead:
+        await bounded(db, db.arun(free, dead), FAIL_FAST_S)
+    _warn(db, worker, sorted(await bounded(db, db.aread(paused), FAIL_FAST_S)))
 
 
 async def _check_database(app: AppView, db: Database, worker: Worker, dead: Collection[str] = ()) -> Collection[str]:

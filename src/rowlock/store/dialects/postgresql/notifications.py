@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from typing import Any
 
 from rowlock.store.dialects.base import digest
-from rowlock.store.types import DialectContext
+from rowlock.store.types import DialectContext, Notification
+
+Channels = Mapping[str, str | None]
+"""The schema of each channel."""
 
 
 class LibpqNotifications:
@@ -14,22 +18,26 @@ class LibpqNotifications:
 
     longest_pause_s = 0.02
 
-    def __init__(self, connection: Any, channel: str) -> None:
+    def __init__(self, connection: Any, channels: Channels) -> None:
         cursor = connection.cursor()
-        cursor.execute(f"LISTEN {channel}")
+        cursor.execute("; ".join(f"LISTEN {channel}" for channel in channels))
         cursor.close()
         self._connection = connection
+        self._channels = channels
         self._raw = getattr(connection, "driver_connection", connection)
         self.socket: int | None = self._raw.fileno()
 
-    def heard(self) -> set[str]:
+    def heard(self) -> set[Notification]:
         raw = self._raw
         if hasattr(raw, "pgconn"):  # psycopg 3, sync or async
             raw.fileno()  # raises a readable error if the connection is closed
             raw.pgconn.consume_input()
-            return {each.extra.decode(raw.info.encoding) for each in iter(raw.pgconn.notifies, None)}
+            return {
+                Notification(self._channels.get(each.relname.decode()), each.extra.decode(raw.info.encoding))
+                for each in iter(raw.pgconn.notifies, None)
+            }
         raw.poll()
-        queues = {each.payload for each in raw.notifies}
+        queues = {Notification(self._channels.get(each.channel), each.payload) for each in raw.notifies}
         raw.notifies.clear()
         return queues
 
@@ -42,26 +50,27 @@ class AsyncpgNotifications:
 
     longest_pause_s = 0.02
 
-    def __init__(self, connection: Any, channel: str) -> None:
+    def __init__(self, connection: Any, channels: Channels) -> None:
         self._connection = connection
-        self._channel = channel
-        self._queues: set[str] = set()
+        self._channels = channels
+        self._queues: set[Notification] = set()
         self.socket: int | None = connection.run_async(self._listen)
 
-    def heard(self) -> set[str]:
+    def heard(self) -> set[Notification]:
         return self._connection.run_async(self._read)
 
     def close(self) -> None:
         self._connection.driver_thread.abort()  # asyncpg's own close waits for the server, which may be silent
 
     async def _listen(self, raw: Any) -> int:
-        await raw.add_listener(self._channel, self._notified)
+        for channel in self._channels:
+            await raw.add_listener(channel, self._notified)
         return raw._transport.get_extra_info("socket").fileno()  # noqa: SLF001 - asyncpg has no public way
 
-    def _notified(self, _connection: object, _pid: int, _channel: str, queue: str) -> None:
-        self._queues.add(queue)
+    def _notified(self, _connection: object, _pid: int, channel: str, queue: str) -> None:
+        self._queues.add(Notification(self._channels[channel], queue))
 
-    async def _read(self, raw: Any) -> set[str]:
+    async def _read(self, raw: Any) -> set[Notification]:
         for _ in range(3):  # three event loop iterations: read the socket, decrypt, run callbacks
             await asyncio.sleep(0)
         if raw.is_closed():
@@ -70,9 +79,9 @@ class AsyncpgNotifications:
         return queues
 
 
-def listen(connection: Any, channel: str) -> LibpqNotifications | AsyncpgNotifications:
+def listen(connection: Any, channels: Channels) -> LibpqNotifications | AsyncpgNotifications:
     is_asyncpg = hasattr(getattr(connection, "driver_connection", None), "add_listener")
-    return (AsyncpgNotifications if is_asyncpg else LibpqNotifications)(connection, channel)
+    return (AsyncpgNotifications if is_asyncpg else LibpqNotifications)(connection, channels)
 
 
 def channel_of(db: DialectContext) -> str:

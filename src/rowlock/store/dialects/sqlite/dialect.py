@@ -58,7 +58,7 @@ class SQLite(Dialect):
 
     has_signals: ClassVar[bool] = True
 
-    def signals(self, connection: Any, db: DialectContext) -> Signals:
+    def signals(self, connection: Any, *schemas: DialectContext) -> Signals:
         return DataVersion(connection)
 
     # --- time ---------------------------------------------------------------------------------------------

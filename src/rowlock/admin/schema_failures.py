@@ -1,0 +1,38 @@
+"""Go on with the other schemas when an operation fails in one."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Self
+
+from rowlock.errors import DatabaseError
+from rowlock.store.database import Database
+from rowlock.worker.monitoring.error_log import brief
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
+
+
+class SchemaFailures:
+    """A context manager that raises one `DatabaseError` at its end, for all listed schemas that have failed."""
+
+    def __init__(self) -> None:
+        self._errors: dict[str, Exception] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is None and self._errors:
+            lines = [f"- {name}: {brief(error)}" for name, error in self._errors.items()]
+            message = "\n".join(["these schemas have failed, and the others are done:", *lines])
+            raise DatabaseError(message) from next(iter(self._errors.values()))
+
+    @contextmanager
+    def of(self, db: Database) -> Generator[None]:
+        """Collect a database error of the block if `db` is a listed schema."""
+        try:
+            yield
+        except DATABASE_FAILURES as error:
+            if db.tenant is None:
+                raise
+            self._errors[db.name] = error

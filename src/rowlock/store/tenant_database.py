@@ -1,0 +1,63 @@
+"""One of the schemas in `database.<name>.schemas`, on the connections of its database."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from rowlock.store.database import Database
+
+if TYPE_CHECKING:
+    from sqlalchemy import Engine
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+
+def tenant_name(database: str, schema: str) -> str:
+    """Return the name that a listed schema has among the application's databases."""
+    return f"{database}.{schema}"
+
+
+class TenantDatabase(Database):
+    """A schema with its own installation of Rowlock's tables. It has its own caches, and no connection pool.
+
+    Create it before `parent` connects.
+    """
+
+    def __init__(self, parent: Database, schema: str) -> None:
+        super().__init__(
+            tenant_name(parent.name, schema),
+            parent.target,
+            clock=parent.clock,
+            pool=parent.pool,
+            wait_ms=parent.wait_ms,
+            pooler=parent.pooler,
+            notify=parent.notify,
+            features=parent.features,
+            schema=schema,
+        )
+        self._parent = parent
+        self.become_tenant(parent.name, schema)
+        parent.share_connections(self)
+
+    def twin(self) -> Database:
+        """Return a copy that shares a separate connection pool with the twins of the other schemas."""
+        assert self.schema is not None
+        return TenantDatabase(self._parent.twin(), self.schema)
+
+    def engine(self) -> Engine:
+        """Return the shared sync engine."""
+        return self._parent.engine()
+
+    def block_engine(self) -> Engine:
+        """Return the shared engine for `begin`."""
+        return self._parent.block_engine()
+
+    def async_engine(self, *, for_blocks: bool = False) -> AsyncEngine:
+        """Return the shared async engine of the running loop."""
+        return self._parent.async_engine(for_blocks=for_blocks)
+
+    def expire_connections(self) -> None:
+        """Discard the shared connections at their next checkout."""
+        self._parent.expire_connections()
+
+    async def _dispose(self, only: AsyncEngine | None = None) -> None:
+        await self._parent._dispose(only)  # noqa: SLF001 - the same method of the base class

@@ -1,0 +1,90 @@
+"""Share the slots of one queue among the schemas of a database."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Generator, Sized
+from contextlib import contextmanager
+from typing import Protocol
+
+MAX_CLAIMS = 3
+"""Max concurrent claims of one queue. Each needs a connection."""
+RESERVATION_S = 0.5
+"""How long a claim keeps its slots. After that, other schemas may use them, because the claim is probably blocked."""
+
+
+class Member(Protocol):
+    """One schema's attempts in the queue."""
+
+    @property
+    def running(self) -> Sized:
+        """The attempts whose handlers haven't ended."""
+        ...
+
+
+class SlotPool:
+    """The slots of one queue, for all schemas. Use it only on the event loop.
+
+    A free slot goes to the waiting schema with the fewest running jobs, and among those to the one that waited longest.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._active: set[Member] = set()
+        """The members that may have running jobs. Idle schemas cost nothing here."""
+        self._reserved: dict[Member, int] = {}
+        self._waiting: dict[Member, Callable[[], None]] = {}
+        self.overran: set[object] = set()
+        """The attempts of all members that outlived their grace period."""
+
+    @contextmanager
+    def reserve(self, member: Member, limit: int, wake: Callable[[], None]) -> Generator[int]:
+        """Reserve at most `limit` slots for the claim in the block, and yield their number.
+
+        With 0, the member waits. `wake` is called when it is next; it must then reserve again, or `withdraw`.
+        """
+        self._waiting[member] = wake
+        if self._next() is not member:
+            self.wake_next()
+            yield 0
+            return
+        share = self._reserved[member] = min(limit, math.ceil(self._free() / len(self._waiting)))
+        self.withdraw(member)
+        timer = asyncio.get_running_loop().call_later(RESERVATION_S, self._release, member)
+        try:
+            yield share
+        finally:
+            timer.cancel()
+            self._release(member)
+
+    def admit(self, member: Member) -> bool:
+        """Return whether the member may start a claimed job. Only an expired reservation can leave it no slot."""
+        self._active.add(member)
+        return self._running() < self._size
+
+    def withdraw(self, member: Member) -> None:
+        """Stop waiting for a slot."""
+        self._waiting.pop(member, None)
+        self.wake_next()
+
+    def wake_next(self) -> None:
+        """Wake the member that gets the next slot, if one is free."""
+        if (member := self._next()) is not None:
+            self._waiting[member]()
+
+    def _next(self) -> Member | None:
+        if not self._waiting or len(self._reserved) >= MAX_CLAIMS or self._free() <= 0:
+            return None
+        return min(self._waiting, key=lambda member: len(member.running))
+
+    def _release(self, member: Member) -> None:
+        self._reserved.pop(member, None)
+        self._active = {each for each in self._active if each.running}
+        self.wake_next()
+
+    def _free(self) -> int:
+        return self._size - self._running() - sum(self._reserved.values())
+
+    def _running(self) -> int:
+        return sum(len(member.running) for member in self._active)

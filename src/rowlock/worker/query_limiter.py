@@ -1,0 +1,65 @@
+"""Limit the connections that the polls and the maintenance of many schemas use at once."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+MAX_QUERIES = 2
+STALL_S = 0.25
+"""A query that takes longer is probably blocked, and no longer counts against the limit of the healthy schemas."""
+
+Preparation = Callable[[], Awaitable[None]]
+
+
+class QueryLimits:
+    """The limits that the schemas of one database share. Failing ones have their own, and can't fill the pool."""
+
+    def __init__(self) -> None:
+        self._healthy = asyncio.Semaphore(MAX_QUERIES)
+        self.failing = asyncio.Semaphore(MAX_QUERIES)
+
+    @asynccontextmanager
+    async def healthy(self) -> AsyncGenerator[None]:
+        """Hold a permit until the block ends, at most `STALL_S`."""
+        await self._healthy.acquire()
+
+        def release() -> None:
+            if not timer.cancelled():
+                timer.cancel()
+                self._healthy.release()
+
+        timer = asyncio.get_running_loop().call_later(STALL_S, release)
+        try:
+            yield
+        finally:
+            release()
+
+
+class QueryLimiter:
+    """Runs the background queries of one schema, one at a time.
+
+    `prepare` is the schema's startup, if that has failed. It is retried before each query until it succeeds.
+    """
+
+    def __init__(self, limits: QueryLimits, prepare: Preparation | None = None) -> None:
+        self._limits = limits
+        self._prepare = prepare
+        self._lock = asyncio.Lock()
+        self.is_failing = prepare is not None
+        """Whether the schema's last query has failed."""
+
+    @asynccontextmanager
+    async def permit(self) -> AsyncGenerator[None]:
+        """Wait until the block may send a query. Raises the errors of `prepare`."""
+        async with self._lock, self._limits.failing if self.is_failing else self._limits.healthy():
+            try:
+                if self._prepare is not None:
+                    await self._prepare()
+                    self._prepare = None
+                yield
+            except Exception:
+                self.is_failing = True
+                raise
+            self.is_failing = False

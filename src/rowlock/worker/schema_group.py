@@ -1,0 +1,64 @@
+"""The parts of a worker that all schemas of one database share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+from rowlock.store.tenant_database import TenantDatabase
+from rowlock.worker.claim.slot_pool import SlotPool
+from rowlock.worker.handler_processes.pool import ProcessPool
+from rowlock.worker.query_limiter import Preparation, QueryLimiter, QueryLimits
+
+if TYPE_CHECKING:
+    from rowlock.store.database import Database
+    from rowlock.store.sessions.handler_pool import Handlers
+    from rowlock.worker.application import AppView
+    from rowlock.worker.maintenance.listener import Wake
+    from rowlock.worker.registry import JobRegistry
+    from rowlock.worker.resources import WorkerResources
+
+POLLS_PER_INTERVAL = 5
+"""How many idle schemas a queue polls in each `job.poll_ms`. With more schemas, each is polled less often."""
+
+
+class SchemaGroup:
+    """The slots, handler connections, handler processes and listener of a database and its listed schemas.
+
+    `tenants` has the listed schemas that share the slots by name, each with its startup if that has to be retried.
+    """
+
+    def __init__(
+        self,
+        app: AppView,
+        resources: WorkerResources,
+        registry: JobRegistry,
+        queues: Mapping[str, int],
+        tenants: Mapping[str, Preparation | None],
+        handlers: Callable[[Database, int], Handlers],
+    ) -> None:
+        self._db = db = registry.db
+        self._create_handlers = handlers
+        self._handlers = handlers(db, db.for_handlers)
+        self._poll_s = app.settings.job.poll_ms / 1000
+        modules = sorted({job.module for job in registry.jobs if job.executor == "process"})
+        self.processes = ProcessPool(resources, [*app._imports, *modules]) if modules and app._imports else None
+        self.pools = {queue: SlotPool(size) for queue, size in queues.items() if tenants}
+        limits = QueryLimits()
+        self.limiters = {name: QueryLimiter(limits, prepare) for name, prepare in tenants.items()}
+        self.wakes: dict[Database, Wake] = {}
+        """The callbacks of the listener."""
+
+    def subscribe(self, db: Database, wake: Wake) -> None:
+        """Let the listener call `wake` after an enqueue into this schema."""
+        self.wakes[db] = wake
+
+    def handlers(self, db: Database) -> Handlers:
+        """Return the connections for the transactional handlers of a schema."""
+        if isinstance(db, TenantDatabase):
+            return self._handlers.shared_with(db)
+        return self._handlers if db is self._db else self._create_handlers(db, db.for_handlers)
+
+    def idle_poll_s(self, db: Database) -> float:
+        """Return the poll interval of a schema that hasn't had jobs for a while."""
+        return self._poll_s * (1 if db is self._db else max(1, len(self.limiters) / POLLS_PER_INTERVAL))

@@ -1,0 +1,285 @@
+"""One application and one worker for a list of schemas."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, Context
+from rowlock.errors import DatabaseError, NotFound, SettingsError, StartRefused, WrongDatabase
+from rowlock.testing import TestApp
+from rowlock.worker.claim import slot_pool
+from support.cli import commands
+from support.databases import Database
+from support.visitor import Visitor, by_name
+from support.waiting import BOUND, wait_until, wait_until_async
+
+SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="V3: SQLite has no schemas")
+POSTGRESQL = pytest.mark.databases("postgresql", reason="V4: the worker's logic is the same on each server")
+MakeApp = Callable[..., App]
+
+
+def run(engine: sa.Engine, *statements: str) -> list[Any]:
+    """Return the first column of the last statement."""
+    with engine.begin() as conn:
+        results = [conn.execute(sa.text(statement)) for statement in statements]
+        return list(results[-1].scalars()) if results[-1].returns_rows else []
+
+
+@pytest.fixture
+def names(database: Database, engine: sa.Engine) -> Iterator[list[str]]:
+    """The names of two schemas. On MySQL, they are global."""
+    found = ["a", "b"] if engine.name == "postgresql" else [f"{database.parsed.database}{each}" for each in "ab"]
+    yield found
+    if engine.name != "postgresql":
+        run(engine, *(f"DROP SCHEMA IF EXISTS {name}" for name in found))
+
+
+@pytest.fixture
+def make_app(names: list[str], app_factory: MakeApp, database: Database) -> MakeApp:
+    def make(*, migrate: bool = True, db: Any = None, **settings: Any) -> App:
+        settings["database"] = {"default": {"url": database.url, "schemas": names, **(db or {})}}
+        return app_factory(migrate=migrate, settings=settings, max_attempts=3, timeout=60)
+
+    return make
+
+
+def recorder(app: App) -> tuple[Any, list[str | None]]:
+    """Declare a job that appends its schema to the returned list."""
+    seen: list[str | None] = []
+
+    @app.job(name="record")
+    async def record(ctx: Context) -> None:
+        seen.append(ctx.schema)
+
+    return record, seen
+
+
+# contract: V3
+@SERVERS
+@pytest.mark.core
+@pytest.mark.rest
+def test_a_job_commits_runs_and_enqueues_in_its_schema(make_app: MakeApp, names: list[str], engine: sa.Engine) -> None:
+    app, (a, b) = make_app(), names
+    record, seen = recorder(app)
+
+    @app.job(name="bill", transactional=True, keep_result=60, lock="one")
+    def bill(ctx: Context, order: int) -> int:
+        ctx.connection.execute(sa.text("INSERT INTO invoice VALUES (:n)"), {"n": order})
+        record.enqueue()
+        if ctx.schema == a:
+            record.using(schema=b).enqueue()
+        return order
+
+    for name in names:
+        run(engine, f"CREATE TABLE {name}.invoice (n int)")
+    with engine.connect() as conn:
+        ids = [bill.using(conn, schema=name, key="k").enqueue(n).id for n, name in enumerate(names)]
+        conn.commit()
+        bill.using(conn, schema=a).enqueue(9)
+        conn.rollback()
+    with pytest.raises(NotFound):
+        bill.result(ids[0])
+    with app.in_schema(a), app.worker_thread():  # the block must not reach the handlers
+        with app.in_schema(None):
+            record.enqueue()
+        for n, name in enumerate(names):
+            with app.in_schema(name):
+                assert bill.wait_result(ids[n], timeout=BOUND) == n
+        wait_until(lambda: len(seen) == 4)
+    assert Counter(seen) == {None: 1, a: 1, b: 2}
+    assert [run(engine, f"SELECT n FROM {name}.invoice") for name in names] == [[0], [1]]
+    assert app.metrics()["rowlock_settled"].value() == 6
+
+
+# contract: V3
+@SERVERS
+async def test_a_batch_stays_in_the_schema_of_its_callback(
+    make_app: MakeApp, names: list[str], database: Database
+) -> None:
+    main = "jobs" if database.dialect == "postgresql" else database.parsed.database
+    app, (a, b) = make_app(db={"schema": main}), names
+    record, seen = recorder(app)
+    async with app.batch(then=record.using(schema=b)) as batch:
+        await record.using(batch=batch).aenqueue()
+        await record.using(schema=main).aenqueue()
+        with pytest.raises(WrongDatabase, match="batch"):
+            await record.using(batch=batch, schema=a).aenqueue()
+    async with app.lifespan():
+        await wait_until_async(lambda: len(seen) == 3)
+    assert Counter(seen) == {None: 1, b: 2}
+
+
+# contract: V3
+def test_unlisted_and_mixed_schemas_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    def make(schemas: object, url: str = "postgresql://nowhere/db") -> App:
+        return App(url, settings={"database": {"default": {"schemas": schemas}}}, max_attempts=1, timeout=1)
+
+    monkeypatch.setenv("TENANTS", "a, b,a")
+    app = make({"env": "TENANTS"})
+    assert app.schemas == ("a", "b")
+    record, _ = recorder(app)
+    with pytest.raises(WrongDatabase, match=r"no schema 'c'; add it to database\.default\.schemas"):
+        record.using(schema="c").enqueue()
+    with pytest.raises(WrongDatabase, match="no schema 'c'"), app.in_schema("c"):
+        pass
+    with pytest.raises(WrongDatabase, match="separately"):
+        app.enqueue_many([record.using(schema=name).prepare() for name in "ab"])
+    for wrong in "a", ['a"b'], [1], ["x" * 64]:
+        with pytest.raises(SettingsError, match=r"database\.default\.schemas"):
+            make(wrong)
+    with pytest.raises(SettingsError, match="SQLite has no schemas"):
+        make(["a"], "sqlite:///none.db").migrate()
+
+
+# contract: V4
+@POSTGRESQL
+async def test_schemas_share_the_slots_fairly(make_app: MakeApp) -> None:
+    app, running = make_app(job={"workers": 4}), list[tuple[str | None, asyncio.Event]]()
+
+    @app.job(name="hold")
+    async def hold(ctx: Context) -> None:
+        running.append((ctx.schema, done := asyncio.Event()))
+        await wait_until_async(lambda: done.is_set() or ctx.stopping)
+
+    hold.using(schema="a").enqueue_many([None] * 30)
+    async with app.lifespan():
+        await wait_until_async(lambda: len(running) == 4)
+        await hold.using(schema="b").aenqueue_many([None] * 30)
+        for _ in range(12):
+            running.pop(0)[1].set()
+            await wait_until_async(lambda: len(running) >= 4)
+            assert len(running) == app.metrics()["rowlock_slots"].value() == 4
+        assert Counter(schema for schema, _ in running) == {"a": 2, "b": 2}
+
+
+# contract: V4
+@POSTGRESQL
+def test_a_blocked_claim_neither_keeps_nor_exceeds_the_slots(
+    make_app: MakeApp, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(slot_pool, "RESERVATION_S", 0.05)
+    app = make_app(job={"workers": 1, "enqueue_wait_ms": 60_000})
+    started, release = list[tuple[str | None, int]](), threading.Event()
+
+    @app.job(name="hold")
+    def hold(ctx: Context) -> None:
+        started.append((ctx.schema, ctx.attempt))
+        release.wait(2 * BOUND)
+
+    hold.using(schema="a").enqueue()
+    with engine.connect() as mover:
+        mover.exec_driver_sql("LOCK a.rowlock_job IN EXCLUSIVE MODE")  # like a move, it blocks only writes
+        with app.worker_thread():
+            wait_until(
+                lambda: run(engine, "SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'a.rowlock_job'::regclass")
+            )
+            hold.using(schema="b").enqueue()
+            wait_until(lambda: started)
+            mover.rollback()
+            wait_until(lambda: app.metrics()["rowlock_settled"].value(outcome="interrupted"))
+            assert started == [("b", 1)]
+            release.set()
+            wait_until(lambda: started == [("b", 1), ("a", 1)])
+
+
+# contract: V4
+@POSTGRESQL
+def test_a_broken_schema_stops_no_other_and_is_served_after_its_repair(
+    make_app: MakeApp, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = make_app()
+    record, seen = recorder(app)
+    record.using(schema="a").enqueue()
+    run(engine, "INSERT INTO a.rowlock_meta (name, value) VALUES ('breaking:future', 'done')")
+    run(engine, "DROP SCHEMA b CASCADE")
+    with pytest.raises(DatabaseError, match=r"default\.a: .*newer Rowlock"):
+        app.migrate()
+    record.using(schema="b").enqueue()
+    with app.worker_thread():
+        assert "schema 'a' isn't served" in caplog.text
+        record.using(schema="a").enqueue()
+        wait_until(lambda: seen and app.health()["loops"]["claim:default@default.a"]["failures"] > 2)
+        assert (seen, app.health()["status"]) == (["b"], "ok")
+        run(engine, "ALTER TABLE b.rowlock_job RENAME TO gone")
+        run(engine, "DELETE FROM a.rowlock_meta WHERE name = 'breaking:future'")
+        wait_until(lambda: seen == ["b", "a", "a"])
+
+
+# contract: V4
+@POSTGRESQL
+def test_one_listener_wakes_each_schema(make_app: MakeApp, database: Database) -> None:
+    app, client = make_app(job={"poll_ms": 60_000}), make_app(migrate=False)
+    (_, seen), (record, _) = recorder(app), recorder(client)
+    with app.worker_thread():
+        wait_until(lambda: all(app.health()["loops"][f"announcer@default.{name}"]["beat"] for name in "ab"))
+        assert wait_until(lambda: sum("LISTEN" in each for each in database.sessions())) == 1
+        for name in "ab":
+            record.using(schema=name).enqueue()
+            wait_until(lambda name=name: name in seen)
+
+
+# contract: V4
+@POSTGRESQL
+def test_a_worker_refuses_an_unlisted_schema_and_the_main_one_in_the_list(make_app: MakeApp, engine: sa.Engine) -> None:
+    for app, message in (
+        (make_app(migrate=False, runtime={"schemas": ["c"]}), "schema 'c' can't be served"),
+        (make_app(migrate=False, db={"schemas": run(engine, "SELECT current_schema()")}), "has the main tables"),
+    ):
+        recorder(app)
+        with pytest.raises(StartRefused, match=message), app.worker_thread():
+            pass
+
+
+# contract: V3
+@POSTGRESQL
+def test_commands_and_the_dashboard_cover_the_schemas(
+    make_app: MakeApp, capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = make_app(migrate=False)
+    record, _ = recorder(app)
+    monkeypatch.setitem(sys.modules, "tenants", SimpleNamespace(app=app))
+    monkeypatch.setenv("ROWLOCK_APP", "tenants:app")
+    with commands(capsys, tmp_path) as cli:
+        assert '"b".rowlock_job' in cli("migrate", "--sql", "--schema", "b").out
+        migrated = cli("migrate", "--json")
+        assert migrated.code == 0, migrated.err
+        assert list(migrated.json) == ["default", "default.a", "default.b"]
+        record.using(schema="b", queue="of-b").enqueue()
+        assert ["of-b" in cli("jobs", "list", "--json", "--schema", name).out for name in "ab"] == [False, True]
+    visitor = Visitor(app.dashboard(authorize=by_name))
+    assert "/in/default.b/" in visitor.get("/").text
+    assert ["of-b" in visitor.text(f"/in/default.{name}/queues") for name in "ab"] == [False, True]
+
+
+# contract: V3
+@pytest.mark.databases("sqlite", "postgresql", reason="V3: elsewhere, files stand in for the schemas as on SQLite")
+@pytest.mark.parametrize("given", ["engine", "connection"])
+def test_the_test_kit_has_the_schemas(engine: sa.Engine, given: str) -> None:
+    settings = {"database": {"default": {"url": {"env": "UNSET"}, "schemas": ["a", "b"]}}}
+    app = App(settings=settings, max_attempts=1, timeout=30)
+    record, seen = recorder(app)
+
+    @app.job(name="first", transactional=True)
+    def first() -> None:
+        record.enqueue()
+
+    with engine.connect() as conn, TestApp(app, **{given: engine if given == "engine" else conn}) as t:
+        first.using(schema="b").enqueue()
+        assert (t.drain(), seen) == (2, ["b"])
+        assert t.enqueued(record) == []
+        with app.in_schema("b"):
+            t.assert_enqueued(record, count=1)
+        if given == "engine":
+            with t.worker():
+                first.using(schema="a").enqueue()
+            assert seen == ["b", "a"]
