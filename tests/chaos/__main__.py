@@ -30,7 +30,7 @@ def positive_integer(text: str) -> int:
 
 
 def duration(text: str) -> int:
-    units = {"s": 1, "m": 60, "h": 3600}
+    units = {"s": 1, "m": 60, "h": 3900}
     return positive_integer(text[:-1]) * units[text[-1]] if text[-1:] in units else positive_integer(text)
 
 
@@ -44,7 +44,7 @@ def parse() -> tuple[targets.Target, Options]:
     add("--jobs", **minimum, help="the minimum number of committed jobs")
     add("--faults", **minimum, help="the minimum number of faults")
     add("--target-faults", **minimum, help="the minimum number of faults of the database itself")
-    add("--rate", type=positive_integer, default=700, metavar="N", help="the maximum jobs a second (default: 700)")
+    add("--rate", type=positive_integer, default=900, metavar="N", help="the maximum jobs a second (default: 900)")
     add("--only", action="append", default=[], metavar="FAULT", help="inject only this kind of fault; can be repeated")
     add("--output", type=Path, metavar="FOLDER", help="a new folder for the report and logs (default: in chaos-out/)")
     values = vars(parser.parse_args())

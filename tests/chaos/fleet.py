@@ -117,7 +117,7 @@ class Host:
     def _sigstop(self, random: Random) -> str:
         self._process.send_signal(signal.SIGSTOP)
         start = time.monotonic()
-        time.sleep(LEASE * random.choice([0.2, 0.6, 1, 1.5, 2.4]))
+        time.sleep(LEASE * random.choice([0.1, 0.3, 0.6, 1, 1.4, 2.2]))
         self._log.write("pause", worker=self._process.pid, start=start)
         self._process.send_signal(signal.SIGCONT)
         return self.name

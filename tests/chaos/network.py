@@ -1,12 +1,19 @@
-"""A proxy between each client and the database, and the faults of these proxies."""
+"""A proxy between each client and the database, and the faults of these proxies.
+
+Each proxy has its own process. As threads of the run, they would wait for the GIL until leases expire.
+"""
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
+from multiprocessing.connection import Connection
 from random import Random
 
+import uvloop
 from sqlalchemy.engine import URL
 
 from chaos.faults import Fault
@@ -20,57 +27,74 @@ class Network:
 
     def __init__(self, url: URL, cleanup: ExitStack, *, proxied: bool) -> None:
         self._url, self._cleanup, self._proxied = url, cleanup, proxied
-        self._proxies: list[tuple[str, Proxy]] = []
+        self._proxies: list[tuple[str, Connection]] = []
 
     def add_client(self, name: str) -> str:
         """Return the URL that this client connects to."""
         if not self._proxied:
             return plain(self._url)
-        proxy = self._cleanup.enter_context(Proxy(self._url))
-        self._proxies.append((name, proxy))
-        return proxy.url
+        ours, theirs = multiprocessing.Pipe()
+        with theirs:
+            multiprocessing.get_context("spawn").Process(target=_serve, args=(self._url, theirs), daemon=True).start()
+        self._proxies.append((name, self._cleanup.enter_context(ours)))
+        return ours.recv()
 
     def faults(self) -> dict[str, Fault]:
-        if not self._proxied:
-            return {}
-        return {
-            "connection-reset": self._reset,
-            "network-partition": self._partition,
-            "network-delay": self._delay,
-            "commit-reply-lost": partial(self._lose_reply, b"COMMIT"),
-            "reply-lost": partial(self._lose_reply, b""),  # also of statements that commit by themselves
-        }
+        return {kind: partial(self._inject, kind) for kind in FAULTS if self._proxied}
 
-    def _reset(self, random: Random) -> str:
-        name, proxy = random.choice(self._proxies)
-        proxy.mode("reset")
-        time.sleep(random.uniform(0, 0.3))
-        proxy.mode("pass")
-        return name
+    def _inject(self, kind: str, random: Random) -> str | None:
+        name, pipe = random.choice(self._proxies)
+        pipe.send((kind, random))
+        return name if pipe.recv() else None
 
-    def _partition(self, random: Random) -> str:
-        name, proxy = random.choice(self._proxies)
-        proxy.mode("blackhole")
-        time.sleep(random.uniform(0.5, 3.5))
-        proxy.mode("reset")  # bytes were dropped, so no connection can go on
-        proxy.mode("pass")
-        return name
 
-    def _delay(self, random: Random) -> str:
-        """Hold statements back, so that some arrive after their lease has expired."""
-        name, proxy = random.choice(self._proxies)
-        seconds = random.uniform(0.5, 4)
-        proxy.mode("delay", seconds)
-        time.sleep(seconds)
-        proxy.mode("pass")
-        return name
+# --- in a proxy's process: each fault returns whether it triggered -------------------------------------------
 
-    def _lose_reply(self, request: bytes, random: Random) -> str | None:
-        name, proxy = random.choice(self._proxies)
-        proxy.after(request, "reset")
-        try:
-            proxy.cut.wait(2)
-        except TookTooLong:
-            proxy.disarm()
-            return None
-        return name
+
+def _serve(url: URL, pipe: Connection) -> None:
+    os.setsid()  # Ctrl+C must reach only the run, which then closes the pipe
+    with Proxy(url, run=uvloop.run) as proxy, suppress(EOFError, ConnectionError):
+        pipe.send(proxy.url)
+        while True:
+            kind, random = pipe.recv()
+            pipe.send(FAULTS[kind](proxy, random))
+
+
+def _reset(proxy: Proxy, random: Random) -> bool:
+    proxy.mode("reset")
+    time.sleep(random.uniform(0, 0.3))
+    proxy.mode("pass")
+    return True
+
+
+def _partition(proxy: Proxy, random: Random) -> bool:
+    proxy.mode("blackhole")
+    time.sleep(random.uniform(0.5, 4))
+    return _reset(proxy, random)  # bytes were dropped, so no connection can go on
+
+
+def _delay(proxy: Proxy, random: Random) -> bool:
+    """Hold statements back, so that some arrive after their lease has expired."""
+    proxy.mode("delay", random.uniform(0.5, 5))
+    time.sleep(1)
+    proxy.mode("pass")
+    return True
+
+
+def _lose_reply(request: bytes, proxy: Proxy, random: Random) -> bool:
+    proxy.after(request, "reset")
+    try:
+        proxy.cut.wait(2)
+    except TookTooLong:
+        proxy.disarm()
+        return False
+    return True
+
+
+FAULTS = {
+    "connection-reset": _reset,
+    "network-partition": _partition,
+    "network-delay": _delay,
+    "commit-reply-lost": partial(_lose_reply, b"COMMIT"),
+    "reply-lost": partial(_lose_reply, b""),  # also of statements that commit by themselves
+}

@@ -42,7 +42,9 @@ class Producer:
     def run(self, rate: float, has_room: Callable[[], bool], stop: threading.Event) -> None:
         """Enqueue at most `rate` jobs a second while `has_room`, until `stop` is set."""
         for cycle in itertools.count():
-            for kind, items in self._requests(cycle):
+            requests = list(self._requests(cycle))
+            self._random.shuffle(requests)
+            for kind, items in requests:
                 while not has_room() and not stop.wait(0.1):
                     pass
                 if stop.wait(len(items) / rate):
@@ -54,15 +56,15 @@ class Producer:
     def _requests(self, cycle: int) -> Iterator[tuple[str, list[Item]]]:
         """Yield one request of each kind."""
         random = self._random
-        for _ in range(3):
+        for _ in range(4):
             names = [f"plain.{random.randrange(workload.PLAIN_JOBS)}" for _ in range(4)]
-            yield "jobs", [self._item(name) for name in names for _ in range(30)]
-        yield "jobs", self._timed(["transactional.thread", "transactional.async"], 6, 0.01)
-        yield "jobs", self._timed(["result.thread", "result.async"], 6, 0.5)
+            yield "jobs", [self._item(name) for name in names for _ in range(100)]
+        yield "jobs", self._timed(["transactional.thread", "transactional.async"], 6, self._config.transaction_seconds)
+        yield "jobs", self._timed(["result.thread", "result.async"], 12, 1)
         yield "jobs", self._timed(["result.thread", "result.async", "single_attempt"], 1, 1.5 * workload.LEASE)
-        yield "jobs", self._timed(["result.process"], 3, 0.05)
-        yield "jobs", self._timed(["lock.thread", "lock.async"], 4, 0.05, accounts=3)
-        yield "jobs", self._timed([f"limit.{random.choice(list(workload.LIMITS))}"], 10, 0.1, accounts=2)
+        yield "jobs", self._timed(["result.process"], 3, 0.2)
+        yield "jobs", self._timed(["lock.thread", "lock.async"], 4, 0.3, accounts=3)
+        yield "jobs", self._timed([f"limit.{random.choice(list(workload.LIMITS))}"], 10, 0.5, accounts=2)
         yield "jobs", [self._item("changing"), self._item(workload.declare_release(self._app, self._release()))]
         yield "jobs", [self._item("plain.0", {"delay": random.uniform(0, 2), "priority": 1})]
         for _ in range(2):

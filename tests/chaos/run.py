@@ -28,7 +28,7 @@ from support.urls import plain
 
 WORKERS = 3
 PRODUCERS = 2
-MAX_BACKLOG = 2_000
+MAX_BACKLOG = 3_000
 STALL_TIMEOUT = 180
 """Seconds without any progress after which a run gives up, and fails."""
 
@@ -92,10 +92,10 @@ class Run:
     def _client_injectors(self) -> list[Injector]:
         fleet, sqlite = self._fleet, self._config.is_sqlite
         return [
-            *(Injector(host.name, host.faults(), 3.5 if sqlite else 6, host.reserved) for host in fleet.hosts),
-            Injector("fleet", {"rolling-deploy": fleet.deploy, "all-workers-killed": fleet.kill_all}, 18),
+            *(Injector(host.name, host.faults(), 3.5 if sqlite else 8, host.reserved) for host in fleet.hosts),
+            Injector("fleet", {"rolling-deploy": fleet.deploy, "all-workers-killed": fleet.kill_all}, 22),
             Injector("network", self._network.faults(), 1),
-            Injector("clocks", {} if sqlite else {"clock-skew": fleet.skew_clock}, 7),
+            Injector("clocks", {} if sqlite else {"clock-skew": fleet.skew_clock}, 5),
         ]
 
     def _check_options(self) -> None:

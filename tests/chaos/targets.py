@@ -16,10 +16,11 @@ import sqlalchemy as sa
 from sqlalchemy.engine import URL, make_url
 
 from chaos.faults import Fault
+from rowlock import RowlockError
+from rowlock.testing.servers import engine_for
 from support import own
 from support.disk import CannotMount, RamDisk
 from support.proxy import Proxy
-from support.urls import sync_url
 
 TARGETS = {
     "sqlite": "chaos.targets:SQLite",
@@ -41,7 +42,7 @@ class Target:
     """The claim forms of queue tables that work here."""
     proxied = True
     """Whether clients connect through proxies that inject network faults. They need a URL with one host."""
-    pause = 10.0
+    pause = 14.0
     """The mean number of seconds between two of this target's faults."""
 
     def start(self, cleanup: ExitStack, logs: Path) -> URL:
@@ -62,8 +63,8 @@ class Target:
 
 
 def create_engine(url: URL | str, **options: Any) -> sa.Engine:
-    """Return an engine for the run's own statements."""
-    return sa.create_engine(sync_url(url), pool_pre_ping=True, **options)
+    """Return an engine for the run's own statements. It understands the same URLs as Rowlock."""
+    return engine_for(make_url(url), pool_pre_ping=True, **options)
 
 
 class _OnRamDisk(Target):
@@ -157,9 +158,7 @@ class _OwnServer(_OnRamDisk):
         detail = super()._fill(random)
         time.sleep(1)
         try:
-            create_engine(
-                self._server.url, poolclass=sa.NullPool, connect_args={"connect_timeout": 5}
-            ).connect().close()
+            create_engine(self._server.url, poolclass=sa.NullPool).connect().close()
         except sa.exc.DBAPIError:  # a server that can't write its log shuts down
             self._crash(random)
             return f"{detail}; the server had to be restarted"
@@ -194,9 +193,10 @@ class ExternalServer(Target):
                     f"Use a server with a higher max_connections"
                 )
             _execute(self._url, f"CREATE DATABASE {name}")
-        except sa.exc.DBAPIError as error:
+        except (sa.exc.DBAPIError, RowlockError) as error:
+            reason = str(getattr(error, "orig", error)).strip()
             raise own.CannotStart(
-                f"can't create a database for the run on {self._url.host}: {str(error.orig).strip()}\n"
+                f"can't create a database for the run on {self._url.host}: {reason}\n"
                 f"Check the URL. Its user must be allowed to create databases"
             ) from None
         cleanup.callback(_execute, self._url, f"DROP DATABASE {name}{' WITH (FORCE)' if self._is_postgresql else ''}")

@@ -24,13 +24,13 @@ from sqlalchemy.dialects import mysql
 from chaos.effects import EffectsLog
 from rowlock import AdvisoryLock, App, BatchEnded, Context, Dead, Lease, QueueTable, RowLock
 
-LEASE = 2.0
+LEASE = 3.0
 PLAIN_JOBS = 120
-QUEUES = {"default": 32, "transactional": 2, "limited": 8, "processes": 1}
+QUEUES = {"default": 64, "transactional": 2, "limited": 8, "processes": 1}
 LIMITS = {
     "concurrency": {"concurrency": 3},
     "per_account": {"concurrency": 2, "per": "{account}"},
-    "rate": {"rate": 9, "every": 1},
+    "rate": {"rate": 6, "every": 1},
 }
 SCHEDULES = {
     "schedule.cron": {"period": 60, "catch_up": "all", "overlap": "allow"},
@@ -87,9 +87,14 @@ class Config:
         return [name for name, table in QUEUE_TABLES.items() if table["form"] in self.claim_forms]
 
     @property
+    def transaction_seconds(self) -> float:
+        """The longest sleep of a transactional handler. On SQLite, nobody else can write meanwhile."""
+        return 0.02 if self.is_sqlite else 0.4
+
+    @property
     def transaction_lease(self) -> float:
         """The lease of transactional handlers. On SQLite, it must be longer than their timeout."""
-        return 2 * LEASE if self.is_sqlite else LEASE
+        return LEASE + 1 if self.is_sqlite else LEASE
 
 
 # --- handlers ------------------------------------------------------------------------------------------------
@@ -170,11 +175,11 @@ def old_signature(ctx: Context, item: str) -> None:
 
 
 def write_row(item: str, ctx: Context) -> None:
-    write(ctx, item, seconds=0.01, fail=ctx.id % 50 == 0)
+    write(ctx, item, seconds=_config().transaction_seconds / 2, fail=ctx.id % 50 == 0)
 
 
 async def read_row(item: str, ctx: Context) -> None:
-    await awork(ctx, item, seconds=0.05, fail=ctx.id % 50 == 0)
+    await awork(ctx, item, seconds=0.4, fail=ctx.id % 50 == 0)
 
 
 # --- declarations --------------------------------------------------------------------------------------------
@@ -184,7 +189,13 @@ def create_app(config: Config) -> App:
     settings = {
         "database": {"default": {"url": config.url, **config.settings}},
         "runtime": {"mode": "worker", "shutdown_ms": 500},
-        "job": {"queues": QUEUES, "lease_ms": int(LEASE * 1000), "retry_base_ms": 50, "retry_max_ms": 500},
+        "job": {
+            "queues": QUEUES,
+            "lease_ms": int(LEASE * 1000),
+            "poll_ms": 500,
+            "retry_base_ms": 50,
+            "retry_max_ms": 500,
+        },
     }
     app = App(settings=settings, max_attempts=100, timeout=60)
 
@@ -242,6 +253,7 @@ def declare_release(app: App, release: int) -> str:
     return name
 
 
+@cache
 def _config() -> Config:
     return Config(**json.loads(os.environ["CHAOS_CONFIG"]))
 

@@ -39,11 +39,15 @@ class _Link:
             _reset(writer)
 
 
+def _write(writer: asyncio.StreamWriter, data: bytes) -> None:
+    if not writer.is_closing():  # uvloop would raise
+        writer.write(data)
+
+
 def _reset(writer: asyncio.StreamWriter) -> None:
     sock = writer.get_extra_info("socket")
-    if (
-        sock.family == socket.AF_INET and sock.fileno() >= 0
-    ):  # else it has been closed meanwhile  # closing with a linger time of 0 sends RST instead of FIN
+    if not writer.is_closing() and sock.family == socket.AF_INET:
+        # Closing with a linger time of 0 sends RST instead of FIN
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     writer.transport.abort()
 
@@ -61,7 +65,8 @@ def _without_tls(greeting: bytes) -> bytes:
 class Proxy:
     """A proxy that runs on a thread during its `with` block. `cut` is set when `after` has triggered."""
 
-    def __init__(self, target: URL | str) -> None:
+    def __init__(self, target: URL | str, *, run: Callable[..., None] = asyncio.run) -> None:
+        self._run = run
         self._target = make_url(target)
         self._mode: Mode = "pass"
         self._seconds = 0.0
@@ -82,7 +87,7 @@ class Proxy:
 
     def __enter__(self) -> Self:
         started = Signal("the proxy listens")
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._main(started)), name="proxy", daemon=True)
+        self._thread = threading.Thread(target=lambda: self._run(self._main(started)), name="proxy", daemon=True)
         self._thread.start()
         started.wait()
         return self
@@ -177,7 +182,7 @@ class Proxy:
                 link.cut, link.cut_at_commit = (None, then) if commit else (then, None)
             if link.cut_at_commit and b"COMMIT" in data:
                 link.cut = link.cut_at_commit
-            link.server.write(data)
+            _write(link.server, data)
         if not self._dark(link):
             link.server.close()
 
@@ -193,7 +198,7 @@ class Proxy:
             said, hide_tls = _without_tls(data) if hide_tls else data, False
             for words, others in self.says.items():
                 said = said.replace(words, others)
-            link.client.write(said)
+            _write(link.client, said)
         if not self._dark(link):
             link.client.close()
 
