@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rowlock.features.batches.feature import BatchesFeature
+from rowlock.features.expiry.feature import ExpiryFeature
 from rowlock.features.progress.feature import ProgressFeature
 from rowlock.features.queue_tables.feature import QueueTablesFeature
 from rowlock.features.results.feature import ResultsFeature
@@ -14,6 +15,7 @@ FEATURES: tuple[StoreFeature, ...] = (
     ResultsFeature(),
     ProgressFeature(),
     SchedulesFeature(),
+    ExpiryFeature(),
     BatchesFeature(),
     RetentionFeature(),
     QueueTablesFeature(),

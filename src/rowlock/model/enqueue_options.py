@@ -53,6 +53,9 @@ class EnqueueOptions(TypedDict, total=False):
     delay: Duration | None
     """How long until the job is due: a timedelta, seconds or "5m", up to 10 years. Negative means now. Give `run_at`
     or `delay`, not both."""
+    expires: Duration | datetime | None
+    """No attempt starts after this time, and the job is cancelled: 1 ms..10 years from the enqueue, or a datetime with
+    a time zone. The default is the job's declared `expires`."""
     timeout: Duration | None
     """The timeout of each attempt, with the same bounds as in `@app.job`.
 
@@ -95,6 +98,12 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     """The limit's name, with its `per` value if it has one."""
     timeout_ms: int | None = None
     """The timeout override, or None to use the job's declared timeout."""
+    expires: int | datetime | None = None
+    """The expiry time in UTC, or the milliseconds from the enqueue until then."""
+
+    def expires_at(self, enqueued_at: datetime) -> datetime | None:
+        """Return when the job expires if it is enqueued at this time, or None for never."""
+        return enqueued_at + timedelta(milliseconds=self.expires) if isinstance(self.expires, int) else self.expires
 
 
 _OPTIONS = frozenset(get_type_hints(EnqueueOptions))
@@ -112,7 +121,6 @@ def using_hint(keywords: Iterable[str]) -> str:
 
 def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> dict[str, Any]:
     """Return the fields of an `EnqueueRequest` that the options set. Raises EnqueueValueError."""
-    fields: dict[str, Any] = {}
     if unknown := options.keys() - _OPTIONS:
         option = min(unknown, key=str)
         near = _FOREIGN_OPTION_NAMES.get(option) or next(
@@ -120,13 +128,7 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
         )
         hint = f"did you mean {near}?" if near else f"the options are {', '.join(sorted(_OPTIONS))}"
         raise EnqueueValueError(f"unknown option {shown(option)}; {hint}")
-    run_at, delay = options.get("run_at"), options.get("delay")
-    if run_at is not None and delay is not None:
-        raise EnqueueValueError("run_at and delay exclude each other; give one of them")
-    if run_at is not None:
-        fields["run_at"] = instant(run_at, what="run_at")
-    if delay is not None:
-        fields["delay_ms"] = _delay_ms(delay, what="delay")
+    fields = _read_times(options)
     if (key := options.get("key")) is not None:
         key = str(key) if type(key) is int or isinstance(key, UUID) else key
         fields["key"] = check_text(key, what="key", high=KEY_BYTES, error_class=EnqueueValueError)
@@ -147,6 +149,25 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
     if headers is not None or batch is not None:
         fields |= {"batch": batch, "headers": headers_text({} if headers is None else headers, batch)}
     return fields
+
+
+def _read_times(options: Mapping[str, object]) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    run_at, delay = options.get("run_at"), options.get("delay")
+    if run_at is not None and delay is not None:
+        raise EnqueueValueError("run_at and delay exclude each other; give one of them")
+    if run_at is not None:
+        fields["run_at"] = instant(run_at, what="run_at")
+    if delay is not None:
+        fields["delay_ms"] = _delay_ms(delay, what="delay")
+    if (expires := options.get("expires")) is not None:
+        read = instant if isinstance(expires, datetime) else _positive_ms
+        fields["expires"] = read(expires, what="expires")
+    return fields
+
+
+def _positive_ms(value: object, *, what: str) -> int:
+    return whole_ms(check_span(value, what=what, low=MILLISECOND, high=MAX_DELAY, error_class=EnqueueValueError))
 
 
 def instant(value: object, *, what: str) -> datetime:

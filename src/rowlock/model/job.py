@@ -172,8 +172,9 @@ class ConfiguredJob(Generic[P]):
                 written in its transaction. The default is the connection of `app.bind`, else a short transaction of
                 Rowlock's own.
             detached: Ignore a bound connection.
-            **options: `key`, `delay`, `run_at`, `timeout`, `priority`, `queue`, `lock`, `headers` and `batch`.
-                `EnqueueOptions` has their units and bounds. Each replaces the same option of an earlier `using`.
+            **options: `key`, `delay`, `run_at`, `debounce`, `debounce_max`, `expires`, `timeout`, `priority`, `queue`,
+                `lock`, `headers` and `batch`. `EnqueueOptions` has their units and bounds. Each replaces the same
+                option of an earlier `using`.
 
         Returns:
             A new object with `enqueue`, `enqueue_many`, their async forms, `prepare` and `using`.
@@ -338,6 +339,8 @@ class ConfiguredJob(Generic[P]):
             arguments = parameters.bind(args, kwargs, parameters.placeholder)
             payload = parameters.encode(arguments, payload_max)
             request = EnqueueRequest(payload, parameters.fingerprint, None, None, None, job.priority, job.queue, None)
+            if job.expires is not None:
+                request = msgspec.structs.replace(request, expires=whole_ms(job.expires))
             if job.lock is not None or job.limit is not None:
                 lock, limit = job._limits_of(payload)
                 request = msgspec.structs.replace(request, lock=lock, limit=limit)
@@ -414,6 +417,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.executor: Literal["thread", "process"] = "process" if policy.in_process else "thread"
         """Where a sync handler runs. An async one always runs on the event loop."""
         self.dedupe_for: timedelta = policy.dedupe_for
+        self.expires: timedelta | None = policy.expires
         self.aliases: tuple[str, ...] = policy.aliases
         self.names: tuple[str, ...] = (name, *policy.aliases)
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""

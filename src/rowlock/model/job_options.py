@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, TypedDict, cast
 
 from rowlock.errors import DeclarationError
 from rowlock.model.backoff import Backoff
-from rowlock.model.durations import MILLISECOND, Duration
+from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration
 from rowlock.model.limits import NAME_MAX, Template
 from rowlock.model.validation import (
     NAME_BYTES,
@@ -68,6 +68,8 @@ class DeclareOptions(TypedDict, total=False):
     """The handler's grace period after its timeout, from 1 ms to twice `job.timeout_max_ms`. By default one lease."""
     dedupe_for: Duration
     """How long after its creation a succeeded job still prevents duplicates: 0..3,650 d, 0 if not given."""
+    expires: Duration | None
+    """How long after the enqueue, or the scheduled time, an attempt may start: 1 ms..10 years. By default forever."""
     transactional: bool
     """Run the handler in a transaction that commits together with the settlement, or not at all."""
     lock: str | None
@@ -120,6 +122,7 @@ class Policy:
     transactional: bool
     in_process: bool
     dedupe_for: timedelta
+    expires: timedelta | None
     lock: Template | None
     limit: str | None
 
@@ -146,6 +149,7 @@ def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: st
         transactional=given.flag("transactional"),
         in_process=_in_process(given.get("executor"), job),
         dedupe_for=given.read("dedupe_for", check_span, timedelta(0), low=timedelta(0), high=DEDUPE_MAX),
+        expires=given.read("expires", check_span, None, low=MILLISECOND, high=MAX_DELAY),
         lock=given.read("lock", Template, None),
         limit=given.read("limit", check_text, None, high=NAME_MAX),
     )

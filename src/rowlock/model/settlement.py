@@ -39,12 +39,13 @@ class Phase(StrEnum):
 
 
 class ErrorCategory(StrEnum):
-    """Why a job failed, is dead or is blocked."""
+    """Why a job failed, or is dead, blocked or cancelled."""
 
     FAILED = "failed"
     TIMED_OUT = "timed_out"
     ATTEMPTS_EXHAUSTED = "attempts_exhausted"
     CANCELLED = "cancelled"
+    EXPIRED = "expired"
     REJECTED = "rejected"
     UNKNOWN_JOB = "unknown_job"
     SCHEMA_MISMATCH = "schema_mismatch"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, Text, text
 
-from rowlock.store.dialects.claim_queries import BY_VERSION
+from rowlock.store.dialects.claim_queries import BY_VERSION, CAN_EXPIRE
 from rowlock.store.dialects.ddl import Index
 from rowlock.store.utc_datetime import Instant
 
@@ -44,6 +44,7 @@ job = Table(
     Column("lock_name", String(1024)),
     Column("limit_name", String(1024)),
     Column("wait_key", String(32), nullable=False, server_default=text("''")),
+    Column("expires_at", Instant),
     info={
         "checks": {
             "rowlock_job_state": "state IN ('pending', 'running', 'succeeded', 'dead', 'blocked', 'cancelled')",
@@ -68,6 +69,7 @@ job = Table(
                 "exhausted tinyint GENERATED ALWAYS AS"
                 " (if(state = 'pending' AND attempt >= max_attempts, 1, NULL)) VIRTUAL"
             ),
+            "pending_expiry datetime(6) GENERATED ALWAYS AS (if(state = 'pending', expires_at, NULL)) VIRTUAL",
         ),
     },
 )
@@ -323,6 +325,8 @@ INDEXES = (
         where="state = 'pending' AND attempt >= max_attempts",
         mysql="exhausted",
     ),
+    # For cancelling expired jobs.
+    Index(job.name, "expiry", "expires_at", where=CAN_EXPIRE, mysql="pending_expiry"),
     # Unique keys, and `dedupe_for`.
     Index(
         job.name,

@@ -207,6 +207,7 @@ class Row(NamedTuple):
     exact: bool = False
     lock_name: str | None = None
     limit_name: str | None = None
+    expires_at: datetime | None = None
 
     @property
     def is_limited(self) -> bool:

@@ -55,6 +55,8 @@ class Reason(StrEnum):
     """The job is pending with no attempts left. A worker will soon mark it as dead."""
     CANCEL_ASKED = "cancel_asked"
     """The job is pending, with a cancel request that a worker will soon apply."""
+    EXPIRED = "expired"
+    """The job has reached its expiry time. It is cancelled, or a worker will soon cancel it."""
     HELD = "held"
     LEASE_EXPIRED = "lease_expired"
     """The job's worker stopped renewing the lease. Another worker will soon requeue the job or mark it as dead."""
@@ -97,6 +99,8 @@ def explain(
     asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
     if record.state is State.PENDING and asked is not None:
         answer = _Answer(Reason.CANCEL_ASKED, [_asked(asked), "a worker makes it cancelled within 5 s"], _cancel(asked))
+    elif expired := _expired(record, now):
+        answer = expired
     elif record.state is State.PENDING:
         answer = _pending(conn, db, record, now, program, unknown_ms)
     elif record.state is State.RUNNING:
@@ -104,12 +108,27 @@ def explain(
     else:
         answer = _ended(record, program)
     notes = [_asked(asked)] if record.state is State.RUNNING and asked is not None else []
+    if record.state is State.PENDING and record.expires_at is not None and record.expires_at > now:
+        notes.append(f"it expires at {_time(record.expires_at)}")
+        answer.facts["expires_at"] = record.expires_at
     if record.state is State.BLOCKED:
         for clause, more in filter(None, (feature.explain_blocked(conn, id) for feature in db.features)):
             notes.append(clause)
             answer.facts.update(more)
     sentence = "; ".join(["; ".join(answer.clauses) + answer.hint, *notes])
     return Explanation(id, record.state, answer.reason, sentence, answer.facts, (*answer.clauses, *notes))
+
+
+def _expired(record: JobRecord, now: datetime) -> _Answer | None:
+    if record.expires_at is None:
+        return None
+    summary = f"it expired at {_time(record.expires_at)}, before attempt {record.attempt + 1} could start"
+    facts: dict[str, object] = {"expires_at": record.expires_at, **_failure(record)}
+    if record.state is State.PENDING and record.expires_at <= now:
+        return _Answer(Reason.EXPIRED, [summary, "a worker makes it cancelled within 5 s"], facts)
+    if record.state is State.CANCELLED and record.error_category == ErrorCategory.EXPIRED:
+        return _Answer(Reason.EXPIRED, [summary], {**facts, "finished_at": record.finished_at})
+    return None
 
 
 def _pending(

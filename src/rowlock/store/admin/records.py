@@ -59,6 +59,8 @@ class JobRecord:
     """The job's lock. Jobs with the same lock run one at a time."""
     limit_name: str | None = None
     """The job's limit: `name`, or `name:value` if the limit has `per`."""
+    expires_at: datetime | None = None
+    """The time after which no attempt starts. None if the job never expires."""
     error_location: str | None = None
     """File, line and function of the 5 innermost frames of your code, innermost first."""
     progress: Progress | None = None

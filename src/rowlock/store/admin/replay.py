@@ -27,7 +27,7 @@ DEAD_LETTERS = (State.DEAD, State.BLOCKED)
 
 # The last error stays visible until the job finishes again. The token is kept too: a worker that lost its connection
 # while settling uses it to see that its settlement was committed (L1).
-_ANEW = "attempt = 0, handed_back = 0"
+_ANEW = "attempt = 0, handed_back = 0, expires_at = NULL"
 
 
 class RunAgain(Change):

@@ -176,6 +176,10 @@ class Dialect(ABC):
         """Return the condition for pending jobs without attempts left, with an ORDER BY that selects their index."""
         return "state = 'pending' AND attempt >= max_attempts ORDER BY attempt"
 
+    def by_expiry(self) -> str:
+        """Return the condition for pending jobs that can expire, with an ORDER BY that puts the earliest first."""
+        return f"{claim_queries.CAN_EXPIRE} ORDER BY expires_at"
+
     def as_text(self, value: str) -> ColumnElement[str]:
         """Return a string as a SQL expression that is safe in any session character set."""
         return literal(value)

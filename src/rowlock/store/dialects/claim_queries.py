@@ -35,10 +35,15 @@ def pending(wait_key: str) -> str:
     return f"t.state = 'pending' AND t.queue = :queue AND t.wait_key = {wait_key}"
 
 
-def runnable(*, skip_suspects: bool = False) -> str:
+def unexpired(now: str) -> str:
+    """Return the condition that a job has no expiry time, or hasn't reached it."""
+    return f"(t.expires_at IS NULL OR t.expires_at > {now})"
+
+
+def runnable(now: str, *, skip_suspects: bool = False) -> str:
     """Return the condition that this worker may start a pending job once it is due."""
     no_suspect = f" AND NOT {IS_SUSPECT}" if skip_suspects else ""
-    return f"t.attempt < t.max_attempts{no_suspect}\n        AND {LEASE_MS} IS NOT NULL"
+    return f"t.attempt < t.max_attempts{no_suspect}\n        AND {unexpired(now)}\n        AND {LEASE_MS} IS NOT NULL"
 
 
 def runnable_or_future(now: str, *, skip_suspects: bool = False) -> str:
@@ -46,7 +51,7 @@ def runnable_or_future(now: str, *, skip_suspects: bool = False) -> str:
 
     Future jobs must count towards the LIMIT. Otherwise the query would scan all future jobs.
     """
-    return f"(t.run_at > {now} OR ({runnable(skip_suspects=skip_suspects)}))"
+    return f"(t.run_at > {now} OR ({runnable(now, skip_suspects=skip_suspects)}))"
 
 
 @lru_cache(maxsize=8)
@@ -78,7 +83,7 @@ SELECT wait_key, priority, run_at, {now} AS now FROM level WHERE run_at IS NOT N
 def candidates(wait_keys: int, hint: str, now: str, *, skip_suspects: bool, one_priority: bool = False) -> TextClause:
     """Read the first jobs of each wait key in claim order, without locks. With `one_priority`, only due ones."""
     if one_priority:
-        condition = f"t.priority = :priority AND t.run_at <= {now} AND {runnable(skip_suspects=skip_suspects)}"
+        condition = f"t.priority = :priority AND t.run_at <= {now} AND {runnable(now, skip_suspects=skip_suspects)}"
     else:
         condition = runnable_or_future(now, skip_suspects=skip_suspects)
     ranges = (
@@ -128,6 +133,9 @@ def claimed_from(row: Any, source: Source, *, token: str, waited: float, suspect
         suspect=suspect,
     )
 
+
+CAN_EXPIRE = "state = 'pending' AND expires_at IS NOT NULL"
+"""The condition of the partial index `rowlock_job_expiry`."""
 
 BY_VERSION = "state = 'pending' AND length(job) >= 0"
 """The condition of the partial index `rowlock_job_version`. The second half is always true. It keeps a planner with

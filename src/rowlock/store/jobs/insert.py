@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Protocol
 
 from sqlalchemy.engine import Connection
@@ -17,6 +18,7 @@ from sqlalchemy.exc import DBAPIError
 from rowlock.errors import EnqueueBusy, RowlockError
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
+from rowlock.store.db import database_now
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.types import KeyedJob, Row
 
@@ -80,6 +82,9 @@ class Insertion:
             )
             for number, each in enumerate(requests)
         ]
+        self._expiring = {
+            row.nonce: each for row, each in zip(self._rows, requests, strict=True) if each.expires is not None
+        }
         self._begin()
         self.windowed = bool(job.dedupe_ms and self._keyed)
         """Whether succeeded records count as duplicates, too, for as long as `dedupe_for` says."""
@@ -201,8 +206,17 @@ class Insertion:
         self._plain = []
 
     def _insert(self, conn: Connection, rows: Sequence[Row]) -> None:
+        if rows and self._expiring:
+            now = database_now(conn, self._db)
+            rows = [self._with_expiry(row, now) for row in rows]
         for chunk in _chunks(rows):
             self._ids |= dict(self._db.dialect.enqueue.insert(conn, self._db, chunk))
+
+    def _with_expiry(self, row: Row, now: datetime) -> Row:
+        """Return the row with its expiry time. A scheduled job's counts from its occurrence, even if that is past."""
+        if (request := self._expiring.get(row.nonce)) is None:
+            return row
+        return row._replace(expires_at=request.expires_at(row.run_at if row.exact and row.run_at else now))
 
     def _insert_keyed(self, conn: Connection, looks: Connection) -> None:
         """Insert the jobs whose keys weren't found. A key that conflicts stays in `_keyed` for the next try."""

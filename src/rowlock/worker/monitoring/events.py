@@ -102,7 +102,7 @@ class Events:
         """Count jobs that were requeued or ended without a handler, and call the listeners.
 
         For a job that has ended, the event is `settled`, as if a handler had ended it. Its outcome is `exhausted` if
-        it had no attempts left.
+        it had no attempts left, and otherwise the reason why it was cancelled.
         """
         for record in records:
             series = tally.series(record.queue, record.job)
@@ -118,7 +118,7 @@ class Events:
             if record.state is State.BLOCKED:
                 series.count_blocked(str(record.category))
             elif record.state is not State.PENDING:
-                outcome = "exhausted" if record.state is State.DEAD else str(record.state)
+                outcome = "exhausted" if record.state is State.DEAD else str(record.category)
                 series.count_settled(outcome)
                 emit("settled", outcome)
             if record.state in (State.DEAD, State.BLOCKED):

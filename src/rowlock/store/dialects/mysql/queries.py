@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import text
 
-from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_or_future
+from rowlock.store.dialects.claim_queries import NOT_PAUSED, pending, runnable_or_future, unexpired
 from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, PARAMETERS, UNPARK, Records, Row
 
 ID_HINT = "FORCE INDEX (PRIMARY)"
@@ -48,6 +48,7 @@ SELECT t.id, t.job, t.fingerprint, t.payload, t.`key`, t.priority, t.run_at, t.a
        TIMESTAMPDIFF(MICROSECOND, t.run_at, {now}) AS waited_us
   FROM rowlock_job t {ID_HINT}
  WHERE t.id {in_ids} AND t.state = 'pending' AND t.run_at <= {now} AND t.attempt < t.max_attempts
+   AND {unexpired(now)}
  ORDER BY t.id LIMIT {limit} FOR UPDATE SKIP LOCKED"""
 
 
@@ -149,6 +150,9 @@ def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[
     params |= {"most": first.max_attempts, "timeout": first.timeout_ms}
     marks: dict[str, str] = {}
     more = ("lock_name", "limit_name", "wait_key") if any(row.is_limited for row in rows) else ()
+    if any(row.expires_at for row in rows):
+        more = (*more, "expires_at")
+        rows = [row._replace(expires_at=row.expires_at and to_db(row.expires_at)) for row in rows]
     for name in ("fingerprint", "payload", "key", "queue", "headers", "nonce", *more):
         column = [getattr(row, name) for row in rows]
         same = all(value == column[0] for value in column)

@@ -61,7 +61,7 @@ locked AS MATERIALIZED (
   SELECT due.* FROM level l CROSS JOIN LATERAL (
      SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
       WHERE {ready} AND t.priority = l.priority
-        AND t.run_at BETWEEN l.run_at AND {now} AND {runnable(skip_suspects=suspects == 0)}
+        AND t.run_at BETWEEN l.run_at AND {now} AND {runnable(now, skip_suspects=suspects == 0)}
       ORDER BY t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED) due
    LIMIT :limit)
 {_start(chosen, now)}"""
@@ -73,7 +73,7 @@ def take(now: str) -> str:
     return f"""
 WITH locked AS MATERIALIZED (
   SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
-   WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'pending' AND t.run_at <= {now} AND {runnable()}
+   WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'pending' AND t.run_at <= {now} AND {runnable(now)}
    ORDER BY t.priority, t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED)
 {_start("SELECT id FROM locked", now)}"""
 
@@ -165,7 +165,7 @@ RETURNING t.id"""
 
 _INSERT = """
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
-                         timeout_ms, headers, token, created_at{more})"""
+                         timeout_ms, headers, token, created_at, expires_at{more})"""
 _CONFLICT = """
     ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING"""
 _RETURNING = "\nRETURNING token, id"
@@ -182,6 +182,7 @@ _ROW_TYPES = {
     "headers": "text",
     "lock_name": "text",
     "limit_name": "text",
+    "expires_at": "timestamptz",
 }
 """The values of a row that may differ within one INSERT, and their types."""
 
@@ -198,7 +199,8 @@ def insert_one(now: str, given: tuple[str, ...], exact: bool, limited: bool) -> 
     return f"""{_INSERT.format(more=columns)}
 VALUES (:job, :fingerprint, :payload, {value["key"]}, :queue, :priority, 'pending',
         {_due(value["run_at"], value["delay_ms"], now, exact)}, 0, :max_attempts, :timeout_ms, {value["headers"]},
-        CAST(:nonce AS text), {now}{values}){_CONFLICT if "key" in given else ""}{_RETURNING}"""
+        CAST(:nonce AS text), {now},
+        {value["expires_at"]}{values}){_CONFLICT if "key" in given else ""}{_RETURNING}"""
 
 
 @lru_cache(maxsize=64)
@@ -210,7 +212,8 @@ def insert_many(now: str, varying: tuple[str, ...], exact: bool, limited: bool) 
     return f"""{_INSERT.format(more=columns)}
 SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["key"]}, {value["queue"]},
        {value["priority"]}, 'pending', {_due(value["run_at"], value["delay_ms"], now, exact)}, 0,
-       CAST(:max_attempts AS integer), CAST(:timeout_ms AS integer), {value["headers"]}, r.nonce, {now}{values}
+       CAST(:max_attempts AS integer), CAST(:timeout_ms AS integer), {value["headers"]}, r.nonce, {now},
+        {value["expires_at"]}{values}
   FROM unnest({arrays}) WITH ORDINALITY AS r({", ".join(varying)}, n)
  ORDER BY r.n{_CONFLICT}{_RETURNING}"""
 

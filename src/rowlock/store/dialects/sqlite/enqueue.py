@@ -49,6 +49,7 @@ class SQLiteEnqueue(EnqueueHooks):
                 row.headers,
                 row.nonce,
                 at,
+                row.expires_at and to_text(row.expires_at),
                 *((row.lock_name, row.limit_name, row.wait_key) if limited else ()),
             )
             for row in rows

@@ -36,7 +36,8 @@ def take(room: int) -> str:
 UPDATE rowlock_job AS t NOT INDEXED
    SET state = 'running', attempt = attempt + 1, token = :nonce || printf('%x', id), {UNPARK},
        lease_expires_at = rowlock_plus_ms(:rl_now, {LEASE_MS}), claimed_by = :claimed_by, claimed_at = :rl_now
- WHERE id IN ({", ".join(f":id{n}" for n in range(room))}) AND state = 'pending' AND run_at <= :rl_now AND {runnable()}
+ WHERE id IN ({", ".join(f":id{n}" for n in range(room))}) AND state = 'pending' AND run_at <= :rl_now
+   AND {runnable(":rl_now")}
 RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BLOB) AS key, priority, run_at, attempt,
           max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token,
           id IN (SELECT k.id FROM rowlock_cancel k) AS cancelled"""
@@ -91,8 +92,9 @@ def insert(*, one: bool, limited: bool) -> str:
     """Build the job INSERT. `one` adds RETURNING, and `limited` adds the lock and limit columns."""
     return f"""
 INSERT INTO rowlock_job (job, fingerprint, payload, key, queue, priority, state, run_at, attempt, max_attempts,
-                         timeout_ms, headers, token, created_at{", lock_name, limit_name, wait_key" if limited else ""})
-VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?{", ?, ?, ?" if limited else ""})
+                         timeout_ms, headers, token, created_at,
+                         expires_at{", lock_name, limit_name, wait_key" if limited else ""})
+VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?, ?{", ?, ?, ?" if limited else ""})
     ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING
 {"RETURNING token, id" if one else ""}"""
 

@@ -1,0 +1,41 @@
+"""The background service that cancels expired jobs."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from rowlock.features.expiry.sql import cancel_expired
+from rowlock.model.validation import counted
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import ServiceContext
+from rowlock.worker.monitoring.error_log import log
+
+MIN_POLL_S = 0.25
+MAX_POLL_S = 5.0
+
+
+class Expirer(Service):
+    """A service that polls at the earliest expiry time that it has seen, and at least every 5 s."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context.db, context.health("expirer"))
+        self._resources = context.resources
+        self._locked = 0
+        """The number of locked jobs in the earlier pages of this pass."""
+
+    async def work(self) -> float:
+        """Cancel one page of expired jobs. Return the seconds until the next poll, 0 if more may remain."""
+        page = await self.ask(self.db.arun_if_due(cancel_expired, self._locked))
+        for job, count in Counter(each.job for each in page.cancelled).items():
+            log.warning("database %r: cancelled %s of %r", self.db.name, counted(count, "expired job"), job)
+        self._resources.events.emit_moved(page.cancelled, self.db.name, self._resources.tally)
+        if page.wait_s == 0:
+            self._locked += page.locked
+            return 0.0
+        self._locked = 0
+        return min(MAX_POLL_S, max(MIN_POLL_S, page.wait_s))
+
+    async def catch_up(self) -> None:
+        """Cancel all expired jobs."""
+        while await self.work() == 0:
+            pass

@@ -1,0 +1,21 @@
+"""Connects expiry to the engine. The claim itself skips expired jobs, so none starts while it awaits cancellation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from typing_extensions import override
+
+from rowlock.features.expiry.expirer import Expirer
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import Feature, ServiceContext
+
+
+class ExpiryFeature(Feature):
+    """The feature that cancels and counts expired jobs."""
+
+    name = "expiry"
+
+    @override
+    def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        return [Expirer(context)]

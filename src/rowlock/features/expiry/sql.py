@@ -1,0 +1,58 @@
+"""The statements that cancel expired jobs."""
+
+from __future__ import annotations
+
+import math
+from datetime import datetime
+from typing import NamedTuple
+
+from sqlalchemy import text
+from sqlalchemy.engine import Connection
+
+from rowlock.model.settlement import ErrorCategory, State
+from rowlock.store.db import SqlContext, database_now
+from rowlock.store.dialects.base import fetch
+from rowlock.store.types import Rescued
+from rowlock.store.utc_datetime import Instant
+
+PAGE = 200
+
+
+class ExpiredPage(NamedTuple):
+    """The result of one `cancel_expired`."""
+
+    cancelled: list[Rescued]
+    locked: int
+    """The number of jobs that were skipped, because another transaction was changing them."""
+    wait_s: float
+    """The seconds until the next job expires: 0 after a full page, infinite if there is none."""
+
+
+def cancel_expired(conn: Connection, db: SqlContext, offset: int = 0) -> ExpiredPage:
+    """Cancel one page of expired pending jobs, after skipping the `offset` earliest. This waits for no row lock."""
+    earliest = f"SELECT id, expires_at FROM rowlock_job WHERE {db.dialect.by_expiry()} LIMIT {PAGE} OFFSET {offset}"
+    rows = fetch(conn, text(earliest).columns(expires_at=Instant))
+    if not rows:
+        return ExpiredPage([], 0, math.inf)
+    now = database_now(conn, db)
+    ids = [row.id for row in rows if row.expires_at <= now]
+    cancelled = _cancel(conn, db, ids, now) if ids else []
+    waits = ((row.expires_at - now).total_seconds() for row in rows if row.expires_at > now)
+    return ExpiredPage(cancelled, len(ids) - len(cancelled), next(waits, 0.0 if len(rows) == PAGE else math.inf))
+
+
+def _cancel(conn: Connection, db: SqlContext, ids: list[int], now: datetime) -> list[Rescued]:
+    dialect, params = db.dialect, {"now": db.dialect.to_db(now)}
+    table = f"rowlock_job {dialect.index_hints.by_id}"
+    # Check again while locking: a job may have been claimed, or been given a later expiry time.
+    lock = f"""
+SELECT id, job, queue, attempt FROM {table}
+ WHERE id {dialect.in_ids(ids)} AND {dialect.is_still("pending")} AND expires_at <= :now {dialect.skip_locked()}"""
+    with db.transaction(conn):
+        if rows := fetch(conn, text(lock), params):
+            cancel = f"""
+UPDATE {table} SET state = 'cancelled', finished_at = :now,
+       error_category = '{ErrorCategory.EXPIRED}', error_class = NULL, error_summary = NULL
+ WHERE id {dialect.in_ids([row.id for row in rows])}"""
+            conn.execute(text(cancel), params)
+    return [Rescued(row.id, row.job, row.queue, row.attempt, State.CANCELLED, ErrorCategory.EXPIRED) for row in rows]
