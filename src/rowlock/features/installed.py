@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rowlock.features.batches.feature import BatchesFeature
+from rowlock.features.debounce.feature import DebounceFeature
 from rowlock.features.expiry.feature import ExpiryFeature
 from rowlock.features.progress.feature import ProgressFeature
 from rowlock.features.queue_tables.feature import QueueTablesFeature
@@ -15,6 +16,7 @@ FEATURES: tuple[StoreFeature, ...] = (
     ResultsFeature(),
     ProgressFeature(),
     SchedulesFeature(),
+    DebounceFeature(),
     ExpiryFeature(),
     BatchesFeature(),
     RetentionFeature(),

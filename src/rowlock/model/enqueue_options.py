@@ -53,6 +53,13 @@ class EnqueueOptions(TypedDict, total=False):
     delay: Duration | None
     """How long until the job is due: a timedelta, seconds or "5m", up to 10 years. Negative means now. Give `run_at`
     or `delay`, not both."""
+    debounce: Duration | None
+    """Run once, with the last arguments, when the `key` hasn't been enqueued for this long: 1 ms..10 years.
+
+    If the key's job has started, one more run follows it. Needs `key`, and excludes `run_at`, `delay` and `batch`.
+    """
+    debounce_max: Duration | None
+    """The longest time from the first debounced enqueue until the job is due: at least `debounce`. By default none."""
     expires: Duration | datetime | None
     """No attempt starts after this time, and the job is cancelled: 1 ms..10 years from the enqueue, or a datetime with
     a time zone. The default is the job's declared `expires`."""
@@ -100,6 +107,8 @@ class EnqueueRequest(msgspec.Struct, gc=False):
     """The timeout override, or None to use the job's declared timeout."""
     expires: int | datetime | None = None
     """The expiry time in UTC, or the milliseconds from the enqueue until then."""
+    debounce_ms: int | None = None
+    debounce_max_ms: int | None = None
 
     def expires_at(self, enqueued_at: datetime) -> datetime | None:
         """Return when the job expires if it is enqueued at this time, or None for never."""
@@ -128,7 +137,7 @@ def read_options(options: Mapping[str, object], *, max_timeout: timedelta) -> di
         )
         hint = f"did you mean {near}?" if near else f"the options are {', '.join(sorted(_OPTIONS))}"
         raise EnqueueValueError(f"unknown option {shown(option)}; {hint}")
-    fields = _read_times(options)
+    fields = _read_times(options) | _read_debounce(options)
     if (key := options.get("key")) is not None:
         key = str(key) if type(key) is int or isinstance(key, UUID) else key
         fields["key"] = check_text(key, what="key", high=KEY_BYTES, error_class=EnqueueValueError)
@@ -164,6 +173,26 @@ def _read_times(options: Mapping[str, object]) -> dict[str, Any]:
         read = instant if isinstance(expires, datetime) else _positive_ms
         fields["expires"] = read(expires, what="expires")
     return fields
+
+
+def _read_debounce(options: Mapping[str, object]) -> dict[str, Any]:
+    debounce, longest = options.get("debounce"), options.get("debounce_max")
+    if debounce is None:
+        if longest is not None:
+            raise EnqueueValueError('debounce_max needs debounce; add it, for example debounce="5s"')
+        return {}
+    for other in ("run_at", "delay"):
+        if options.get(other) is not None:
+            raise EnqueueValueError(f"debounce and {other} both say when the job is due; give one of them")
+    if options.get("batch") is not None:
+        raise EnqueueValueError(
+            "debounce and batch exclude each other, because a later call can replace a debounced one; give one of them"
+        )
+    debounce_ms = _positive_ms(debounce, what="debounce")
+    max_ms = None if longest is None else _positive_ms(longest, what="debounce_max")
+    if max_ms is not None and max_ms < debounce_ms:
+        raise EnqueueValueError(f"debounce_max is {shown(longest)}; it must be at least debounce, {shown(debounce)}")
+    return {"delay_ms": debounce_ms, "debounce_ms": debounce_ms, "debounce_max_ms": max_ms}
 
 
 def _positive_ms(value: object, *, what: str) -> int:

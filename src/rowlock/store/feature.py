@@ -11,6 +11,7 @@ from sqlalchemy.engine import Connection
 from rowlock.model.attachments import Attachment
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Job
+from rowlock.model.settlement import State
 from rowlock.store.db import SqlContext
 
 Requests = Mapping[Job[Any, Any], Sequence[EnqueueRequest]]
@@ -75,6 +76,6 @@ class StoreFeature:
         """Return the fields that this feature fills in the `JobRecord` of `app.jobs.get`."""
         return {}
 
-    def explain_blocked(self, conn: Connection, job_id: int) -> tuple[str, Mapping[str, object]] | None:
-        """Return a clause and facts for `app.jobs.explain`, if something waits for this blocked job."""
+    def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
+        """Return a clause and facts for `app.jobs.explain`, if the feature has something to add."""
         return None

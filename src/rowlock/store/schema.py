@@ -139,6 +139,21 @@ batch_job = Table(
 )
 """Batch members. `outcome` keeps the final state of a job that was deleted before its batch finished."""
 
+debounce = Table(
+    "rowlock_debounce",
+    metadata,
+    Column("id", BigInteger, primary_key=True),
+    Column("key_hash", String(64), nullable=False),
+    Column("job_names", Text, nullable=False),
+    Column("status", String(16), nullable=False),
+    Column("token", String(64), nullable=False),
+    Column("request", Text),
+    Column("job_id", BigInteger, info={"outlives_job": True}),
+    Column("created_at", Instant, nullable=False),
+    Column("check_at", Instant, nullable=False),
+)
+"""Debounced calls whose job isn't due yet, or doesn't exist yet."""
+
 history = Table(
     "rowlock_history",
     metadata,
@@ -358,6 +373,8 @@ INDEXES = (
     Index(batch.name, "ended_at", "ended_at"),
     Index(batch.name, "open", "id", where="ended_at IS NULL"),
     Index(batch_job.name, "job_id", "job_id"),
+    Index(debounce.name, "key_hash", "key_hash"),
+    Index(debounce.name, "check_at", "check_at"),
     Index(history.name, "at", "at"),
     Index(schedule.name, "name", mysql="name_hash", unique=True),
     Index(audit.name, "at", "at, id"),

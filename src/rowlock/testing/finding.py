@@ -10,6 +10,7 @@ from typing import Any
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import KitValueError
+from rowlock.features.debounce.merge import merge_all
 from rowlock.model.job import Job
 from rowlock.model.settlement import State
 from rowlock.model.validation import shown
@@ -110,6 +111,7 @@ def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedJob]:
     """Return all enqueued calls of a job, including its aliases, oldest first."""
 
     def read(conn: Connection, db: Database) -> list[EnqueuedJob]:
+        merge_all(conn, db)  # no worker does that between drains
         rows = [record for name in job.names for record in _all(conn, db, Filter(job=name))]
         payload_schemas.load(conn, db, {record.fingerprint for record in rows})
         rows.sort(key=lambda record: record.id)

@@ -10,6 +10,7 @@ from time import monotonic, sleep
 import msgspec
 
 from rowlock.errors import KitError
+from rowlock.features.debounce.sql import count_calls
 from rowlock.model.settings.settings import RuntimeSettings
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted
@@ -70,7 +71,10 @@ def worker(program: CaseProgram, timeout: float) -> Generator[None]:
 
 def _left(program: CaseProgram) -> list[str]:
     """Return descriptions of the jobs and rows that are due or running."""
-    records = [
+    # Count debounced calls first: one that is gone by then has become a job.
+    calls = sum(db.run(count_calls) for db in program.databases.values())
+    records = [counted(calls, "debounced call")] if calls else []
+    records += [
         f"{number} {count.state} in queue {count.queue!r}"
         for db in program.databases.values()
         for count in db.run(counts)

@@ -19,6 +19,7 @@ CATEGORIES = {
     ErrorCategory.ATTEMPTS_EXHAUSTED: "its worker died, or it asked for one more attempt",
     ErrorCategory.REJECTED: "gave up",
     ErrorCategory.CANCELLED: "cancelled",
+    ErrorCategory.EXPIRED: "expired",
     ErrorCategory.UNKNOWN_JOB: "no program knows this job",
     ErrorCategory.SCHEMA_MISMATCH: "no program knows this signature",
     ErrorCategory.CORRUPT_PAYLOAD: "its arguments can't be read",

@@ -15,6 +15,7 @@ from rowlock.features.batches import sql
 from rowlock.features.batches.closer import Closer
 from rowlock.model.batches import HEADER, batch_id
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import EnqueueWrites, Expiry, Requests
@@ -51,8 +52,8 @@ class BatchesFeature(Feature):
         return {"batch": batch_id(headers)}
 
     @override
-    def explain_blocked(self, conn: Connection, job_id: int) -> tuple[str, Mapping[str, object]] | None:
-        if not (ids := sql.open_of(conn, job_id)):
+    def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
+        if state is not State.BLOCKED or not (ids := sql.open_of(conn, job_id)):
             return None
         clause = f"until it is released, replayed or purged, it keeps batch {', '.join(map(str, ids))} open"
         return clause, {"keeps_open": ids}

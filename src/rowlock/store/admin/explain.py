@@ -111,10 +111,9 @@ def explain(
     if record.state is State.PENDING and record.expires_at is not None and record.expires_at > now:
         notes.append(f"it expires at {_time(record.expires_at)}")
         answer.facts["expires_at"] = record.expires_at
-    if record.state is State.BLOCKED:
-        for clause, more in filter(None, (feature.explain_blocked(conn, id) for feature in db.features)):
-            notes.append(clause)
-            answer.facts.update(more)
+    for clause, more in filter(None, (feature.explain(conn, id, record.state) for feature in db.features)):
+        notes.append(clause)
+        answer.facts.update(more)
     sentence = "; ".join(["; ".join(answer.clauses) + answer.hint, *notes])
     return Explanation(id, record.state, answer.reason, sentence, answer.facts, (*answer.clauses, *notes))
 

@@ -66,6 +66,10 @@ class EnqueueHooks(ABC):
         """Return `find_active` without waiting, or None if an enqueue of one of the keys isn't committed yet."""
         return self.find_active(conn, jobs, keys)
 
+    def is_key_busy(self, conn: Connection, db: DialectContext, job: str, key: str) -> bool:
+        """Return whether an insert of this key would wait for another transaction. Call it in the insert's own."""
+        return self.find_active_nowait(conn, [job], [key]) is None
+
     def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         """Return the active jobs that the caller's transaction sees, including its own. This never blocks."""
         return self.find_active(conn, jobs, keys)

@@ -86,6 +86,7 @@ class Insertion:
             row.nonce: each for row, each in zip(self._rows, requests, strict=True) if each.expires is not None
         }
         self._begin()
+        self._debounced = {each.key for each in requests if each.debounce_ms} if job.dedupe_ms else set[str | None]()
         self.windowed = bool(job.dedupe_ms and self._keyed)
         """Whether succeeded records count as duplicates, too, for as long as `dedupe_for` says."""
 
@@ -187,7 +188,8 @@ class Insertion:
         self._learn([job for job in active if job.id not in own])
 
     def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[KeyedJob]:
-        """Return the succeeded records that still count as duplicates."""
+        """Return the succeeded records that still count as duplicates. A debounced call is never one."""
+        keys = [key for key in keys if key not in self._debounced]
         if not self.windowed or not keys:
             return ()
         return self._db.dialect.enqueue.find_recent(conn, self._db, self._job.names, keys, self._job.dedupe_ms)

@@ -64,6 +64,9 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
     def reads_snapshot(self, conn: Connection) -> bool:
         return conn.get_isolation_level() in {"REPEATABLE READ", "SERIALIZABLE"}
 
+    def is_key_busy(self, conn: Connection, db: DialectContext, job: str, key: str) -> bool:
+        return not sql.try_reserve_key(conn, job, key, installation_id(self.dialect, db))
+
     def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:
         if not db.in_transaction(conn):  # Rowlock's own transactions can rely on their lock timeout
             sql.reserve_keys(conn, job, keys, db.wait_ms, installation_id(self.dialect, db))

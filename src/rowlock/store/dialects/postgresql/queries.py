@@ -293,6 +293,11 @@ def reserve_keys(conn: Connection, job: str, keys: Sequence[str], wait_ms: int, 
         conn.execute(_PAUSE, {"seconds": 0.01 + random.random() * 0.03})  # noqa: S311 - jitter
 
 
+def try_reserve_key(conn: Connection, job: str, key: str, installation: str) -> bool:
+    """Take the lock of `reserve_keys` without waiting. Return whether it was free."""
+    return _reserved(conn, [_hash(job, key)], installation, savepoint=False)
+
+
 def _reserved(conn: Connection, hashes: Sequence[int], installation: str, *, savepoint: bool) -> bool:
     try_locks = text(
         "SELECT 1 FROM unnest(CAST(:hashes AS bigint[])) AS k(hash)"

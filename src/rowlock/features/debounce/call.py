@@ -1,0 +1,53 @@
+"""A debounced call, as it is stored."""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime, timedelta
+from enum import StrEnum
+
+import msgspec
+
+from rowlock.model.enqueue_options import EnqueueRequest
+
+
+class Status(StrEnum):
+    """What a row of `rowlock_debounce` is, and what its `job_id` means."""
+
+    NEW = "new"
+    """A call that isn't merged yet. It has a `job_id` only if it has created that job."""
+    COMMIT = "commit"
+    """A marker. Its id gives the call with the same token its place in the order of commits."""
+    APPLIED = "applied"
+    """The call whose arguments job `job_id` has. At `check_at`, that job is due."""
+    SUCCESSOR = "successor"
+    """A call that waits until job `job_id` has ended."""
+
+
+class DebouncedCall(msgspec.Struct):
+    """A call with its job's settings. It is self-contained, because the worker that merges it may not know the job."""
+
+    name: str
+    names: tuple[str, ...]
+    max_attempts: int
+    timeout_ms: int
+    key: str
+    request: EnqueueRequest
+    enqueued_at: datetime
+    dedupe_ms: int = 0
+
+    def due_at(self, first_enqueued_at: datetime) -> datetime:
+        """Return when the job is due, if this is the last of the calls that began at `first_enqueued_at`."""
+        due_at = self.enqueued_at + timedelta(milliseconds=self.request.debounce_ms or 0)
+        if self.request.debounce_max_ms is None:
+            return due_at
+        return min(due_at, first_enqueued_at + timedelta(milliseconds=self.request.debounce_max_ms))
+
+    def encode(self) -> str:
+        """Return ASCII-only JSON, because the caller's connection may use a limited character set."""
+        return json.dumps(msgspec.to_builtins(self))
+
+    @classmethod
+    def decode(cls, stored: str) -> DebouncedCall:
+        """Return the call that `encode` has stored."""
+        return msgspec.json.decode(stored, type=cls)

@@ -1,0 +1,86 @@
+"""The background service that merges debounced calls, releases their jobs and enqueues successors."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from time import monotonic
+from typing import Any
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.features.debounce import sql
+from rowlock.features.debounce.merge import Merge
+from rowlock.store.db import SqlContext, database_now
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import ServiceContext
+
+MAX_POLL_S = 5.0
+UNUSED_POLL_FACTOR = 4
+"""How much longer the poll interval is until this worker has seen a debounced call."""
+
+
+class Debouncer(Service):
+    """A service that polls every `job.poll_ms`, and when the next debounced job is due."""
+
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context.db, context.health("debouncer"))
+        self._context = context
+        self._is_used = False
+        self._skipped = 0
+        """The number of locked rows in the earlier pages of this pass."""
+
+    async def work(self) -> float:
+        """Handle one page of calls. Return the seconds until the next poll, 0 if more may remain."""
+        began = monotonic()
+        due, waits = await self.ask(self.db.aread(_poll, self._skipped))
+        self._is_used |= bool(due or waits)
+        if due:
+            merged = await self._merge({row.key_hash for row in due}, promote=False)
+            if len(due) == sql.PAGE:
+                self._skipped += sum(row.id not in merged for row in due)
+                return 0.0
+        self._skipped = 0
+        poll_s = self._context.app.settings.job.poll_ms / 1000 * (1 if self._is_used else UNUSED_POLL_FACTOR)
+        return max(0.001, min(MAX_POLL_S, poll_s, *(wait - (monotonic() - began) for wait in waits)))
+
+    async def catch_up(self) -> None:
+        """Handle all calls that are due."""
+        while await self.work() == 0:
+            pass
+
+    async def _merge(self, key_hashes: Collection[str], *, promote: bool) -> set[int]:
+        """Merge these keys, and return the ids of the rows that were handled."""
+        context = self._context
+        merge = await self.ask(self.db.arun(_merge, key_hashes, promote=promote))
+        if merge is None:
+            return set()
+        for call, enqueued in merge.promoted:
+            context.resources.events.enqueued(context.app._meter, call.name, self.db.name, [call.request], [enqueued])
+        context.wake(merge.queues)
+        merged = set(merge.merged)
+        # An insert can lose a race for its key and time out. So each has a transaction, and fails no other key.
+        for key_hash in merge.promotable:
+            merged |= await self._merge([key_hash], promote=True)
+        return merged
+
+
+def _poll(conn: Connection, db: SqlContext, offset: int) -> tuple[list[Any], list[float]]:
+    """Return a page's rows that are due, and the seconds until each of its others is."""
+    if not (rows := sql.next_rows(conn, offset)):
+        return [], []
+    now = database_now(conn, db)
+    waits = [(row.check_at - now).total_seconds() for row in rows if row.check_at > now]
+    return [row for row in rows if row.check_at <= now], waits
+
+
+def _merge(conn: Connection, db: SqlContext, key_hashes: Collection[str], *, promote: bool) -> Merge | None:
+    """Merge in one transaction. Return None if it has lost a race, and must be repeated later."""
+    try:
+        with db.transaction(conn):
+            return Merge(conn, db, database_now(conn, db), release=True, promote=promote).run(key_hashes)
+    except DBAPIError as error:
+        errors = db.dialect.errors
+        if not (errors.is_lock_timeout(error) or errors.is_conflict(error)) or db.in_transaction(conn):
+            raise
+        return None

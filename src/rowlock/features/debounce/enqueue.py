@@ -1,0 +1,77 @@
+"""Store debounced calls in the transaction of their enqueue."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import EnqueueValueError
+from rowlock.features.debounce import sql
+from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.features.debounce.commit_order import mark_at_commit
+from rowlock.features.debounce.merge import Merge
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.job import Job
+from rowlock.model.settlement import State
+from rowlock.store.db import SqlContext, database_now
+
+
+class AppendCalls:
+    """The statements that follow the ordinary keyed insert of debounced requests. Raises EnqueueValueError."""
+
+    def __init__(self, db: SqlContext, requests: Sequence[tuple[Job[Any, Any], EnqueueRequest]]) -> None:
+        self._db = db
+        self._last: dict[tuple[Job[Any, Any], str], EnqueueRequest] = {}
+        for job, request in requests:
+            if request.key is None:
+                raise EnqueueValueError(
+                    f"job {job.name!r}: debounce needs a key, which says which calls belong together; write "
+                    f'using(key="doc:7", debounce=…)'
+                )
+            self._last[job, request.key] = request
+
+    def before_insert(self, conn: Connection) -> None:
+        """Do nothing: debounce takes no lock of its own."""
+
+    def after_insert(self, conn: Connection, jobs: Sequence[tuple[EnqueueRequest, Enqueued]]) -> None:
+        """Append the last call of each key, and hide new jobs from claims."""
+        db, now = self._db, database_now(conn, self._db)
+        results = {id(request): enqueued for request, enqueued in jobs}
+        calls = [
+            (DebouncedCall(job.name, job.names, job.max_attempts, job.timeout_ms, key, each, now), results[id(each)])
+            for (job, key), each in self._last.items()
+        ]
+        rows = [self._row(call, enqueued) for call, enqueued in calls]
+        sql.append(conn, rows)
+        sql.hold_jobs(conn, db, [enqueued.id for request, enqueued in jobs if request.debounce_ms and enqueued.created])
+        if db.dialect.one_writer or db.in_transaction(conn):
+            self._merge(
+                conn, {job.id: call for call, job in calls if job.state is State.PENDING and not job.created}, now
+            )
+        else:  # a caller's transaction may be long, or read an old snapshot, so a worker merges its calls
+            mark_at_commit(conn, db, rows)
+
+    def _merge(self, conn: Connection, calls: dict[int, DebouncedCall], now: datetime) -> None:
+        """Update the pending jobs that these calls have met."""
+        if not self._db.dialect.one_writer:
+            # Leave jobs past their `debounce_max` to a worker. Workers skip locked rows, so a steady stream of
+            # enqueues could keep such a job from starting.
+            jobs = sql.jobs_of(conn, self._db, calls)
+            calls = {id: calls[id] for id, job in jobs.items() if calls[id].due_at(job.created_at) > now}
+        Merge(conn, self._db, now).run({sql.key_hash(call.key) for call in calls.values()})
+
+    def _row(self, call: DebouncedCall, enqueued: Enqueued) -> dict[str, Any]:
+        return {
+            "key_hash": sql.key_hash(call.key),
+            "job_names": json.dumps(call.names),
+            "status": Status.NEW.value,
+            "token": secrets.token_hex(16),
+            "request": call.encode(),
+            "job_id": enqueued.id if enqueued.created else None,
+            "now": self._db.dialect.to_db(call.enqueued_at),
+        }

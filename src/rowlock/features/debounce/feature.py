@@ -1,0 +1,53 @@
+"""Connects debounce to the engine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+
+from sqlalchemy.engine import Connection
+from typing_extensions import override
+
+from rowlock.features.debounce import sql
+from rowlock.features.debounce.call import Status
+from rowlock.features.debounce.debouncer import Debouncer
+from rowlock.features.debounce.enqueue import AppendCalls
+from rowlock.features.debounce.merge import applied_to, last_call
+from rowlock.model.settlement import State
+from rowlock.store import schema
+from rowlock.store.db import SqlContext
+from rowlock.store.feature import EnqueueWrites, Requests
+from rowlock.worker.background_service import Service
+from rowlock.worker.feature import Feature, ServiceContext
+
+
+class DebounceFeature(Feature):
+    """The feature that turns the debounced calls of a key into one run."""
+
+    name = "debounce"
+    tables = {schema.debounce: None}  # a row is deleted when its job is due
+
+    @override
+    def enqueue_writes(self, db: SqlContext, requests: Requests) -> EnqueueWrites | None:
+        debounced = [(job, each) for job, of_job in requests.items() for each in of_job if each.debounce_ms]
+        return AppendCalls(db, debounced) if debounced else None
+
+    @override
+    def job_services(self, context: ServiceContext) -> Sequence[Service]:
+        return [Debouncer(context)]
+
+    @override
+    def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
+        job = sql.job_and_key(conn, job_id) if state in {State.PENDING, State.RUNNING} else None
+        if job is None or job.key is None:
+            return None
+        rows = [row for row in sql.rows_of(conn, [sql.key_hash(job.key)]) if job.job in json.loads(row.job_names)]
+        if (last := last_call(rows)) is None:
+            return None
+        if applied_to(last) is not None:
+            if job.wait_key not in {sql.HELD, sql.HELD_AGAIN}:
+                return None
+            return "it is debounced, so another enqueue of its key can postpone it", {"debounced": True}
+        if job.claimed_at is not None or last.status == Status.SUCCESSOR:
+            return "a debounced successor with newer arguments runs after it has ended", {"successor": True}
+        return "it is debounced, and a worker will give it the arguments and time of a newer call", {"debounced": True}

@@ -1,0 +1,215 @@
+"""Merge the stored calls of a key into its job, or into that job's successor.
+
+A key is merged only by a transaction that has locked all of the key's rows that it can see. A row is deleted only
+together with the write of its arguments to a job, or in favour of a later call.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from sqlalchemy.engine import Connection
+
+from rowlock.features.debounce import sql
+from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.model.batches import batch_id
+from rowlock.model.context import headers_of
+from rowlock.model.enqueue_options import Enqueued
+from rowlock.model.settlement import State
+from rowlock.store.db import SqlContext, database_now
+from rowlock.store.jobs.insert import Insertion
+from rowlock.store.types import LIMITED, READY, KeyedJob
+
+
+class _Burst(NamedTuple):
+    """The locked rows of one job name and key, with the row and the call that win."""
+
+    rows: Sequence[Any]
+    last: Any
+    call: DebouncedCall
+
+    @property
+    def first_at(self) -> datetime:
+        """The time of the first call that no job has yet."""
+        waiting = (row for row in self.rows if row.status != Status.COMMIT and applied_to(row) is None)
+        return min(row.created_at for row in (self.last, *waiting))
+
+
+class Merge:
+    """One merge, in an open transaction that reads committed rows.
+
+    With `release`, claims can see due jobs afterwards. With `promote`, a call whose key has no active job becomes one.
+    """
+
+    def __init__(
+        self, conn: Connection, db: SqlContext, now: datetime, *, release: bool = False, promote: bool = False
+    ) -> None:
+        self._conn, self._db, self._now = conn, db, now
+        self._release, self._promote = release, promote
+        self._seen: set[int] = set()
+        self._obsolete: list[int] = []
+        self.merged: set[int] = set()
+        """The ids of the rows that were handled. Rows are skipped while they or their job are locked."""
+        self.promotable: set[str] = set()
+        """Without `promote`, the key hashes that need it."""
+        self.promoted: list[tuple[DebouncedCall, Enqueued]] = []
+        self.queues: set[str] = set()
+        """The queues of the released jobs."""
+
+    def run(self, key_hashes: Collection[str]) -> Merge:
+        """Merge these keys. Return this object, which has the results."""
+        bursts = self._lock(key_hashes)
+        active = self._find_active(bursts)
+        pending = [job.id for job in active.values() if job.state == State.PENDING]
+        locked = sql.jobs_of(self._conn, self._db, pending, lock=True)
+        # A call that has committed meanwhile may have created the job. Older arguments must not replace its own.
+        current = sql.rows_of(self._conn, key_hashes) if locked else []
+        newer = {row.job_id for row in current if row.id not in self._seen}
+        for burst in bursts:
+            found = active.get((burst.call.name, burst.call.key))
+            if found is None or found.state == State.RUNNING:
+                self._merge(burst, found, None)
+            elif found.id in locked and found.id not in newer:
+                self._merge(burst, found, locked[found.id])
+        sql.delete_rows(self._conn, self._db, self._obsolete)
+        return self
+
+    def _lock(self, key_hashes: Collection[str]) -> list[_Burst]:
+        seen = sql.rows_of(self._conn, key_hashes)
+        self._seen = {row.id for row in seen}
+        locked = sql.lock_rows(self._conn, self._db, self._seen)
+        groups: dict[int, list[Any]] = {}
+        for ids in _by_job_and_key(seen):
+            if all(id in locked for id in ids):
+                rows = [locked[id] for id in ids]
+                if (last := last_call(rows)) is None:  # only markers: a savepoint has undone their calls
+                    self._discard(rows)
+                else:
+                    groups[last.id] = rows
+        return [_Burst(groups[id], locked[id], call) for id, call in sql.calls_of(self._conn, groups).items()]
+
+    def _find_active(self, bursts: Iterable[_Burst]) -> dict[tuple[str, str], KeyedJob]:
+        keys: dict[tuple[str, ...], list[str]] = {}
+        for burst in bursts:
+            keys.setdefault(burst.call.names, []).append(burst.call.key)
+        find = self._db.dialect.enqueue.find_active
+        return {(names[0], job.key): job for names, wanted in keys.items() for job in find(self._conn, names, wanted)}
+
+    def _merge(self, burst: _Burst, active: KeyedJob | None, job: Any) -> None:
+        """Merge one key. `job` is the locked row of the active job, if that is pending."""
+        applied = applied_to(burst.last)
+        if job is not None:
+            is_held = job.wait_key in {sql.HELD, sql.HELD_AGAIN}
+            if (is_held and applied == job.id) or (applied is None and _can_take(job, burst.call)):
+                self._apply(burst, job)
+                return
+            if is_held:  # no row may be left to release the job later; it still waits for its `run_at`
+                sql.update_job(self._conn, job.id, {"wait_key": _wait_key(job.lock_name, job.limit_name)})
+        if applied is not None:  # that job has ended, or an operator has made it due
+            self._discard(burst.rows)
+        elif active is None:
+            self._enqueue(burst)
+        else:
+            self._keep(burst, Status.SUCCESSOR, active.id, self._now)
+
+    def _enqueue(self, burst: _Burst) -> None:
+        conn, db, call = self._conn, self._db, burst.call
+        if not self._promote:
+            self.promotable.add(sql.key_hash(call.key))
+        elif not db.dialect.enqueue.is_key_busy(conn, db, call.name, call.key):
+            insertion = Insertion(db, call, [call.request])
+            insertion.write_alone(conn)
+            if (enqueued := insertion.results()[0]).created:
+                self.promoted.append((call, enqueued))
+                self._write(burst, enqueued.id, sql.HELD, burst.first_at, max(self._now, call.due_at(burst.first_at)))
+
+    def _apply(self, burst: _Burst, job: Any) -> None:
+        first_at = min(burst.first_at, job.created_at)
+        held = sql.HELD if job.wait_key == sql.HELD else sql.HELD_AGAIN
+        self._write(burst, job.id, held, first_at, burst.call.due_at(first_at))
+
+    def _write(self, burst: _Burst, job_id: int, held: str, first_at: datetime, due_at: datetime) -> None:
+        """Give a locked job the last call. Release the job if it is due, and else hold it."""
+        request = burst.call.request
+        values: dict[str, object] = {"created_at": first_at, "run_at": due_at, "wait_key": held}
+        if applied_to(burst.last) is None:
+            values |= _columns(burst.call)
+        if due_at <= self._now and (self._release or held == sql.HELD_AGAIN):
+            values["wait_key"] = _wait_key(request.lock, request.limit)
+            self.queues.add(request.queue)
+            self._discard(burst.rows)
+        else:
+            self._keep(burst, Status.APPLIED, job_id, due_at)
+        sql.update_job(self._conn, job_id, values)
+
+    def _keep(self, burst: _Burst, status: Status, job_id: int, check_at: datetime) -> None:
+        sql.update_row(self._conn, burst.last.id, status, job_id, burst.first_at, check_at)
+        self.merged.add(burst.last.id)
+        self._discard(row for row in burst.rows if row is not burst.last)
+
+    def _discard(self, rows: Iterable[Any]) -> None:
+        ids = [row.id for row in rows]
+        self._obsolete += ids
+        self.merged.update(ids)
+
+
+def merge_all(conn: Connection, db: SqlContext) -> None:
+    """Give waiting jobs the calls that callers' transactions have left to a worker."""
+    if not db.dialect.one_writer and (key_hashes := sql.new_keys(conn)):
+        with db.transaction(conn):
+            Merge(conn, db, database_now(conn, db)).run(key_hashes)
+
+
+def applied_to(row: Any) -> int | None:
+    """Return the id of the job that has got this call's arguments, if there is one."""
+    return None if row.status == Status.SUCCESSOR else row.job_id
+
+
+def last_call(rows: Sequence[Any]) -> Any:
+    """Return the row of the call that was committed last, or None if there are only markers."""
+    commits = {row.token: row.id for row in rows if row.status == Status.COMMIT}
+    calls = (row for row in rows if row.status != Status.COMMIT)
+    # A new call wasn't committed yet when the others were merged, even if its id is lower.
+    return max(calls, key=lambda row: (row.status == Status.NEW, commits.get(row.token, row.id)), default=None)
+
+
+def _by_job_and_key(rows: Sequence[Any]) -> Iterable[list[int]]:
+    """Group the rows' ids. A call under a job's earlier name belongs with those that have this name as an alias."""
+    names: dict[str, list[str]] = {stored: json.loads(stored) for stored in {row.job_names for row in rows}}
+    current = {name: each[0] for each in sorted(names.values(), key=len) for name in each}
+    groups: dict[tuple[str, str], list[int]] = {}
+    for row in rows:
+        groups.setdefault((current[names[row.job_names][0]], row.key_hash), []).append(row.id)
+    return groups.values()
+
+
+def _can_take(job: Any, call: DebouncedCall) -> bool:
+    """Return whether the call may replace that of this pending job. Otherwise it becomes the successor."""
+    if job.claimed_at is not None or job.cancelled or batch_id(headers_of(job.headers)) is not None:
+        return False
+    # Claims choose a job by these columns before they lock it, so the columns can't change once a claim can see them.
+    stored, new = (job.queue, job.fingerprint, job.lock_name, job.limit_name), call.request
+    return job.wait_key == sql.HELD or stored == (new.queue, new.fingerprint, new.lock, new.limit)
+
+
+def _wait_key(lock: str | None, limit: str | None) -> str:
+    return READY if lock is None and limit is None else LIMITED
+
+
+def _columns(call: DebouncedCall) -> dict[str, object]:
+    request = call.request
+    return {
+        "payload": request.payload,
+        "fingerprint": request.fingerprint,
+        "queue": request.queue,
+        "priority": request.priority,
+        "headers": request.headers,
+        "lock_name": request.lock,
+        "limit_name": request.limit,
+        "max_attempts": call.max_attempts,
+        "timeout_ms": request.timeout_ms or call.timeout_ms,
+        "expires_at": request.expires_at(call.enqueued_at),
+    }

@@ -1,0 +1,145 @@
+"""The statements of debounce. None of them waits for a row lock."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, TypeVar
+
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.features.debounce.call import DebouncedCall, Status
+from rowlock.store import schema
+from rowlock.store.db import SqlContext
+from rowlock.store.dialects.base import digest, fetch
+from rowlock.store.types import IS_CANCELLED
+from rowlock.store.utc_datetime import Instant
+
+T = TypeVar("T", int, str)
+
+PAGE = 200
+HELD = "debounce"
+"""The `wait_key` of a job that no claim has seen yet. Such a job always has a row in `rowlock_debounce`."""
+HELD_AGAIN = "debounce_again"
+"""Like `HELD`, for a job that claims could see before it was postponed."""
+
+_NO_PREDECESSOR = f"""(d.status <> '{Status.SUCCESSOR}'
+    OR coalesce((SELECT t.state FROM rowlock_job t WHERE t.id = d.job_id), '') NOT IN ('pending', 'running'))"""
+
+
+def key_hash(key: str) -> str:
+    """Return the indexed form of a key. It leaves out the job's name, which a deploy can change."""
+    return digest(key).hex()
+
+
+def _chunks(values: Collection[T]) -> Iterator[list[T]]:
+    ordered = sorted(values)
+    return (ordered[start : start + PAGE] for start in range(0, len(ordered), PAGE))
+
+
+# --- calls --------------------------------------------------------------------------------------------------------
+
+
+def append(conn: Connection, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Insert rows, with ascending ids."""
+    statement = """
+INSERT INTO rowlock_debounce (key_hash, job_names, status, token, request, job_id, created_at, check_at)
+VALUES (:key_hash, :job_names, :status, :token, :request, :job_id, :now, :now)"""
+    conn.execute(text(statement), rows)
+
+
+def next_rows(conn: Connection, offset: int) -> list[Any]:
+    """Return a page of the rows to check next, without the successors of active jobs."""
+    statement = f"""
+SELECT d.id, d.key_hash, d.check_at FROM rowlock_debounce d
+ WHERE {_NO_PREDECESSOR} ORDER BY d.check_at LIMIT {PAGE} OFFSET {offset}"""
+    return fetch(conn, text(statement).columns(check_at=Instant))
+
+
+def count_calls(conn: Connection, db: SqlContext) -> int:
+    """Count the rows that a worker has to handle now, or when a running job ends."""
+    statement = f"""
+SELECT count(*) FROM rowlock_debounce d LEFT JOIN rowlock_job t ON t.id = d.job_id
+ WHERE d.check_at <= {db.dialect.scan_now(db)}
+   AND NOT (d.status = '{Status.SUCCESSOR}' AND coalesce(t.state, '') = 'pending'
+            AND t.run_at > {db.dialect.scan_now(db)})"""
+    return conn.execute(text(statement), db.now_params()).scalar_one()
+
+
+def new_keys(conn: Connection) -> set[str]:
+    """Return the key hashes of the calls that aren't merged yet."""
+    c = schema.debounce.c
+    return {row.key_hash for row in fetch(conn, select(c.key_hash).where(c.status == Status.NEW.value))}
+
+
+def rows_of(conn: Connection, key_hashes: Collection[str]) -> list[Any]:
+    """Return all rows of these keys, without their requests. One statement reads all rows of a key."""
+    c = schema.debounce.c
+    columns = select(c.id, c.key_hash, c.job_names, c.status, c.token, c.job_id, c.created_at)
+    return [row for part in _chunks(key_hashes) for row in fetch(conn, columns.where(c.key_hash.in_(part)))]
+
+
+def lock_rows(conn: Connection, db: SqlContext, ids: Collection[int]) -> dict[int, Any]:
+    """Lock rows, and return them as they are now. Locked and deleted rows are missing."""
+    found: dict[int, Any] = {}
+    for part in _chunks(ids):
+        statement = f"""
+SELECT id, status, token, job_id, created_at FROM rowlock_debounce {db.dialect.index_hints.by_id}
+ WHERE id {db.dialect.in_ids(part)} {db.dialect.skip_locked()}"""
+        found |= {row.id: row for row in fetch(conn, text(statement).columns(created_at=Instant))}
+    return found
+
+
+def calls_of(conn: Connection, ids: Collection[int]) -> dict[int, DebouncedCall]:
+    """Return the calls that these rows store."""
+    c = schema.debounce.c
+    rows = (row for part in _chunks(ids) for row in fetch(conn, select(c.id, c.request).where(c.id.in_(part))))
+    return {row.id: DebouncedCall.decode(row.request) for row in rows}
+
+
+def update_row(conn: Connection, id: int, status: Status, job_id: int, first_at: datetime, check_at: datetime) -> None:
+    """Mark a locked call as merged. `first_at` is the time of the first call that it replaces."""
+    values = {"status": status.value, "job_id": job_id, "created_at": first_at, "check_at": check_at}
+    conn.execute(schema.debounce.update().where(schema.debounce.c.id == id), values)
+
+
+def delete_rows(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
+    """Delete locked rows."""
+    for part in _chunks(ids):
+        conn.exec_driver_sql(db.dialect.delete_by_id(schema.debounce.name, part))
+
+
+# --- jobs ---------------------------------------------------------------------------------------------------------
+
+
+def hold_jobs(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
+    """Hide jobs from claims. This transaction must have inserted them."""
+    # One statement for each job: under REPEATABLE READ, MySQL may lock gaps and other rows for a list of ids.
+    if ids:
+        statement = f"UPDATE rowlock_job {db.dialect.index_hints.by_id} SET wait_key = '{HELD}' WHERE id = :id"
+        conn.execute(text(statement), [{"id": id} for id in ids])
+
+
+def jobs_of(conn: Connection, db: SqlContext, ids: Collection[int], *, lock: bool = False) -> dict[int, Any]:
+    """Return those of the jobs that are pending. With `lock`, lock them, and leave out those that are locked."""
+    dialect, found = db.dialect, dict[int, Any]()
+    for part in _chunks(ids):
+        statement = f"""
+SELECT id, queue, fingerprint, lock_name, limit_name, wait_key, headers, created_at, claimed_at,
+       {IS_CANCELLED} AS cancelled
+  FROM rowlock_job t {dialect.index_hints.by_id}
+ WHERE id {dialect.in_ids(part)} AND {dialect.is_still("pending")} {dialect.skip_locked() if lock else ""}"""
+        found |= {row.id: row for row in fetch(conn, text(statement).columns(created_at=Instant))}
+    return found
+
+
+def job_and_key(conn: Connection, id: int) -> Any:
+    """Return a job's name, key, wait key and time of claim, or None if it is deleted."""
+    c = schema.job.c
+    return conn.execute(select(c.job, c.key, c.wait_key, c.claimed_at).where(c.id == id)).first()
+
+
+def update_job(conn: Connection, id: int, values: Mapping[str, object]) -> None:
+    """Set columns of a locked job."""
+    conn.execute(schema.job.update().where(schema.job.c.id == id), values)

@@ -1,0 +1,424 @@
+"""Debounced calls become one run with the last arguments, and the newest call is never lost."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from rowlock import App, Dead, JobGroup, Retry, Snooze
+from rowlock.errors import EnqueueValueError
+from rowlock.features.debounce import sql
+from rowlock.store import schema
+from rowlock.testing import TestApp
+from support.databases import Database
+from support.live import Live
+from support.visitor import Visitor, by_name
+from support.waiting import Signal, wait_until_async
+
+THRICE: Any = {"max_attempts": 3, "timeout": 300}
+rest = pytest.mark.rest
+on_servers = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has one writer at a time")
+
+
+class Indexer:
+    """A debounced job that records its runs. `during` maps a version to what its first attempt does."""
+
+    def __init__(self, jobs: JobGroup, engine: sa.Engine, name: str = "reindex", **options: Any) -> None:
+        self.runs: list[Any] = []
+        self.during: dict[Any, Callable[[], Any]] = {}
+        self._engine = engine
+
+        @jobs.job(**THRICE, name=name, **options)
+        def reindex(version: Any) -> Any:
+            self.runs.append(version)
+            return self.during.pop(version, lambda: None)()
+
+        self.job = reindex
+
+    def enqueue(self, version: Any, conn: Any = None, **options: Any) -> Any:
+        return self.job.using(conn, **{"key": "doc", "debounce": 5, **options}).enqueue(version)
+
+    def commit(self, version: Any, **options: Any) -> Any:
+        with self._engine.begin() as conn:
+            return self.enqueue(version, conn, **options)
+
+
+@pytest.fixture
+def index(jobs: JobGroup, engine: sa.Engine) -> Indexer:
+    return Indexer(jobs, engine)
+
+
+@pytest.fixture
+def t(app: App, engine: sa.Engine) -> Iterator[TestApp]:
+    with TestApp(app, engine=engine) as case:
+        yield case
+        with engine.connect() as conn:
+            assert conn.execute(sa.select(schema.debounce)).all() == []
+
+
+@pytest.fixture(params=["enqueue", pytest.param("commit", marks=rest)])
+def enqueue(index: Indexer, request: pytest.FixtureRequest) -> Any:
+    """Enqueue in Rowlock's own transaction, or in a caller's."""
+    return getattr(index, request.param)
+
+
+def drain_after(t: TestApp, seconds: float) -> int:
+    t.advance(seconds)
+    return t.drain()
+
+
+def test_the_last_arguments_and_options_win(t: TestApp, index: Indexer, enqueue: Any) -> None:
+    # contract: E10
+    first = enqueue(1, key="döc 📄", expires=6)
+    assert drain_after(t, 4) == 0
+    second = enqueue("zwö 📄", key="döc 📄", priority=7, lock="x", headers={"a": "b"}, timeout=9)
+    assert (first.created, second.created, second.id) == (True, False, first.id)
+    job = t.assert_enqueued(index.job, where={"version": "zwö 📄"}, count=1)[0].record
+    assert (job.priority, job.lock_name, job.headers, job.timeout_ms) == (7, "x", '{"a":"b"}', 9_000)
+    assert job.run_at == t.now + timedelta(seconds=5)
+    assert t.jobs.explain(first.id).facts["debounced"]
+    assert [drain_after(t, 4), drain_after(t, 1)] == [0, 1]
+    assert index.runs == ["zwö 📄"]
+
+
+def test_a_steady_stream_is_due_within_debounce_max(t: TestApp, index: Indexer, enqueue: Any) -> None:
+    # contract: E10
+    for version in range(6):
+        enqueue(version, debounce_max=12)
+        drain_after(t, 4)
+    assert index.runs == [2, 5]
+
+
+@pytest.mark.parametrize("outcome", [None, *(pytest.param(x, marks=rest) for x in (Dead(), Retry(after=60), Snooze(60)))])
+def test_enqueues_during_a_run_make_one_successor(t: TestApp, index: Indexer, enqueue: Any, outcome: Any) -> None:
+    # contract: E10
+    def edit() -> Any:
+        for version in (2, 3):
+            met = enqueue(version)
+            assert (met.id, met.created, met.state) == (first.id, False, "running")
+        assert t.jobs.explain(first.id).facts["successor"]
+        return outcome
+
+    index.during[1] = edit
+    first = enqueue(1)
+    assert drain_after(t, 5) == 1
+    drain_after(t, 60)
+    assert index.runs == ([1, 1, 3] if isinstance(outcome, Retry | Snooze) else [1, 3])
+
+
+@rest
+@pytest.mark.parametrize("end", ["cancelled", "expired", "blocked", "purged", "swept", "replayed"])
+def test_the_successor_runs_however_its_predecessor_ends(t: TestApp, index: Indexer, engine: sa.Engine, end: str) -> None:
+    # contract: E10
+    index.during[1] = lambda: Retry(after="2h")
+    first = index.enqueue(1, expires="1h")
+    drain_after(t, 5)
+    index.commit(2, debounce_max=10)
+    assert drain_after(t, 10) == 0
+    index.commit(3, debounce_max=10)  # due as soon as the predecessor ends
+    assert t.drain() == 0
+    if end in {"cancelled", "swept"}:
+        t.jobs.cancel(first.id)
+    elif end == "expired":
+        t.advance("1h")
+    else:
+        with engine.begin() as conn:
+            conn.execute(schema.job.update().values(state="blocked"))
+    if end == "swept":
+        t.advance(days=40)
+        t.sweep()
+    elif end == "purged":
+        t.jobs.purge(first.id)
+    elif end == "replayed":
+        t.jobs.replay(first.id)
+    t.drain()
+    assert index.runs == ([1, 1, 3] if end == "replayed" else [1, 3])
+
+
+@rest
+def test_a_new_job_replaces_a_successor_that_no_worker_has_enqueued(t: TestApp, index: Indexer, enqueue: Any) -> None:
+    # contract: E10
+    index.during[1] = lambda: enqueue(2)
+    enqueue(1)
+    t.advance(5)
+    t.drain(1)
+    assert enqueue(3).created
+    drain_after(t, 5)
+    assert index.runs == [1, 3]
+
+
+@rest
+def test_a_rollback_undoes_the_call(t: TestApp, index: Indexer, engine: sa.Engine) -> None:
+    # contract: E10, E2
+    with engine.connect() as conn:
+        index.enqueue(1, conn)
+        savepoint = conn.begin_nested()
+        index.enqueue(2, conn)
+        index.enqueue(3, conn, key="other")
+        savepoint.rollback()
+        conn.commit()
+        t.advance(4)
+        index.enqueue(4, conn)
+        conn.rollback()
+    drain_after(t, 1)
+    assert index.runs == [1]
+
+
+@rest
+def test_a_cancelled_job_stays_cancelled(t: TestApp, index: Indexer) -> None:
+    # contract: E10
+    index.enqueue(1)
+    t.jobs.cancel(index.enqueue(2).id)
+    t.jobs.cancel(index.commit(3, key="other").id)
+    assert drain_after(t, 5) == 0
+
+
+@on_servers
+@pytest.mark.parametrize("isolation", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_an_open_transaction_delays_nothing_and_its_call_runs_later(
+    t: TestApp, index: Indexer, engine: sa.Engine, isolation: str
+) -> None:
+    # contract: E10
+    index.enqueue(1)
+    with engine.connect().execution_options(isolation_level=isolation) as conn:
+        index.enqueue("early", conn)
+        index.commit(2)
+        index.commit(3, key="other")
+        assert drain_after(t, 5) == 2
+        index.enqueue("late", conn)  # an old snapshot still shows the job as pending
+        conn.commit()
+    drain_after(t, 5)
+    assert index.runs == [2, 3, "late"]
+
+
+@on_servers
+@pytest.mark.parametrize("merged_between", [False, True])
+def test_the_last_commit_wins(t: TestApp, index: Indexer, enqueue: Any, engine: sa.Engine, merged_between: bool) -> None:
+    # contract: E10
+    index.enqueue(1)
+    with engine.connect() as conn:
+        index.enqueue("commits last", conn)
+        enqueue("enqueues last")
+        if merged_between:
+            t.drain()
+            conn.connection.commit()  # SQLAlchemy doesn't see this commit, so it has no marker
+        else:
+            conn.commit()
+    drain_after(t, 5)
+    assert index.runs == ["commits last"]
+
+
+@pytest.mark.databases("postgresql", reason="search_path")
+def test_a_caller_can_switch_its_schema_before_the_commit(t: TestApp, index: Indexer, engine: sa.Engine) -> None:
+    # contract: E10
+    with engine.begin() as conn:
+        index.enqueue(1, conn)
+        conn.exec_driver_sql("SET LOCAL search_path = pg_catalog")
+    assert drain_after(t, 5) == 1
+
+
+@on_servers
+def test_a_successor_outlives_an_uncommitted_job_of_its_key(t: TestApp, index: Indexer, engine: sa.Engine) -> None:
+    # contract: E10
+    index.during[1] = lambda: index.enqueue(2)
+    index.enqueue(1)
+    t.advance(5)
+    t.drain(1)
+    index.enqueue("other", key="other")
+    with engine.connect() as conn:
+        assert index.enqueue("rolled back", conn).created
+        db = t.databases["default"]
+        assert db.run(db.dialect.enqueue.is_key_busy, "reindex", "doc")
+        assert drain_after(t, 5) == 1
+    t.drain()
+    assert index.runs == [1, "other", 2]
+
+
+@on_servers
+@pytest.mark.parametrize("table", [schema.job, schema.debounce], ids=["job", "call"])
+def test_a_locked_key_is_skipped_whole(
+    t: TestApp, index: Indexer, engine: sa.Engine, table: sa.Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E10
+    monkeypatch.setattr(sql, "PAGE", 1)
+    index.commit(1)
+    index.commit(2)
+    t.advance(1)
+    index.commit("other", key="other")
+    with engine.connect() as conn:
+        first = conn.scalar(sa.select(sa.func.min(table.c.id)))
+        conn.execute(sa.select(table).where(table.c.id == first).with_for_update())
+        drain_after(t, 5)
+        assert index.runs == ["other"]
+    t.drain()
+    assert index.runs == ["other", 2]
+
+
+@on_servers
+def test_a_merge_keeps_the_arguments_of_a_job_created_meanwhile(
+    t: TestApp, index: Indexer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E10
+    def enqueue_first(*args: Any) -> Any:
+        monkeypatch.setattr(sql, "calls_of", calls_of)
+        index.commit(3)
+        return calls_of(*args)
+
+    index.during[1] = lambda: index.enqueue(2)
+    index.enqueue(1)
+    t.advance(5)
+    t.drain(1)
+    calls_of = sql.calls_of
+    monkeypatch.setattr(sql, "calls_of", enqueue_first)
+    t.drain()
+    drain_after(t, 5)
+    assert index.runs == [1, 3]
+
+
+@rest
+def test_a_paused_job_takes_new_calls_unless_their_lock_differs(t: TestApp, index: Indexer, enqueue: Any) -> None:
+    # contract: E10
+    t.app.queues.pause("default")
+    enqueue(1)
+    drain_after(t, 5)
+    enqueue(2)
+    t.app.queues.resume("default")
+    assert t.drain() == 0
+    enqueue(3, lock="x")
+    drain_after(t, 5)
+    assert index.runs == [2, 3]
+
+
+@rest
+def test_debounced_jobs_obey_their_limit(t: TestApp, jobs: JobGroup, engine: sa.Engine) -> None:
+    # contract: E10, F3
+    t.app.limit("search", rate=1, every=60)
+    index = Indexer(jobs, engine, limit="search", dedupe_for="1h")
+    index.enqueue(1)
+    assert drain_after(t, 5) == 1
+    assert index.commit(2).created  # despite dedupe_for
+    assert drain_after(t, 5) == 0
+    index.commit(3)
+    assert [drain_after(t, 5), drain_after(t, 60)] == [0, 1]
+    assert index.runs == [1, 3]
+
+
+@rest
+def test_plain_keys_and_batches_keep_their_rules(t: TestApp, index: Indexer, ping: Any) -> None:
+    # contract: E10, E4, P3
+    index.enqueue(1, debounce=None)
+    index.enqueue(2)
+    assert not index.enqueue("duplicate", debounce=None).created
+    drain_after(t, 5)
+    with t.app.batch(then=ping) as batch:
+        index.enqueue(3, debounce=None, batch=batch)
+        with pytest.raises(EnqueueValueError, match="debounce and batch"):
+            index.enqueue("refused", batch=batch)
+    index.enqueue(4)
+    drain_after(t, 5)
+    assert index.runs == [2, 3, 4]
+    t.assert_enqueued(ping, state="succeeded")
+
+
+@rest
+def test_enqueue_many_keeps_the_last_call_of_each_job_and_key(
+    t: TestApp, index: Indexer, jobs: JobGroup, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E10
+    monkeypatch.setattr(sql, "PAGE", 2)
+    other = Indexer(jobs, engine, "other")
+    calls = [each.job.using(key=n % 3, debounce=5).prepare(n) for n in range(9) for each in (index, other)]
+    with engine.begin() as conn:
+        t.app.enqueue_many([*calls, index.job.prepare(-1)], connection=conn)
+    assert t.drain() == 1
+    drain_after(t, 5)
+    assert (sorted(index.runs), sorted(other.runs)) == ([-1, 6, 7, 8], [6, 7, 8])
+
+
+@rest
+def test_calls_follow_a_renamed_job(app_factory: Callable[..., App], engine: sa.Engine) -> None:
+    # contract: E10, J4
+    before, after = JobGroup(), JobGroup()
+    old, new = Indexer(before, engine, "old"), Indexer(after, engine, "new", aliases=["old"])
+    app_factory(before)
+    with TestApp(app_factory(after, migrate=False), engine=engine) as t:
+        old.commit(1)
+        old.commit(2)
+        new.commit(3)
+        drain_after(t, 3_600)
+    assert new.runs == [3]
+
+
+@rest
+def test_a_case_in_one_connection_debounces(app: App, index: Indexer, engine: sa.Engine) -> None:
+    # contract: E10
+    with engine.connect() as conn, TestApp(app, connection=conn) as t:
+        index.during[2] = lambda: index.enqueue(3)
+        index.enqueue(1)
+        index.enqueue(2, conn)
+        drain_after(t, 5)
+        drain_after(t, 5)
+    assert index.runs == [2, 3]
+
+
+@rest
+def test_other_enqueues_send_no_statement_for_it(t: TestApp, ping: Any, engine: sa.Engine) -> None:
+    # contract: E10, E11
+    sent: list[str] = []
+    with engine.begin() as conn:
+        ping.using(conn).enqueue()
+        sa.event.listen(conn, "before_cursor_execute", lambda *args: sent.append(args[2]))
+        ping.using(conn).enqueue()
+    assert len(sent) == 1
+
+
+@rest
+async def test_no_enqueue_waits_for_a_handler(
+    app_factory: Callable[..., App], database: Database, async_engine: Any, dialect: str
+) -> None:
+    # contract: E10
+    live, runs, started, release = Live(app_factory, database), list[int](), Signal(), Signal()
+
+    @live.jobs.job(**THRICE, transactional=dialect != "sqlite")
+    async def reindex(version: int) -> None:
+        runs.append(version)
+        if version == 1:
+            await debounced.aenqueue(2)
+            started.set()
+            await release.wait_async()
+
+    debounced = reindex.using(key="doc", debounce=0.01)
+    async with live.worker(), async_engine() as engine, AsyncSession(engine) as session:
+        first = await debounced.aenqueue(1)
+        await started.wait_async()
+        await debounced.using(session).aenqueue(3)
+        await session.commit()
+        await debounced.aenqueue(4)
+        assert "debounced successor" in Visitor(live.app.dashboard(authorize=by_name)).text(f"/jobs/{first.id}")
+        release.set()
+        await wait_until_async(lambda: len(runs) == len(live.told("enqueued")) == 2)
+    assert runs == [1, 4 if dialect == "sqlite" else 2]  # a transactional handler's call commits last
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"debounce": 5}, "needs a key"),
+        ({"debounce_max": 5}, "needs debounce"),
+        ({"debounce": 5, "debounce_max": 4}, "at least debounce"),
+        ({"debounce": 5, "delay": 1}, "debounce and delay"),
+        ({"debounce": 0}, "debounce is 0"),
+        ({"debounce": "soon"}, "debounce is 'soon'"),
+    ],
+)
+@pytest.mark.databases("sqlite", reason="no statement is sent")
+@pytest.mark.usefixtures("app")
+def test_bad_options_are_refused(ping: Any, options: dict[str, Any], message: str) -> None:
+    # contract: E10
+    with pytest.raises(EnqueueValueError, match=message):
+        ping.using(**options).enqueue()

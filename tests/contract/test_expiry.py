@@ -1,0 +1,172 @@
+"""No attempt starts after a job's expiry time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, BatchEnded, Dead, JobGroup, Retry, Snooze
+from rowlock.errors import DeclarationError, EnqueueValueError, JobFailed, NotFound
+from rowlock.features.expiry import sql
+from rowlock.features.expiry.expirer import Expirer
+from rowlock.testing import TestApp
+from support.databases import Database
+from support.live import Live
+from support.visitor import Visitor, by_name
+
+THRICE: Any = {"max_attempts": 3, "timeout": 30}
+rest = pytest.mark.rest
+
+
+@pytest.fixture
+def t(app: App, engine: sa.Engine) -> Iterator[TestApp]:
+    with TestApp(app, engine=engine, now=datetime(2030, 1, 1, tzinfo=UTC)) as case:
+        yield case
+
+
+def test_an_expired_job_is_cancelled_and_frees_its_key(t: TestApp, ping: Any) -> None:
+    # contract: E11
+    options = [{"expires": "2m", "key": "k"}, {"expires": t.now + timedelta(minutes=1)}, {"expires": 121}, {}]
+    late, dated, *_ = t.app.enqueue_many(ping.using(**each).prepare() for each in options)
+    assert "it expires at 2030-01-01 00:02:00Z" in t.jobs.explain(late.id).sentence
+    t.advance("2m")
+    assert t.jobs.explain(late.id).reason == "expired"
+    assert t.drain() == 2
+    for each in (late, dated):
+        job = t.jobs.get(each.id)
+        assert (job.state, job.error_category, job.attempt, job.finished_at) == ("cancelled", "expired", 0, t.now)
+    with pytest.raises(JobFailed, match="it expired at") as failed:
+        ping.result(late.id)
+    assert failed.value.category == "expired"
+    assert ping.using(key="k").enqueue().created
+    t.advance(days=40)
+    t.sweep()
+    with pytest.raises(NotFound):
+        t.jobs.get(late.id)
+
+
+@pytest.mark.parametrize("lock", [None, "one"])
+def test_claims_skip_expired_jobs_that_are_not_cancelled_yet(
+    t: TestApp, ping: Any, lock: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E11
+    async def stalled(_: Expirer) -> float:
+        return 1.0
+
+    monkeypatch.setattr(Expirer, "work", stalled)
+    late = ping.using(expires=1, lock=lock).enqueue()
+    ping.using(lock=lock).enqueue()
+    t.advance(1)
+    assert t.drain() == 1
+    assert t.jobs.get(late.id).attempt == 0
+
+
+@rest
+@pytest.mark.parametrize(("outcome", "state"), [(None, "succeeded"), (Retry(), "cancelled"), (Snooze(1), "cancelled")])
+def test_a_running_attempt_finishes_but_none_follows(t: TestApp, jobs: JobGroup, outcome: Any, state: str) -> None:
+    # contract: E11
+    @jobs.job(**THRICE, expires=5)
+    def send() -> Any:
+        t.advance(10)
+        return outcome
+
+    job = send.enqueue()
+    assert t.drain() == 1
+    assert t.jobs.get(job.id).state == state
+
+
+@rest
+def test_a_replay_removes_the_expiry(t: TestApp, jobs: JobGroup) -> None:
+    # contract: E11
+    @jobs.job(**THRICE, expires=5)
+    def send() -> Dead:
+        return Dead()
+
+    job = send.using(expires=50).enqueue()
+    t.advance(10)
+    assert t.drain() == 1
+    t.advance(60)
+    t.jobs.replay(job.id)
+    assert t.drain() == 1
+
+
+@rest
+def test_jobs_expire_behind_a_limit_and_a_pause_and_end_their_batch(t: TestApp, jobs: JobGroup) -> None:
+    # contract: E11, P3
+    t.app.limit("sms", rate=1, every="1h")
+    ends: list[BatchEnded] = []
+
+    @jobs.job(**THRICE, expires="2m", limit="sms", queue="sms")
+    def send(number: int) -> None: ...
+
+    @jobs.job(**THRICE, expires="1m")
+    def then(ended: BatchEnded) -> None:
+        ends.append(ended)
+
+    with t.app.batch(then=then) as batch:
+        send.enqueue_many(range(sql.PAGE + 6), batch=batch)
+    assert t.drain() == 1
+    t.app.queues.pause("sms")
+    t.advance("2m")
+    t.drain()
+    assert [(each.succeeded, each.cancelled) for each in ends] == [(1, sql.PAGE + 5)]
+
+
+@rest
+def test_a_scheduled_job_expires_after_its_occurrence(t: TestApp, jobs: JobGroup) -> None:
+    # contract: E11
+    @jobs.job(**THRICE, schedule="*/5 * * * *", expires="4m")
+    def poll() -> None: ...
+
+    t.drain()
+    t.advance("61m")
+    assert t.drain() == 1
+    assert len(t.assert_enqueued(poll, state="cancelled")) == 11
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no row locks")
+def test_locked_jobs_do_not_keep_others_from_expiring(
+    t: TestApp, ping: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # contract: E11
+    monkeypatch.setattr(sql, "PAGE", 1)
+    locked, other = (ping.using(expires=seconds).enqueue() for seconds in (1, 2))
+    t.advance(2)
+    with engine.begin() as conn:
+        conn.exec_driver_sql(f"SELECT id FROM rowlock_job WHERE id = {locked.id} FOR UPDATE")
+        t.drain()
+    assert t.jobs.get(other.id).state == "cancelled"
+
+
+@rest
+async def test_a_worker_counts_and_shows_expired_jobs(app_factory: Callable[..., App], database: Database) -> None:
+    # contract: E11
+    live = Live(app_factory, database)
+
+    @live.jobs.job(**THRICE)
+    async def send(number: int) -> None: ...
+
+    job = await send.using(delay="1h", expires=0.05).aenqueue(1)
+    await send.aenqueue_many([send.using(expires=each).prepare(2) for each in ("1h", None)])
+    async with live.worker():
+        await live.until(job, lambda _: len(live.told("settled")) == 3)
+    assert [(each.id, each.state) for each in live.told("settled") if each.outcome == "expired"] == [
+        (job.id, "cancelled")
+    ]
+    assert live.app.metrics()["rowlock_settled"].value(outcome="expired") == 1
+    page = Visitor(live.app.dashboard(authorize=by_name)).text(f"/jobs/{job.id}")
+    assert "It expired at" in page
+    assert "Expiry" in page
+
+
+@pytest.mark.parametrize("value", [0, -1, "soon", True, datetime(2030, 1, 1), timedelta(days=4_000)])  # noqa: DTZ001
+def test_a_bad_expiry_is_refused(jobs: JobGroup, ping: Any, value: Any) -> None:
+    # contract: E11
+    with pytest.raises(EnqueueValueError, match="expires"):
+        ping.using(expires=value)
+    with pytest.raises(DeclarationError, match="expires"):
+        jobs.job(**THRICE, name="other", expires=value)(ping.handler)
