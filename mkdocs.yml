@@ -73,6 +73,7 @@ nav:
       - Show progress: progress.md
       - Run a callback after a batch: batches.md
       - Run jobs on a schedule: schedules.md
+      - Debounce and expire jobs: debounce.md
       - Run jobs one at a time: locks.md
       - Limit concurrency and rate: limits.md
       - Change a payload: payloads.md

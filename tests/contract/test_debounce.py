@@ -94,7 +94,9 @@ def test_a_steady_stream_is_due_within_debounce_max(t: TestApp, index: Indexer, 
     assert index.runs == [2, 5]
 
 
-@pytest.mark.parametrize("outcome", [None, *(pytest.param(x, marks=rest) for x in (Dead(), Retry(after=60), Snooze(60)))])
+@pytest.mark.parametrize(
+    "outcome", [None, *(pytest.param(x, marks=rest) for x in (Dead("no"), Retry(after=60), Snooze(60)))]
+)
 def test_enqueues_during_a_run_make_one_successor(t: TestApp, index: Indexer, enqueue: Any, outcome: Any) -> None:
     # contract: E10
     def edit() -> Any:
@@ -113,7 +115,9 @@ def test_enqueues_during_a_run_make_one_successor(t: TestApp, index: Indexer, en
 
 @rest
 @pytest.mark.parametrize("end", ["cancelled", "expired", "blocked", "purged", "swept", "replayed"])
-def test_the_successor_runs_however_its_predecessor_ends(t: TestApp, index: Indexer, engine: sa.Engine, end: str) -> None:
+def test_the_successor_runs_however_its_predecessor_ends(
+    t: TestApp, index: Indexer, engine: sa.Engine, end: str
+) -> None:
     # contract: E10
     index.during[1] = lambda: Retry(after="2h")
     first = index.enqueue(1, expires="1h")
@@ -198,7 +202,9 @@ def test_an_open_transaction_delays_nothing_and_its_call_runs_later(
 
 @on_servers
 @pytest.mark.parametrize("merged_between", [False, True])
-def test_the_last_commit_wins(t: TestApp, index: Indexer, enqueue: Any, engine: sa.Engine, merged_between: bool) -> None:
+def test_the_last_commit_wins(
+    t: TestApp, index: Indexer, enqueue: Any, engine: sa.Engine, merged_between: bool
+) -> None:
     # contract: E10
     index.enqueue(1)
     with engine.connect() as conn:
@@ -229,7 +235,7 @@ def test_a_successor_outlives_an_uncommitted_job_of_its_key(t: TestApp, index: I
     index.enqueue(1)
     t.advance(5)
     t.drain(1)
-    index.enqueue("other", key="other")
+    index.enqueue("other", key="another")  # sorts first: InnoDB locks the index entry after a reused key
     with engine.connect() as conn:
         assert index.enqueue("rolled back", conn).created
         db = t.databases["default"]

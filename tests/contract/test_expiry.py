@@ -84,7 +84,7 @@ def test_a_replay_removes_the_expiry(t: TestApp, jobs: JobGroup) -> None:
     # contract: E11
     @jobs.job(**THRICE, expires=5)
     def send() -> Dead:
-        return Dead()
+        return Dead("no")
 
     job = send.using(expires=50).enqueue()
     t.advance(10)

@@ -27,7 +27,7 @@ def reindex(ctx: Context, version: int) -> Dead | None:
     time.sleep(random.random() * 0.1)
     if random.random() < 0.2:
         raise ConnectionError
-    return Dead() if random.random() < 0.1 else None
+    return Dead("no") if random.random() < 0.1 else None
 """
 SETTINGS = {"lease_ms": 1_000, "poll_ms": 20, "workers": 4}
 DOCS = sa.Table("docs", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True), sa.Column("version", sa.Integer))

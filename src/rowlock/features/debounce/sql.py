@@ -107,7 +107,7 @@ def update_row(conn: Connection, id: int, status: Status, job_id: int, first_at:
 def delete_rows(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
     """Delete locked rows."""
     for part in _chunks(ids):
-        conn.exec_driver_sql(db.dialect.delete_by_id(schema.debounce.name, part))
+        db.dialect.delete_by_id(conn, schema.debounce.name, part)
 
 
 # --- jobs ---------------------------------------------------------------------------------------------------------

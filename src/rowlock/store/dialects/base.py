@@ -200,9 +200,9 @@ class Dialect(ABC):
         """Return an `IN (ids)` condition that uses the primary key for any number of ids."""
         return f"IN ({','.join(map(str, ids))})"
 
-    def delete_by_id(self, table: str, ids: Sequence[int]) -> str:
-        """Return a DELETE of these rows that doesn't wait for other rows, such as uncommitted ones."""
-        return f"DELETE FROM {table} WHERE id {self.in_ids(ids)}"
+    def delete_by_id(self, conn: Connection, table: str, ids: Sequence[int]) -> None:
+        """Delete these rows without waiting for other rows, such as uncommitted ones."""
+        conn.exec_driver_sql(f"DELETE FROM {table} WHERE id {self.in_ids(ids)}")
 
     def skip_locked(self) -> str:
         """Return the FOR UPDATE SKIP LOCKED clause, if the database has one."""
