@@ -26,6 +26,7 @@ CLAIM = ("tests/contract/test_claim.py", "tests/races/test_lease_races.py")
 ENQUEUE = ("tests/contract/test_enqueue.py", "tests/races/test_enqueue_races.py")
 LIMITS = ("tests/contract/test_locks.py", "tests/races/test_limit_races.py")
 BATCH = ("tests/contract/test_batches.py",)
+DEBOUNCE = ("tests/contract/test_debounce.py",)
 CANCEL = ("tests/contract/test_cancel_store.py", "tests/races/test_cancel_races.py")
 
 
@@ -332,6 +333,60 @@ MUTANTS: list[Mutant] = [
         EVERY,
         BATCH,
         (Change(BATCHES, ", c.ended_at.is_(None)).with_for_update(skip_locked=True)", ")"),),
+    ),
+    Mutant(
+        "debounce: the job doesn't wait for a worker's merge",
+        ("postgresql",),
+        DEBOUNCE,
+        (Change(f"{FEATURES}/debounce/sql.py", "    if ids:\n        statement", "    if False:\n        statement"),),
+    ),
+    Mutant(
+        "debounce: a started job takes new arguments",
+        ("sqlite",),
+        DEBOUNCE,
+        (Change(f"{FEATURES}/debounce/merge.py", "job.claimed_at is not None or ", ""),),
+    ),
+    Mutant(
+        "debounce: a visible job changes its lock",
+        ("sqlite",),
+        DEBOUNCE,
+        (Change(f"{FEATURES}/debounce/merge.py", "job.wait_key == sql.HELD or stored", "True or stored"),),
+    ),
+    Mutant(
+        "debounce: the order of commits is ignored",
+        ("postgresql",),
+        DEBOUNCE,
+        (Change(f"{FEATURES}/debounce/merge.py", "commits.get(row.token, row.id)", "row.id"),),
+    ),
+    Mutant(
+        "debounce: a late commit loses to a merged call",
+        ("postgresql",),
+        DEBOUNCE,
+        (Change(f"{FEATURES}/debounce/merge.py", "(row.status == Status.NEW, ", "(0, "),),
+    ),
+    Mutant(
+        "debounce: older arguments replace those of a new job",
+        ("postgresql",),
+        DEBOUNCE,
+        (Change(f"{FEATURES}/debounce/merge.py", " and found.id not in newer", ""),),
+    ),
+    Mutant(
+        "debounce: a key is merged without all its rows",
+        ("postgresql",),
+        DEBOUNCE,
+        (
+            Change(
+                f"{FEATURES}/debounce/merge.py",
+                "if all(id in locked for id in ids):",
+                "if ids := [id for id in ids if id in locked]:",
+            ),
+        ),
+    ),
+    Mutant(
+        "expiry: a claim takes an expired job",
+        EVERY,
+        ("tests/contract/test_expiry.py",),
+        (Change(SHARED, "t.expires_at IS NULL OR", "1 = 1 OR"),),
     ),
     Mutant(
         "batch: it ends while somebody adds a record",
