@@ -14,7 +14,7 @@ from contextlib import (
 from dataclasses import dataclass, field, replace
 from os import PathLike
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from sqlalchemy.engine import Connection
 
@@ -40,7 +40,9 @@ from rowlock.features.results.operations import Results
 from rowlock.features.retention.declarations import RetentionDeclarations
 from rowlock.features.retention.operations import RetentionView
 from rowlock.features.retention.registry import Lifecycles
+from rowlock.features.schedules.declarations import DeclaredSchedules
 from rowlock.features.schedules.operations import Schedules
+from rowlock.features.schedules.schedule import ScheduleOptions, When
 from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
@@ -111,6 +113,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         lifespan: A function that returns an async context manager, for resources that handlers share. Each worker
             enters it before its first claim, and leaves it after its last attempt. Handlers find what it yields at
             `ctx.state`.
+        schedule_changes: What happens after the times of a declared schedule have changed. With "refuse", no worker
+            starts until the change is accepted. With "follow", it takes over once no live worker declares the old one.
 
     Raises:
         DeclarationError: A value has a wrong type or is out of bounds.
@@ -128,6 +132,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         timeout: Duration | EllipsisType = ...,
         errors: Literal["safe", "full"] | None = None,
         lifespan: Callable[[], AbstractAsyncContextManager[Any]] | None = None,
+        schedule_changes: Literal["refuse", "follow"] = "refuse",
     ) -> None:
         self._site = site_of(caller())
         self._features = FEATURES
@@ -140,7 +145,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         self._lifecycles = Lifecycles(loaded.retention.overrides, lambda: self._parts.databases.names, self._features)
         defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "App")
-        self._declared = Declarations(defaults, loaded.job, on_job=self._retain_for_dedupe)
+        self._declared = Declarations(defaults, loaded.job, on_job=self._on_job)
+        self._schedules = DeclaredSchedules(schedule_changes, lambda: self.declared_jobs)
         self._own_group = JobGroup()
         self._hooks = Hooks()
         if any(loaded.tenants(name) for name in loaded.database):
@@ -240,8 +246,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     @property
     def schedules(self) -> Schedules:
-        """The schedules: list, run, pause and resume them."""
-        return Schedules(self)
+        """The schedules: create, list, run, pause and delete them."""
+        return Schedules(self, self._joined)
 
     @property
     def retention(self) -> RetentionView:
@@ -261,6 +267,10 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
         self._declared.add_jobs(jobs)
+
+    def _on_job(self, job: Job[Any, Any]) -> None:
+        self._schedules.check_job(job)
+        self._retain_for_dedupe(job)
 
     def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         self._declared.add_subscriptions(subscriptions)
@@ -299,6 +309,25 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             DeclarationError: The name is taken, a value is out of bounds, or neither `concurrency` nor `rate` is given.
         """
         self._declared.add_limit(read_limit(name, concurrency, rate, every, per))
+
+    def schedule(
+        self, name: str, call: Call | ConfiguredJob[...], when: When, **options: Unpack[ScheduleOptions]
+    ) -> None:
+        """Declare a schedule with arguments: `app.schedule("eu-report", report.prepare("eu"), "0 6 * * *")`.
+
+        Call it at import time. To create schedules while the program runs, use `app.schedules.put`.
+
+        Args:
+            name: The schedule's name, 1..1,024 bytes.
+            call: A prepared call, or a job that needs no arguments. It can't have a delay, a batch or a debounce.
+            when: A cron expression, a `Cron`, an `Every`, a timedelta, or a list of these.
+            **options: `catch_up`, `catch_up_max` and `overlap`, see `ScheduleOptions`.
+
+        Raises:
+            DeclarationError: The name is taken, or the times or an option are invalid.
+            EnqueueValueError: `call` is something else, or lacks an argument.
+        """
+        self._schedules.add(name, call, when, options, site_of(caller()))
 
     def include(self, *groups: JobGroup | str) -> None:
         """Include groups of jobs, or the groups in modules. Including one again does nothing.

@@ -17,6 +17,7 @@ from rowlock.features.retention.lifecycle import Lifecycle as Lifecycle
 from rowlock.features.retention.lifecycle import Retention as Retention
 from rowlock.features.retention.lifecycle import Ttl as Ttl
 from rowlock.features.schedules.cron import Cron as Cron
+from rowlock.features.schedules.every import Every as Every
 from rowlock.model.backoff import Backoff as Backoff
 from rowlock.model.batches import Batch as Batch
 from rowlock.model.context import Context as Context

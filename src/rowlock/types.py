@@ -13,7 +13,9 @@ from rowlock.features.queue_tables.model.options import SubscribeOptions
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.retention.operations import RetentionView
 from rowlock.features.retention.reports import RetentionPlan, SweepReport, TableSweep
-from rowlock.features.schedules.operations import ScheduleInfo, Schedules, ScheduleState
+from rowlock.features.schedules.inspection import ScheduleInfo, ScheduleState
+from rowlock.features.schedules.operations import Schedules
+from rowlock.features.schedules.schedule import ScheduleOptions
 from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import ConfiguredJob
 from rowlock.model.job_options import DeclareOptions
@@ -67,6 +69,7 @@ __all__ = [
     "RetentionView",
     "Sample",
     "ScheduleInfo",
+    "ScheduleOptions",
     "ScheduleState",
     "Schedules",
     "StoredJobs",

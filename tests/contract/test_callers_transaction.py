@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session, registry
 
 from rowlock import App, BatchEnded, Context, JobGroup, Lease, QueueTable
 from rowlock.errors import TransactionMisuse
+from rowlock.features.schedules.sql import id_of
 from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.testing import TestApp
@@ -56,12 +57,17 @@ class Shop:
         app.schedules.pause("paused")
         app.schedules.pause("changed")
         app.schedules.pause("removed")
+        app.schedules.put("stored", ping, "@daily")
         pending, dead, blocked = (each.id for each in ping.enqueue_many([None] * 3))
         with engine.begin() as conn:
             conn.execute(
                 schema.schedule.update().where(schema.schedule.c.name == "changed").values(fingerprint="f" * 64)
             )
-            conn.execute(schema.schedule.update().where(schema.schedule.c.name == "removed").values(name="gone"))
+            conn.execute(
+                schema.schedule.update()
+                .where(schema.schedule.c.name == "removed")
+                .values(name="gone", id=id_of("gone"))
+            )
             for id, state, category in ((dead, "dead", "failed"), (blocked, "blocked", "unknown_job")):
                 ended = {"state": state, "error_category": category, "finished_at": schema.job.c.created_at}
                 conn.execute(schema.job.update().where(schema.job.c.id == id).values(ended))
@@ -78,6 +84,8 @@ class Shop:
             "app.jobs.replay": given(dead),
             "app.jobs.purge": given(dead),
             "app.jobs.release": given(blocked),
+            "app.schedules.put": given("new", ping, "@daily"),
+            "app.schedules.delete": given("stored"),
             "app.schedules.accept": given("changed"),
             "app.schedules.forget": given("gone"),
             "app.schedules.run": given("daily"),

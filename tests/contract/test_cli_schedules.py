@@ -10,10 +10,10 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
-from rowlock.features.schedules import sql as schedules
 from rowlock.store import schema
 from support.cli import Result, commands
 from support.databases import Database
+from support.schedulers import register
 
 Cli = Callable[..., Result]
 PROGRAM = """
@@ -27,6 +27,9 @@ def hourly() -> None: ...
 
 @app.job(name="fresh", max_attempts=3, timeout=5, schedule=Cron("30 4 * * 1-5", timezone="Europe/Berlin"))
 def fresh() -> None: ...
+
+@app.job(name="digest", max_attempts=3, timeout=5)
+def digest(user: int, language: str = "en") -> None: ...
 """
 
 
@@ -60,10 +63,8 @@ def seen(app_factory: Callable[..., App], engine: sa.Engine) -> datetime:
     def gone() -> None: ...
 
     db = app.databases["default"]
-    db.run(schedules.begin, [hourly, gone], db.run(schedules.read))
     last = datetime.now(UTC).replace(minute=0, second=0, microsecond=0) - timedelta(hours=2)
-    with engine.begin() as connection:
-        connection.execute(schema.schedule.update().values(last_minute=last))
+    register(db, app, last)
     return last
 
 
@@ -74,16 +75,16 @@ def test_list_shows_cron_expression_times_and_lag(cli: Cli, seen: datetime) -> N
     by_name = {each["name"]: each for each in told.json}
     assert {name: each["state"] for name, each in by_name.items()} == {"fresh": "new", "gone": "gone", "hourly": "ok"}
     hourly = by_name["hourly"]
-    assert hourly["cron"] == "0 * * * *"
+    assert hourly["expression"] == "0 * * * *"
     assert hourly["last"] is None
     assert hourly["next"] == f"{seen + timedelta(hours=1):%Y-%m-%dT%H:%M:%SZ}"
     assert 3_600 <= hourly["lag"] < 7_300
-    assert by_name["gone"]["cron"] is None
+    assert by_name["gone"]["expression"] == "5 * * * *"
     table = cli("schedules", "news:app")
     assert table.code != 0  # a word behind it is a command
     table = cli("schedules")
     assert table.out == cli("schedules", "list").out
-    assert table.out.split()[:6] == ["name", "state", "cron", "last", "next", "lag"]
+    assert table.out.split()[:6] == ["name", "state", "expression", "last", "last_state", "next"]
     assert "30 4 * * 1-5 in Europe/Berlin" in table.out
     assert " min" in next(line for line in table.out.splitlines() if line.startswith("hourly"))
 
@@ -99,7 +100,7 @@ def test_accept_and_forget_say_what_they_did(cli: Cli, seen: datetime, engine: s
     assert "isn't gone" in cli("schedules", "forget", "hourly").sentence
     assert "no schedule 'gone'" in cli("schedules", "forget", "gone").sentence
     assert "no schedule 'nothing'" in cli("schedules", "accept", "nothing").sentence
-    assert "has a cursor" in cli("schedules", "accept", "fresh").sentence
+    assert "gets its cursor" in cli("schedules", "accept", "fresh").sentence
     with engine.connect() as connection:
         rows = connection.execute(sa.select(schema.audit).order_by(schema.audit.c.id)).all()
     assert [(row.action, row.actor) for row in rows] == [("accept", "ann"), ("forget", None)]
@@ -127,7 +128,7 @@ def test_explain_prints_a_description_and_dates(cli: Cli) -> None:
     ]
     document = cli("schedules", "explain", "0 0 29 2 *", "--from", "2027-01-01", "--count", "1", "--json").json
     assert document == {
-        "cron": "0 0 29 2 *",
+        "expression": "0 0 29 2 *",
         "timezone": "UTC",
         "words": "at 00:00 on day 29 of the month in February (UTC)",
         "next": ["2028-02-29T00:00:00Z"],
@@ -144,18 +145,39 @@ def test_explain_prints_a_description_and_dates(cli: Cli) -> None:
     assert (
         "did you mean Europe/Berlin" in cli("schedules", "explain", "0 9 * * *", "--timezone", "Europe/Berln").sentence
     )
-    assert "Sunday is 0" in cli("schedules", "explain", "0 9 * * 7").sentence
+    assert "outside 0..7" in cli("schedules", "explain", "0 9 * * 8").sentence
     assert "--from 'soon'" in cli("schedules", "explain", "0 9 * * *", "--from", "soon").sentence
+
+
+def test_put_show_and_delete(cli: Cli, seen: datetime) -> None:
+    # contract: T8 T10
+    put = ("schedules", "put", "digest:1", "digest")
+    for wrong in ("{}", '{"user": "x"}', "[", '{"user": 1, "langauge": "de"}'):
+        assert "--arguments" in cli(*put, "10s", "--arguments", wrong).sentence
+    assert cli(*put, "@daily", "--arguments", '{"user": 1}').out == "digest:1: created\n"
+    assert cli(*put, "90s", "--arguments", '{"user": 4750}').out == "digest:1: replaced\n"
+    id = cli("schedules", "run", "digest:1", "--json").json["id"]
+    [listed] = cli("schedules", "list", "--search", "DIG", "--json").json
+    assert (listed["expression"], listed["last_state"], listed["recent_ids"]) == ("every 90 seconds", "pending", [id])
+    assert "arguments" not in listed
+    assert "--after digest:1" in cli("schedules", "list", "--limit", "1").err
+    assert "4750" not in cli("schedules", "show", "digest:1").out
+    assert "4750" in cli("schedules", "show", "digest:1", "--payload").out
+    assert cli("schedules", "delete", "digest:1").out == "digest:1: deleted\n"
+    assert "no schedule" in cli("schedules", "delete", "digest:1").sentence
+    assert "declared in code" in cli("schedules", "delete", "gone").sentence
+    explained = cli("schedules", "explain", "90s", "--from", "2027-03-01", "-n", "1")
+    assert explained.out == "every 90 seconds\nMon 2027-03-01 00:01:30Z\n"
 
 
 def test_check_reports_an_invalid_cron_expression(cli: Cli, folder: Path) -> None:
     # contract: J6, T1
-    (folder / "news.py").write_text(PROGRAM.replace("30 4 * * 1-5", "30 4 * * 1-7"))
+    (folder / "news.py").write_text(PROGRAM.replace("30 4 * * 1-5", "30 4 * * 1-8"))
     told = cli("check")
     assert told.code == 1
     assert "news.py:" in told.out
     assert "declaration" in told.out
-    assert "day of week is '1-7'" in told.out
+    assert "day of week is '1-8'" in told.out
 
 
 def test_a_deploy_accepts_changed_schedules_in_its_own_step(cli: Cli, seen: datetime, folder: Path) -> None:

@@ -14,13 +14,12 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import Cron
-from rowlock.features.schedules import sql as schedules
 from rowlock.store import schema
 from rowlock.store.database import Database as Store
 from rowlock.store.migrations import migrate
 from rowlock.store.types import Clock
 from support.databases import Database
-from support.schedulers import BEGIN, CRONS, fast, scheduled
+from support.schedulers import BEGIN, CRONS, fast, register, rows, scheduled
 from support.story import mostly_slow
 from support.waiting import wait_until
 from support.zygote import Forked
@@ -84,7 +83,7 @@ def test_each_run_is_enqueued_once_by_schedulers_that_are_killed(
     store = Store("default", database.url)
     store.run(migrate)
     store.clock = Clock(lambda: BEGIN)
-    store.run(schedules.begin, scheduled(), store.run(schedules.read))
+    register(store, scheduled())
     request.addfinalizer(store.close)
     crew = Crew(database, tmp_path, speed, minutes)
     now, end = fast(crew.began, speed, minutes), BEGIN + timedelta(minutes=minutes)
@@ -105,10 +104,7 @@ def test_each_run_is_enqueued_once_by_schedulers_that_are_killed(
     assert set(made) == expected
     assert crew.killed > 3
     assert sum(swept.values()) > 0
-    assert {cursor.last_minute for cursor in store.run(schedules.read).cursors.values()} <= {
-        end,
-        *(end - timedelta(minutes=n) for n in range(1, 120)),
-    }
+    assert all(row.cursor_at <= end < row.next_at for row in rows(store).values())
 
 
 def _rows(engine: sa.Engine) -> list[sa.Row]:

@@ -9,11 +9,14 @@ import pytest
 import sqlalchemy as sa
 
 from rowlock import App
-from rowlock.features.schedules import sql as schedules
+from rowlock.features.schedules import sql
+from rowlock.features.schedules.dispatch import Dispatcher
+from rowlock.features.schedules.resolver import Resolver
 from rowlock.store import schema
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.plans import measure
+from support.schedulers import dispatch, register
 
 CURSORS = 5_000
 RECORDS = 2_000
@@ -41,22 +44,21 @@ def test_a_pass_reads_one_cursor_and_one_record(table: JobTable, engine: sa.Engi
     def tick() -> None: ...
 
     analyze(engine)
-    table.db.run(schedules.begin, [tick], table.db.run(schedules.read))
+    register(table.db, jobs)
     with engine.begin() as connection:
-        row = {"fingerprint": "f" * 64, "last_minute": NOON, "updated_at": NOON}
-        connection.execute(schema.schedule.insert(), [{"name": f"job {n}", **row} for n in range(CURSORS)])
+        times = {"cursor_at": NOON, "updated_at": NOON, "next_at": NOON + timedelta(days=1)}
+        row = {"request": "", "timing": "", "backlog": "", **times}
+        connection.execute(schema.schedule.insert(), [{"id": sql.id_of(str(n)), **row} for n in range(CURSORS)])
     table.add(RECORDS, job="n" * 1_000)
     table.clock.move(minutes=1)
-    assert table.db.run(schedules.materialise, tick, table.db.run(schedules.read)) is not None
+    assert dispatch(table.db, tick) is not None
     if fresh:
         analyze(engine)
     table.db.close()
     table.clock.move(minutes=1)
-    look = table.db.run(schedules.read)
-    assert len(look.cursors) == CURSORS + 1
-    assert look.now == NOON + timedelta(minutes=2)
+    dispatcher = Dispatcher(Resolver(jobs, table.db), [tick], lambda call: call.request)
     with table.db.engine().connect() as conn:
-        read = measure(conn, lambda: schedules.materialise(conn, table.db, tick, look))
-    assert read.answer.skipped == 1
+        read = measure(conn, lambda: (sql.poll(conn, table.db), dispatcher.dispatch(conn, table.db))[1])
+    assert read.answer.overlapped == {tick.name: 1}
     assert read.rows <= 100, read
     assert read.complaints == [], read

@@ -5,19 +5,21 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
 import pytest
 
 from rowlock import App
-from rowlock.features.schedules import sql as schedules
-from rowlock.features.schedules.sql import Made
-from rowlock.store import operation
+from rowlock.features.schedules import changes
+from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.schedule import schedule_of
 from rowlock.store.database import Database as Store
 from support.databases import Database
 from support.jobtable import NOON, JobTable
 from support.races import in_background, wait_for_waiters
+from support.schedulers import dispatch, register, rows
 from support.waiting import BOUND
 
 MINUTE = timedelta(minutes=1)
@@ -29,34 +31,29 @@ def table(database: Database) -> Iterator[JobTable]:
         yield made
 
 
-def job(cron: str = "* * * * *", name: str = "tick", **options: Any) -> Any:
+def job(cron: str | None = "* * * * *", name: str = "tick", **options: Any) -> Any:
     @App().job(max_attempts=1, timeout=1, name=name, schedule=cron, **options)
     def tick() -> None: ...
 
     return tick
 
 
-def look(db: Store) -> schedules.CursorSnapshot:
-    return db.run(schedules.read)
-
-
 def begun(table: JobTable, tick: Any) -> None:
     """A cursor, and three minutes that are due."""
-    table.db.run(schedules.begin, [tick], look(table.db))
+    register(table.db, tick._app())
     table.clock.move(minutes=3)
 
 
 class Pass:
-    """A pass of a scheduler of its own, that stands still before its commit."""
+    """A pass of a scheduler of its own, that waits while it holds its rows."""
 
     def __init__(self, table: JobTable, tick: Any) -> None:
         self.db = table.another()
-        self._seen = look(self.db)
         self._tick = tick
         self._advanced, self._go = threading.Event(), threading.Event()
         self._failing: BaseException | None = None
 
-    def run_to_its_commit(self) -> Future[Made | None]:
+    def run_until_locked(self) -> Future[Any]:
         future = in_background(self._run)
         assert self._advanced.wait(BOUND)
         return future
@@ -68,8 +65,8 @@ class Pass:
         self._failing = error
         self._go.set()
 
-    def _run(self) -> Made | None:
-        return self.db.run(schedules.materialise, self._tick, self._seen, self._hold)
+    def _run(self) -> Any:
+        return dispatch(self.db, self._tick, self._hold)
 
     def _hold(self) -> None:
         self._advanced.set()
@@ -88,13 +85,13 @@ def test_a_second_scheduler_skips_a_cursor_that_is_held(table: JobTable) -> None
     tick = job()
     begun(table, tick)
     first = Pass(table, tick)
-    future = first.run_to_its_commit()
-    assert table.db.run(schedules.materialise, tick, look(table.db)) is None
+    future = first.run_until_locked()
+    assert dispatch(table.db, tick) is None
     first.commit()
     made = future.result(BOUND)
     assert made is not None
     assert len(made.ids) == 3
-    assert table.db.run(schedules.materialise, tick, look(table.db)) is None
+    assert dispatch(table.db, tick) is None
     assert minutes(table) == [1, 2, 3]
 
 
@@ -104,9 +101,8 @@ def test_a_second_scheduler_waits_for_the_file_and_finds_nothing_left(table: Job
     tick = job()
     begun(table, tick)
     first = Pass(table, tick)
-    seen = look(table.db)
-    future = first.run_to_its_commit()
-    second = in_background(lambda: table.db.run(schedules.materialise, tick, seen))
+    future = first.run_until_locked()
+    second = in_background(lambda: dispatch(table.db, tick))
     first.commit()
     made = future.result(BOUND)
     assert made is not None
@@ -114,32 +110,18 @@ def test_a_second_scheduler_waits_for_the_file_and_finds_nothing_left(table: Job
     assert minutes(table) == [1, 2, 3]
 
 
-def test_a_stale_read_enqueues_no_duplicate(table: JobTable) -> None:
-    # contract: T5
-    tick = job()
-    begun(table, tick)
-    old = look(table.db)
-    assert table.db.run(schedules.materialise, tick, old) is not None
-    assert table.db.run(schedules.materialise, tick, old) is None
-    table.clock.move(minutes=1)
-    made = table.db.run(schedules.materialise, tick, old)
-    assert made is not None
-    assert len(made.ids) == 1
-    assert minutes(table) == [1, 2, 3, 4]
-
-
 def test_a_pass_that_fails_leaves_all_of_it_to_the_next(table: JobTable) -> None:
     # contract: T5, C3
     tick = job()
     begun(table, tick)
     first = Pass(table, tick)
-    future = first.run_to_its_commit()
+    future = first.run_until_locked()
     first.fail(RuntimeError("ended"))
     with pytest.raises(RuntimeError, match="ended"):
         future.result(BOUND)
     assert minutes(table) == []
-    assert look(table.db).cursors["tick"].last_minute == NOON
-    made = table.db.run(schedules.materialise, tick, look(table.db))
+    assert rows(table.db)["tick"].cursor_at == NOON
+    made = dispatch(table.db, tick)
     assert made is not None
     assert minutes(table) == [1, 2, 3]
 
@@ -148,11 +130,10 @@ def test_concurrent_registrations_create_one_cursor(table: JobTable) -> None:
     # contract: T4
     tick = job()
     other = table.another()
-    both = look(table.db), look(other)
-    table.db.run(schedules.begin, [tick], both[0])
+    register(table.db, tick._app())
     table.clock.move(minutes=5)
-    other.run(schedules.begin, [tick], both[1])
-    assert look(table.db).cursors["tick"].last_minute == NOON
+    change(other, changes.create, tick._app()._schedules.get("tick"))
+    assert rows(table.db)["tick"].cursor_at == NOON
 
 
 def test_a_change_waits_for_a_running_pass_and_retires_the_old_expression(table: JobTable, database: Database) -> None:
@@ -160,30 +141,19 @@ def test_a_change_waits_for_a_running_pass_and_retires_the_old_expression(table:
     old, new = job("* * * * *"), job("*/2 * * * *")
     begun(table, old)
     other = table.another()
-    seen = look(table.db)
     first = Pass(table, old)
-    future = first.run_to_its_commit()
-    accepting = in_background(lambda: operation.run(other, schedules.accept(other, new, None)))
+    future = first.run_until_locked()
+    accepting = in_background(lambda: change(other, changes.accept, new._app()._schedules.get("tick"), None))
     if database.dialect != "sqlite":
         wait_for_waiters(database)
     first.commit()
     assert future.result(BOUND) is not None
     assert accepting.result(BOUND) is True
     table.clock.move(minutes=3)
-    assert table.db.run(schedules.materialise, old, seen) is None  # it looked before, and judges after
-    made = other.run(schedules.materialise, new, look(other))
+    assert dispatch(table.db, old) is None
+    made = dispatch(other, new)
     assert made is not None
     assert minutes(table) == [1, 2, 3, 4, 6]
-
-
-def test_a_cursor_forgotten_during_a_pass_is_skipped(table: JobTable) -> None:
-    # contract: T7
-    tick = job()
-    begun(table, tick)
-    seen = look(table.db)
-    operation.run(table.db, schedules.forget(table.db, "tick", None))
-    assert table.db.run(schedules.materialise, tick, seen) is None
-    assert minutes(table) == []
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="T5: SQLite has one writer")
@@ -191,14 +161,59 @@ def test_the_cursors_of_name_and_alias_are_locked_together(table: JobTable) -> N
     # contract: J4, T5: a program of the earlier name is in the middle of a pass
     old, new = job(name="old"), job(name="new", aliases=("old",))
     begun(table, old)
-    table.db.run(schedules.begin, [new], look(table.db))
+    register(table.db, new._app())
     first = Pass(table, old)
-    future = first.run_to_its_commit()
-    assert table.db.run(schedules.materialise, new, look(table.db)) is None
+    future = first.run_until_locked()
+    assert dispatch(table.db, new) is None
     first.commit()
     assert future.result(BOUND) is not None
-    assert table.db.run(schedules.materialise, new, look(table.db)) is None
+    assert dispatch(table.db, new) is None
     table.clock.move(minutes=1)
-    assert table.db.run(schedules.materialise, new, look(table.db)) is not None
-    assert table.db.run(schedules.materialise, old, look(table.db)) is None
+    assert dispatch(table.db, new) is not None
+    assert dispatch(table.db, old) is None
     assert minutes(table) == [1, 2, 3, 4]
+
+
+def run_time(table: JobTable) -> tuple[Any, Definition]:
+    """A run-time schedule with three due runs."""
+    tick = job(None)
+    definition = Definition(("s",), tick, schedule_of("* * * * *", {}, where=""), tick.prepare, "", declared=False)
+    change(table.db, changes.put, definition)
+    table.clock.move(minutes=3)
+    return tick, definition
+
+
+def change(db: Store, function: Any, *args: Any) -> Any:
+    with db.engine().connect() as conn, db.transaction(conn):
+        return function(conn, db, *args)
+
+
+def test_a_delete_waits_for_a_running_pass(table: JobTable, database: Database) -> None:
+    # contract: T10
+    tick, _ = run_time(table)
+    first, other = Pass(table, tick), table.another()
+    future = first.run_until_locked()
+    deleting = in_background(lambda: (change(other, changes.delete, "s", None), minutes(table)))
+    if database.dialect != "sqlite":
+        wait_for_waiters(database)
+    first.commit()
+    assert deleting.result(BOUND) == (True, [1, 2, 3])
+    assert future.result(BOUND) is not None
+    table.clock.move(minutes=3)
+    assert dispatch(table.db, tick) is None
+
+
+def test_an_edit_during_a_pass_repeats_no_run(table: JobTable, database: Database) -> None:
+    # contract: T10
+    tick, definition = run_time(table)
+    first, other = Pass(table, tick), table.another()
+    future = first.run_until_locked()
+    edited = replace(definition, schedule=schedule_of("*/2 * * * *", {}, where=""))
+    putting = in_background(lambda: change(other, changes.put, edited))
+    if database.dialect != "sqlite":
+        wait_for_waiters(database)
+    first.commit()
+    assert (future.result(BOUND) is not None, putting.result(BOUND)) == (True, False)
+    table.clock.move(minutes=3)
+    dispatch(table.db, tick)
+    assert minutes(table) == [1, 2, 3, 4, 6]

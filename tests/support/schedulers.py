@@ -9,12 +9,16 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import Any
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
-from rowlock import App, JobGroup
+from rowlock import App
+from rowlock.features.schedules import changes, sql
+from rowlock.features.schedules.dispatch import Dispatcher
+from rowlock.features.schedules.resolver import Resolver
 from rowlock.features.schedules.scheduler import Scheduler
 from rowlock.store.database import Database
 from rowlock.store.types import Clock
@@ -26,22 +30,52 @@ BEGIN = datetime(2027, 3, 1, 12, tzinfo=UTC)
 CRONS = {"minutely": "* * * * *", "seventh": "*/7 * * * *", "odd-hours": "1-59/2 1-23/2 * * *"}
 
 
-def scheduled() -> list[Any]:
-    jobs = JobGroup()
+def scheduled() -> App:
+    app = App("sqlite:////nowhere/at/all.db")
     for name, cron in CRONS.items():
 
-        @jobs.job(max_attempts=1, timeout=1, name=name, schedule=cron)
+        @app.job(max_attempts=1, timeout=1, name=name, schedule=cron)
         def tick() -> None: ...
 
-    App("sqlite:////nowhere/at/all.db").include(jobs)
-    return jobs.jobs
+    return app
 
 
-def scheduler(db: Database, jobs: Sequence[Any]) -> Scheduler:
-    app = App("sqlite:////nowhere/at/all.db")
+def scheduler(db: Database, app: App) -> Scheduler:
+    """Return a scheduler without a worker."""
     events = Events(app._hooks)
-    guard = ServiceHealth(Outage(db, events), Beat("scheduler"))
-    return Scheduler(db, guard, events, app._meter, jobs, on_made=lambda _queues: None, is_draining=lambda: False)
+    health = ServiceHealth(Outage(db, events), Beat("scheduler"))
+    context: Any = SimpleNamespace(
+        app=app,
+        db=db,
+        resources=SimpleNamespace(events=events, draining=False),
+        jobs=list(app.declared_jobs.values()),
+        health=lambda _name: health,
+        wake=lambda _queues: None,
+    )
+    return Scheduler(context)
+
+
+def register(db: Database, app: App, start: datetime | None = None) -> None:
+    """Store the application's declared schedules, as a starting worker does."""
+    db.run(changes.register, app._schedules.in_database("default"), start=start)
+
+
+def rows(db: Database) -> dict[str, sql.Row]:
+    return {row.name: row for row in db.run(lambda conn, _db: sql.page(conn, None, None, None))}
+
+
+class Pass(NamedTuple):
+    ids: list[int]
+    missed: int
+    skipped: int
+
+
+def dispatch(db: Database, job: Any, before_insert: Callable[[], None] = lambda: None) -> Pass | None:
+    """Run one transaction of the scheduler for one job. Return None if it moved no cursor."""
+    dispatcher = Dispatcher(Resolver(job._app(), db), [job], lambda call: before_insert() or call.request)
+    result = db.run(dispatcher.dispatch)
+    ids = [each.id for _, enqueued in result.jobs.values() for each in enqueued]
+    return Pass(ids, sum(result.missed.values()), sum(result.overlapped.values())) if result.advanced else None
 
 
 def fast(began: Path, speed: float, minutes: int) -> Callable[[], datetime]:
@@ -67,7 +101,7 @@ async def main(url: str, began: Path, speed: float, minutes: int) -> None:
             print(f"{type(error).__name__}", flush=True)
             await asyncio.sleep(0.01)
             continue
-        if last and wait > 1.0:
+        if last and wait >= 1.0:
             break
         await asyncio.sleep(min(wait, 0.01))
     await db.aclose()

@@ -63,9 +63,7 @@ REFUSED = [
     ("* * * *", "4 fields"),
     ("* * * * * *", "6 fields"),
     ("0 0 12 * * 2030", "6 fields"),
-    ("@daily", "0 0 * * *"),
     ("@REBOOT", "macro"),
-    ("@hourly", "0 \\* \\* \\* \\*"),
     ("TZ=Europe/Berlin 0 9 * * *", 'give it separately: Cron.*timezone="Europe/Berlin"'),
     ("*/90 * * * *", "minute is '\\*/90'.*60 values has no step of 90; write 0 alone"),
     ("0 */25 * * *", "24 values has no step of 25"),
@@ -76,19 +74,18 @@ REFUSED = [
     ("* * 32 * *", "day of month is '32'.*1..31"),
     ("* * * 0 *", "month is '0'.*1..12"),
     ("* * * 13 *", "month is '13'.*1..12"),
-    ("* * * * 7", "day of week is '7'.*write 0"),
-    ("* * * * 5-7", "write 5-6,0"),
-    ("* * * * 6-7", "write 6,0"),
-    ("* * * * 8", "day of week is '8'.*0..6"),
-    ("0 9 * * MON", "write 1 for MON"),
-    ("0 9 * * sat-sun", "write 6 for sat"),
-    ("0 9 * * Sunday", "write 0 for Sunday"),
-    ("0 9 * JAN *", "write 1 for JAN"),
+    ("* * * * 8", "day of week is '8'.*0..7"),
+    ("0 0 * * TUE#6", "#1 to #5"),
+    ("0 0 * * TUE#0", "#1 to #5"),
+    ("0 0 * * MON-FRI#1", "L and #"),
+    ("0 0 * * L", "L and #"),
+    ("L 0 * * *", "L and #"),
+    ("0 0 * * MOO", "unknown name"),
+    ("0 0 * MON *", "unknown name"),
+    ("@daily 5", "unknown macro"),
     ("0 0 ? * 1", r"write \*"),
-    ("0 0 L * *", "28-31"),
-    ("0 0 15W * *", "L, W and #"),
-    ("0 0 * * 5#3", "L, W and #"),
-    ("0 0 LW * *", "L, W and #"),
+    ("0 0 15W * *", "W isn't supported"),
+    ("0 0 LW * *", "W isn't supported"),
     ("5/15 * * * *", "write 5-59/15"),
     ("*/0 * * * *", "at least 1"),
     ("1-5/0 * * * *", "at least 1"),
@@ -171,7 +168,7 @@ def test_any_string_parses_or_gives_a_clear_error(seed: int) -> None:
     for _ in range(2_000):
         text = " ".join("".join(rng.choices("*0123456789,-/?#LW@=ax. ", k=rng.randint(0, 6))) for _ in range(5))
         try:
-            assert all(Cron(text).fields)
+            assert Cron(text).describe()
         except CronError as error:
             assert re.fullmatch("cron .+; .+", str(error), re.DOTALL)  # noqa: PT017 - most are none
 
@@ -221,6 +218,32 @@ def test_sunday_is_0() -> None:
     # contract: T1
     assert date.fromisoformat(days("0 0 * * 0", count=1)[0]).isoweekday() == 7
     assert [date.fromisoformat(day).isoweekday() for day in days("0 0 * * 5-6,0", count=6)] == [5, 6, 7, 5, 6, 7]
+
+
+@pytest.mark.parametrize(
+    ("text", "same"),
+    [
+        ("0 9 * jan-Mar,APRIL,JUL MON-FRI", "0 9 * 1-4,7 1-5"),
+        ("0 9 * * 7", "0 9 * * Sunday"),
+        ("0 9 * * sat-sun", "0 9 * * 0,6"),
+        ("0 9 1 * 1-7", "0 9 1 * *"),
+        ("0 9 * * FRI#L,7#2", "0 9 * * SUN#2,5L"),
+        ("@DAILY", "0 0 * * *"),
+        ("@hourly", "0 * * * *"),
+    ],
+)
+def test_names_and_macros(text: str, same: str) -> None:
+    # contract: T1
+    assert Cron(text, timezone="Europe/Berlin") == Cron(same, timezone="Europe/Berlin")
+
+
+def test_last_days_and_nth_weekdays_agree_with_another_library() -> None:
+    # contract: T1 T2 T3
+    texts = ["L * *", "L 2 *", "15,L * *", "L * MON", "* * TUE#1", "* * TUE#2", "* * 0#5", "* * 5L", "1 * 1,3#2,6L"]
+    for text in texts:
+        other = CronSim(f"0 9 {text}", at("2027-01-01"))
+        assert Cron(f"0 9 {text}").next(at("2027-01-01"), 30) == [next(other) for _ in range(30)], text
+    assert len({Cron(f"0 9 {text}") for text in texts}) == len(texts)
 
 
 def test_leap_day() -> None:
@@ -591,6 +614,8 @@ def test_the_fingerprint_never_changes() -> None:
             "0 9 1 * 1",
             "at 09:00 on day 1 of the month and also on Monday (one of the two is enough) (UTC)",
         ),
+        ("0 0 15,L * *", "at 00:00 on day 15 and the last day of the month (UTC)"),
+        ("0 9 * * TUE#1", "at 09:00 on the first Tuesday of the month (UTC)"),
         ("0 0 1-31 * 1", "at 00:00 on Monday (UTC)"),
     ],
 )

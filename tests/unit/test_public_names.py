@@ -23,7 +23,8 @@ from rowlock.worker.process.signals import Signals
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "rowlock": """
-        Access Ack AdvisoryLock App Archive Backoff Batch BatchEnded Call Context Cron Dead Drop Enqueued Event Id Job
+        Access Ack AdvisoryLock App Archive Backoff Batch BatchEnded Call Context Cron Dead Drop Enqueued Event
+        Every Id Job
         JobGroup JobRecord Lease Lifecycle Outcome QueueTable Retention Retry RowLock RowlockError SafeError Secret
         Settings Snooze State StopReason Ttl current_context
     """,
@@ -31,7 +32,8 @@ PUBLIC = {
         Action ActionOptions Audit AuditEntry AuditPage BatchStatus Batches Bucket BulkResult ChangeOptions
         ConfiguredJob Count DeclareOptions EnqueueOptions ErrorCategory Explanation FailedAttempt Failure Finding
         HealthReport JobFilter JobOptions LimitInfo Limits LoopReport Metric Page Progress QueueInfo Queues Reason
-        RetentionPlan RetentionView Sample ScheduleInfo ScheduleState Schedules StoredJobs SubscribeOptions Subscription
+        RetentionPlan RetentionView Sample ScheduleInfo ScheduleOptions
+        ScheduleState Schedules StoredJobs SubscribeOptions Subscription
         SweepReport TableSweep WorkerInfo Workers
     """,
     "rowlock.testing": """
@@ -41,7 +43,7 @@ PUBLIC = {
         aclose actor aenqueue_many amigrate audit batch batches before_enqueue bind close dashboard databases declare
         declared_jobs declared_limits declared_queues enqueue enqueue_many findings health include job jobs lifecycle
         lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor
-        in_schema schemas
+        in_schema schedule schemas
         retention_guard schedules send_task settings stop subscribe subscriptions task validate worker worker_thread
         workers
     """,

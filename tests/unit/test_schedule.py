@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rowlock import App, Context, Cron, JobGroup
+from rowlock import App, Context, Cron, Every, JobGroup
 from rowlock.errors import DeclarationError
 from rowlock.features.schedules.catch_up import Plan, plan
 from rowlock.features.schedules.schedule import Schedule, read_schedule
@@ -27,7 +27,7 @@ def declared(**options: Any) -> Any:
 def test_a_schedule_with_its_defaults() -> None:
     # contract: T3, T6
     job = declared(schedule="0 9 * * 1-5")
-    assert job.schedule == Schedule(Cron("0 9 * * 1-5"), "all", timedelta(days=7), "allow")
+    assert job.schedule == Schedule((Cron("0 9 * * 1-5"),), None, timedelta(days=7), "allow")
     assert declared().schedule is None
     assert declared(schedule=None, catch_up=None, catch_up_max=None, overlap=None).schedule is None
 
@@ -36,7 +36,7 @@ def test_every_option_of_a_schedule() -> None:
     # contract: T6
     cron = Cron("* * * * *")
     job = declared(schedule=cron, catch_up="all", catch_up_max=timedelta(days=366), overlap="skip")
-    assert job.schedule == Schedule(cron, "all", timedelta(days=366), "skip")
+    assert job.schedule == Schedule((cron,), "all", timedelta(days=366), "skip")
     assert declared(schedule="* * * * *", catch_up_max=60).schedule.catch_up_max == MINUTE
     assert declared(schedule="* * * * *", catch_up="none").schedule.catch_up == "none"
 
@@ -44,7 +44,11 @@ def test_every_option_of_a_schedule() -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        ({"schedule": "0 9 * * 7"}, r"schedule: cron '0 9 \* \* 7': the day of week is '7'.*Sunday is 0: write 0"),
+        ({"schedule": "0 9 * * 8"}, r"schedule: cron '0 9 \* \* 8': the day of week is '8'"),
+        ({"schedule": []}, "a list of 0 items"),
+        ({"schedule": ["@daily", "10s"]}, r"write Every\('10s'\)"),
+        ({"schedule": timedelta(milliseconds=999)}, "out of bounds"),
+        ({"schedule": Every(5), "catch_up_max": 60}, "catch_up is 'latest'"),
         ({"schedule": ""}, "0 fields"),
         ({"schedule": "0 0 31 2 *"}, "never occurs"),
         ({"schedule": "* * * * *", "catch_up": "last"}, "catch_up is 'last'.*all, latest, none"),
@@ -117,10 +121,9 @@ def minutes(*numbers: int) -> list[datetime]:
 def test_nothing_is_planned_while_nothing_is_due(catch_up: str) -> None:
     # contract: T4, T6
     every = schedule("* * * * *", catch_up=catch_up)
-    assert plan(every, NOON, NOON) is None
-    assert plan(every, NOON, NOON + timedelta(seconds=59, microseconds=999_999)) is None
-    assert plan(every, NOON, NOON - timedelta(days=3_650)) is None
-    assert plan(every, NOON, NOON + MINUTE) == Plan(minutes(1), NOON + MINUTE, 0)
+    assert plan(every, NOON, NOON + MINUTE - timedelta.resolution).times == []
+    assert plan(every, NOON, NOON - timedelta(days=3_650)) == Plan([], NOON, NOON + MINUTE, 0)
+    assert plan(every, NOON, NOON + MINUTE) == Plan(minutes(1), NOON + MINUTE, NOON + 2 * MINUTE, 0)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -135,17 +138,15 @@ def test_consecutive_passes_enqueue_each_missed_minute_once(seed: int) -> None:
         given = schedule(cron, catch_up_max=back)
         now = NOON + timedelta(minutes=rng.randint(0, 20_000), seconds=rng.randint(0, 59))
         current = now.replace(second=0)
-        last, made, left_out, judged = NOON, list[datetime](), 0, NOON
-        while (one := plan(given, last, now)) is not None:
-            assert one.cursor > last
-            assert len(one.minutes) <= 256
-            if one.minutes:
-                assert one.minutes[-1] - one.minutes[0] < 256 * MINUTE
-            made, left_out, last, judged = made + one.minutes, left_out + one.left_out, one.cursor, one.cursor
+        last, made, left_out = NOON, list[datetime](), 0
+        while last < now:
+            one = plan(given, last, now)
+            assert last < one.cursor <= now
+            assert len(one.times) <= 256
+            made, left_out, last = [*made, *one.times], left_out + one.missed, one.cursor
         floor = max(NOON, current - back)
         assert made == list(Cron(cron).between(floor, current)), (cron, now, back)
         assert left_out == Cron(cron).count(NOON, floor)
-        assert judged <= current
 
 
 def test_count_is_the_number_of_minutes() -> None:

@@ -23,7 +23,7 @@ Check = Annotated[
     ),
 ]
 Accept = Annotated[
-    bool, typer.Option("--accept-schedules", help="Accept each changed cron expression. It applies from now on.")
+    bool, typer.Option("--accept-schedules", help="Accept each changed schedule. It applies from now on.")
 ]
 NewId = Annotated[
     bool, typer.Option("--new-id", help="Give a copy of a database its own id, so that it can't pass for the original.")
@@ -121,7 +121,7 @@ def _refuse_together(**options: bool) -> None:
 
 def _accepted(program: App) -> list[str]:
     """Accept the schedules that have changed, and return their names."""
-    from rowlock.features.schedules.operations import ScheduleState
+    from rowlock.features.schedules.inspection import changed
 
-    changed = [each.name for each in program.schedules.list() if each.state is ScheduleState.CHANGED]
-    return [name for name in changed if program.schedules.accept(name)]
+    names = [each.name for db in program.databases.values() for each in db.run(changed, program)]
+    return [name for name in names if program.schedules.accept(name)]

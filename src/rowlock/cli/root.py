@@ -76,8 +76,11 @@ root.add_typer(
 )
 root.add_typer(_tree("Inspect batches.", show=batches.show), name="batches")
 _schedules = _tree(
-    "List schedules, run or pause them, and accept changes. Without a command, it lists them.",
+    "List, create, run, pause or delete schedules, and accept changes. Without a command, it lists them.",
     list=schedules.list_,
+    show=schedules.show,
+    put=schedules.put,
+    delete=schedules.delete,
     run=schedules.run,
     pause=schedules.pause,
     resume=schedules.resume,

@@ -9,7 +9,6 @@ from typing import (
     TYPE_CHECKING,
     Any,
     Concatenate,
-    Literal,
     NoReturn,
     Protocol,
     TypeAlias,
@@ -26,8 +25,7 @@ from rowlock.features.queue_tables.model.options import SubscribeOptions
 from rowlock.features.queue_tables.model.queue_table import QueueTable
 from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice, subscription
 from rowlock.features.results.codec import read_kept_result
-from rowlock.features.schedules.cron import Cron
-from rowlock.features.schedules.schedule import check_schedulable, read_schedule
+from rowlock.features.schedules.schedule import ScheduleOptions, When, check_schedulable, read_schedule
 from rowlock.model.context import Context
 from rowlock.model.durations import Duration
 from rowlock.model.group_registry import register_group, registered_groups
@@ -58,24 +56,18 @@ _Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concate
 would call a function with an `Any` in its signature ambiguous, and check none of its enqueues."""
 
 
-class JobOptions(DeclareOptions, total=False):
+class JobOptions(DeclareOptions, ScheduleOptions, total=False):
     """The options of a job with a handler."""
 
     name: str | None
     """The job's stable name, 1..1,024 bytes. If not given, the module and the qualified name of the function."""
     signature: Callable[..., Any] | None
     """A function with the parameters that `enqueue` takes, if a decorator passes or converts some. It isn't called."""
-    schedule: str | Cron | None
-    """Five cron fields in UTC, for example "0 9 * * 1-5", or `Cron("0 9 * * 1-5", timezone="Europe/Berlin")`.
+    schedule: When | None
+    """A cron expression in UTC such as "0 9 * * MON-FRI", a `Cron`, an `Every`, a timedelta, or a list of these.
 
-    Each matching minute enqueues the job. All its parameters need defaults.
+    The job is enqueued at each of these times. All its parameters need defaults.
     """
-    catch_up: Literal["all", "latest", "none"] | None
-    """Which missed runs to enqueue after downtime: "all" (the default), "latest" or "none"."""
-    catch_up_max: Duration | None
-    """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
-    overlap: Literal["allow", "skip"] | None
-    """With "skip", a run is skipped while the previous one is pending or running. "allow" if not given."""
     keep_result: Duration | None
     """How long to keep what the handler returns, 1 s to ten years: a timedelta, seconds, or a string such as "1h"."""
 

@@ -338,20 +338,24 @@ class ConfiguredJob(Generic[P]):
         try:
             arguments = parameters.bind(args, kwargs, parameters.placeholder)
             payload = parameters.encode(arguments, payload_max)
-            request = EnqueueRequest(payload, parameters.fingerprint, None, None, None, job.priority, job.queue, None)
-            if job.expires is not None:
-                request = msgspec.structs.replace(request, expires=whole_ms(job.expires))
-            if job.lock is not None or job.limit is not None:
-                lock, limit = job._limits_of(payload)
-                request = msgspec.structs.replace(request, lock=lock, limit=limit)
+            request = self._request(payload)
         except (EncodeError, EnqueueValueError) as error:
             hint = using_hint(name for name in kwargs if name not in parameters.keywords) or job._decorator_hint
             error.args = (f"job {job.name!r}{f', item {index}' if index >= 0 else ''}: {error}{hint}",)
             raise
-        if self._fields:
-            request = msgspec.structs.replace(request, **self._fields)
         is_missing = parameters.late is not None and arguments.get(parameters.late) is parameters.placeholder
         return Call(job, request, self._options, parameters.placeholder if is_missing else None)
+
+    def _request(self, payload: str) -> EnqueueRequest:
+        """Return the request for an encoded payload, with the job's options and those of `using`."""
+        job = self._job
+        request = EnqueueRequest(payload, job._parameters.fingerprint, None, None, None, job.priority, job.queue, None)
+        if job.expires is not None:
+            request = msgspec.structs.replace(request, expires=whole_ms(job.expires))
+        if job.lock is not None or job.limit is not None:
+            lock, limit = job._limits_of(payload)
+            request = msgspec.structs.replace(request, lock=lock, limit=limit)
+        return msgspec.structs.replace(request, **self._fields) if self._fields else request
 
     def _prepare_many(
         self, items: Iterable[Any], connection: Any, detached: bool, options: EnqueueOptions
@@ -422,7 +426,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.names: tuple[str, ...] = (name, *policy.aliases)
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
         self.schedule: Any = schedule
-        """The checked `cron`, `catch_up`, `catch_up_max` and `overlap` of a scheduled job, else None."""
+        """The checked times, `catch_up`, `catch_up_max` and `overlap` of a scheduled job, else None."""
         self._parameters = versions.present
         self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock

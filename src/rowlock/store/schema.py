@@ -221,20 +221,38 @@ cancel = Table(
 )
 """Cancel requests for running jobs. A row is deleted once it is applied."""
 
+_AS_BYTES = {"mysql_type": "varbinary(1024)"}  # fits an index, and reads the same in every character set
+
 schedule = Table(
     "rowlock_schedule",
     metadata,
-    Column("name", String(1024), primary_key=True),
-    Column("fingerprint", String(64), nullable=False),
-    Column("last_minute", Instant, nullable=False),
+    Column("id", String(32), primary_key=True),  # a hash of the name
+    Column("name", String(1024), nullable=False, server_default=text("''"), info=_AS_BYTES),
+    Column("job", String(1024), nullable=False, server_default=text("''"), info=_AS_BYTES),
+    Column("signature", String(64), nullable=False, server_default=text("''")),  # the payload's fingerprint
+    Column("request", Text, nullable=False),  # JSON: the payload and the options of the enqueue
+    Column("timing", Text, nullable=False),  # JSON: the times, catch-up and overlap
+    Column("fingerprint", String(64), nullable=False, server_default=text("''")),  # of the declared times
+    Column("cursor_at", Instant, nullable=False),  # all times up to this one are enqueued, skipped or in `backlog`
+    Column("next_at", Instant),  # NULL while paused or suspended
+    Column("backlog", Text, nullable=False),  # runs that were due when the times were changed
     Column("updated_at", Instant, nullable=False),
     Column("last_run_at", Instant),
     Column("last_id", BigInteger, info={"outlives_job": True}),
+    Column("recent_ids", String(255), nullable=False, server_default=text("''")),  # newest first
     Column("paused_at", Instant),
-    info={
-        "mysql_columns": ["name_hash binary(32) GENERATED ALWAYS AS (unhex(sha2(cast(name AS binary), 256))) STORED"],
-    },
+    Column("problem", String(32), nullable=False, server_default=text("''")),  # why it is suspended
 )
+"""Schedules and their cursors. A declared one has a `fingerprint`, a run-time one a `signature` and a `request`."""
+
+scheduler = Table(
+    "rowlock_scheduler",
+    metadata,
+    Column("id", String(32), primary_key=True),
+    Column("versions", Text, nullable=False),
+    Column("seen_at", Instant, nullable=False),
+)
+"""The heartbeats of workers that declare schedules, with a digest of each declaration."""
 
 audit = Table(
     "rowlock_audit",
@@ -376,7 +394,9 @@ INDEXES = (
     Index(debounce.name, "key_hash", "key_hash"),
     Index(debounce.name, "check_at", "check_at"),
     Index(history.name, "at", "at"),
-    Index(schedule.name, "name", mysql="name_hash", unique=True),
+    Index(schedule.name, "name", "name"),
+    Index(schedule.name, "due", "next_at, id"),
+    Index(schedule.name, "version", "problem, job, signature"),
     Index(audit.name, "at", "at, id"),
     Index(login.name, "expires_at", "expires_at"),
     Index(row_start.name, "started_at", "started_at"),

@@ -18,7 +18,7 @@ from rowlock.databases import in_current_schema, pick
 from rowlock.errors import DeclarationError, KitError, KitValueError, MissingDriver
 from rowlock.features.queue_tables.feature import TableConsumer
 from rowlock.features.retention.reports import SweepReport
-from rowlock.features.schedules import sql as schedules
+from rowlock.features.schedules.changes import register
 from rowlock.features.schedules.operations import Schedules
 from rowlock.model.context import Context
 from rowlock.model.durations import MAX_DELAY, Duration
@@ -36,7 +36,6 @@ from rowlock.testing.databases import ConnectionDatabase, Engines, handlers_of, 
 from rowlock.testing.finding import EnqueuedJob
 from rowlock.testing.program import CaseProgram, program_of
 from rowlock.testing.work import RunningAttempts
-from rowlock.worker.registry import jobs_of
 from rowlock.worker.worker import Worker
 
 T = TypeVar("T")
@@ -151,7 +150,7 @@ class TestApp:
     @property
     def schedules(self) -> Schedules:
         """The `app.schedules` API for the test's databases."""
-        return Schedules(self._program)
+        return Schedules(self._program, self.app._joined)
 
     @property
     def limits(self) -> Limits:
@@ -424,11 +423,8 @@ class TestApp:
 
     async def _begin_schedules(self, db: Database) -> None:
         """Let schedules begin when the test began, not with its first drain."""
-        scheduled = [job for job in jobs_of(self.app, db) if job.schedule is not None]
-        if scheduled:
-            look = await db.aread(schedules.read)
-            if missing := [job for job in scheduled if job.name not in look.cursors]:
-                await db.arun(schedules.begin, missing, look, at=self._began)
+        if declared := self.app._schedules.in_database(db.name):
+            await db.arun(register, declared, start=self._began)
 
     def _record(self, error: BaseException, context: Context) -> JobRecord:
         subscription = rows.subscription_of(self.app.subscriptions, context)

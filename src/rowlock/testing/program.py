@@ -9,6 +9,7 @@ from typing import Any
 
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.retention.registry import Lifecycles
+from rowlock.features.schedules.declarations import DeclaredSchedules
 from rowlock.model.context import Context
 from rowlock.model.job import Job
 from rowlock.model.limits import Limit
@@ -35,6 +36,7 @@ class CaseProgram:
     _hooks: Hooks
     _features: Sequence[StoreFeature]
     _lifecycles: Lifecycles
+    _schedules: DeclaredSchedules
     _open_state: Callable[[], AbstractAsyncContextManager[Any]]
 
     _imports: Sequence[str] = ()
@@ -70,6 +72,7 @@ def program_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseProgram:
         _meter=app._meter,
         _hooks=hooks,
         _lifecycles=app._lifecycles,
+        _schedules=app._schedules,
         _open_state=app._open_state,
         _features=app._features,
     )

@@ -99,6 +99,7 @@ class _Dashboard:
             "/batches/{id:int}": (batches.batch, None),
             "/queues": (queues.queues, queues.change_queue),
             "/schedules": (schedules.schedules, schedules.change_schedule),
+            "/schedule": (schedules.schedule, None),
             "/limits": (limits.limits, limits.change_limit),
             "/workers": (workers.workers, None),
             "/audit": (audit.audit, None),

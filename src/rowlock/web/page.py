@@ -66,10 +66,10 @@ class Page:
 
     # --- request values -----------------------------------------------------------------------------------
 
-    def asked(self, name: str) -> str | None:
+    def asked(self, name: str, *, strip: bool = True) -> str | None:
         """Return a request parameter from the form, or else from the URL. Blank values count as missing."""
         found = self._form.get(name) or self._request.query_params.getlist(name)
-        return (found[0].strip() or None) if found else None
+        return ((found[0].strip() if strip else found[0]) or None) if found else None
 
     def asked_ids(self) -> list[int]:
         """Return the ids of the jobs that the form selects individually, if any. Raises HTTPException."""

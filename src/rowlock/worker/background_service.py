@@ -74,6 +74,9 @@ class Service(ABC):
         """Do all work that is due, without pausing. A drain in the test kit calls this instead of `run`."""
         await self.work()
 
+    async def leave(self) -> None:  # noqa: B027 - most services have nothing to record
+        """Record the worker's graceful exit. The service has been cancelled by then."""
+
     async def run(self) -> None:
         """Loop until cancelled or stopped. Back off after database failures."""
         try:

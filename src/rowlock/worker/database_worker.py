@@ -206,7 +206,8 @@ class DatabaseWorker:
         """Record this worker's exit, and flush its history counts."""
         await end_all([self._tasks[self._presence]])  # otherwise a late heartbeat could undo the exit
         with suppress(*DATABASE_FAILURES):
-            await self._presence.leave()
+            for service in (self._presence, *self._feature_services):
+                await service.leave()
             if self._historian is not None:
                 await self._historian.work()
 

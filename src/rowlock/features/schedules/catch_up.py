@@ -2,51 +2,51 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from collections.abc import Sequence
+from datetime import datetime, timedelta
+from itertools import chain, islice
 from typing import NamedTuple
 
 from rowlock.features.schedules.cron import MINUTE
-from rowlock.features.schedules.schedule import Schedule, floor_minute
+from rowlock.features.schedules.schedule import Schedule, Trigger
 
-WINDOW = 256
-"""The maximum number of minutes that one scheduler pass covers."""
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MAX_RUNS = 256
+"""The maximum number of runs of one schedule in one transaction."""
 
 
 class Plan(NamedTuple):
-    """One scheduler pass: the times to enqueue, the new cursor position, and the number of skipped runs."""
+    """The times to enqueue, the cursor's new position, the next time after it, and the runs that catch-up skips."""
 
-    minutes: list[datetime]
+    times: Sequence[datetime]
     cursor: datetime
-    left_out: int
+    next_at: datetime | None
+    missed: int
 
 
-def plan(schedule: Schedule, last: datetime, now: datetime) -> Plan | None:
-    """Plan the runs between the schedule's stored position `last` and `now`. Return None if no run is due.
-
-    The position only advances when a run is due, which avoids one write per schedule per minute.
-    """
-    current = floor_minute(now)
-    if next(schedule.cron.between(last, current), None) is None:
-        return None
-    if schedule.catch_up == "all":
-        return _all(schedule, last, current)
-    newest = schedule.cron.previous(current + MINUTE)
-    missed = schedule.catch_up == "none" and newest < current
-    made = [] if missed else [newest]
-    return Plan(made, current, schedule.cron.count(last, current) - len(made))
+def plan(schedule: Schedule, cursor: datetime, now: datetime, limit: int = MAX_RUNS) -> Plan:
+    """Plan at most `limit` runs after `cursor` and up to `now`. The cursor never moves back."""
+    if now <= cursor:
+        return Plan([], cursor, schedule.next(cursor), 0)
+    due = [_due(schedule, trigger, cursor, now, limit + 1) for trigger in schedule.triggers]
+    times = sorted(set(chain(*due)))
+    end = times[limit - 1] if len(times) > limit else now
+    missed = sum(each.count(cursor, end) for each in schedule.triggers) - sum(time <= end for time in chain(*due))
+    return Plan(times[:limit], end, schedule.next(end), missed)
 
 
-def _all(schedule: Schedule, last: datetime, current: datetime) -> Plan:
-    """Plan the first 256-minute window after the cursor that has a scheduled run."""
-    cron = schedule.cron
-    back = EPOCH if current - EPOCH < schedule.catch_up_max else floor_minute(current - schedule.catch_up_max)
-    start = max(last, back)
-    left_out = cron.count(last, start) if start > last else 0
-    first = next(cron.between(start, current), None)
-    if first is None:
-        return Plan([], current, left_out)
-    empty = (first - start - MINUTE) // (WINDOW * MINUTE)
-    end = min(start + (empty + 1) * WINDOW * MINUTE, current)
-    more = next(cron.between(end, current), None) is not None
-    return Plan(list(cron.between(start, end)), end if more else current, left_out)
+def with_backlog(schedule: Schedule, backlog: Sequence[datetime], planned: Plan) -> Plan:
+    """Add the runs that were due when the schedule was edited, as far as its catch-up policy allows."""
+    times = [*backlog, *planned.times]
+    if "all" in map(schedule.catch_up_of, schedule.triggers):
+        kept = [time for time in backlog if planned.cursor - time < schedule.catch_up_max] + list(planned.times)
+    else:
+        kept = [time for time in times[-1:] if schedule.catch_up != "none" or planned.cursor - time < MINUTE]
+    return planned._replace(times=kept, missed=planned.missed + len(times) - len(kept))
+
+
+def _due(schedule: Schedule, trigger: Trigger, cursor: datetime, now: datetime, limit: int) -> list[datetime]:
+    policy = schedule.catch_up_of(trigger)
+    if policy == "all":
+        return list(islice(trigger.between(now - min(now - cursor, schedule.catch_up_max), now), limit))
+    latest = trigger.previous(now + timedelta.resolution)
+    return [latest] if latest > cursor and (policy == "latest" or now - latest < MINUTE) else []

@@ -1,11 +1,13 @@
-"""`rowlock schedules`: list, run, pause, resume, accept, forget, explain."""
+"""`rowlock schedules`: list, show, put, delete, run, pause, resume, accept, forget, explain."""
 
 from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Annotated
+from itertools import groupby, islice
+from shlex import quote
+from typing import TYPE_CHECKING, Annotated, Any
 from zoneinfo import ZoneInfo
 
 import typer
@@ -14,14 +16,28 @@ from rowlock.cli import output
 from rowlock.cli.failing import CommandError, sentences
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
-from rowlock.model.durations import about
+from rowlock.model.durations import about, parsed
+from rowlock.model.validation import did_you_mean
 
 if TYPE_CHECKING:
-    from rowlock.features.schedules.operations import ScheduleInfo
+    from rowlock.features.schedules.inspection import ScheduleInfo
+    from rowlock.features.schedules.schedule import Trigger
 
 MAX_COUNT = 1_000
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The job's name.")]
-Expression = Annotated[str, typer.Argument(metavar="EXPR", help='Five cron fields, quoted: "0 9 * * 1-5".')]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The schedule's name.")]
+JobName = Annotated[str, typer.Argument(metavar="JOB", help="The job's name.")]
+Search = Annotated[str | None, typer.Option("--search", metavar="TEXT", help="A part of a schedule's or job's name.")]
+After = Annotated[str | None, typer.Option("--after", metavar="NAME", help="Begin after this name.")]
+Limit = Annotated[int, typer.Option("--limit", min=1, max=1_000_000, help="How many to show for each database.")]
+Payload = Annotated[bool, typer.Option("--payload", help="Also show the arguments.")]
+Arguments = Annotated[str, typer.Option("--arguments", metavar="JSON", help="The job's arguments by name.")]
+CatchUp = Annotated[
+    str | None, typer.Option("--catch-up", metavar="all|latest|none", help="Which missed runs to make.")
+]
+Overlap = Annotated[str | None, typer.Option("--overlap", metavar="allow|skip", help="Whether runs may overlap.")]
+Expression = Annotated[
+    str, typer.Argument(metavar="EXPR", help='Cron fields such as "0 9 * * MON", or an interval: 10s.')
+]
 From = Annotated[
     str | None,
     typer.Option(
@@ -42,31 +58,116 @@ def bare(context: typer.Context) -> None:
 
 
 @sentences
-def list_(app: Application = None, json: Json = False) -> None:
-    """Show each schedule: its cron expression, its last and next run, and how late that is.
+def list_(
+    app: Application = None,
+    search: Search = None,
+    after: After = None,
+    limit: Limit = 1_000,
+    database: DatabaseOption = None,
+    json: Json = False,
+) -> None:
+    """List schedules by name: their times, their last and next run, and how late that is.
 
-    The state is one of: ok. New: no worker has seen it yet. Changed: its cron expression has changed, and no worker
-    starts before you accept it. Paused: it enqueues no jobs until you resume it. Gone: this application has no such
-    schedule any more.
+    The state is one of: ok. New: no worker has seen it yet. Changed: the times in the code differ from the stored ones.
+    Paused: it enqueues no jobs until you resume it. Gone: this application no longer declares it. Broken: its job is
+    gone, or no longer takes the stored arguments.
 
     \b
     Examples:
       rowlock schedules list newsroom.main:app
-      rowlock schedules list --json
+      rowlock schedules list --search digest --json
     """
     with closing(application(app)) as program:
-        found = program.schedules.list()
+        found = program.schedules.list(search=search, after=after, limit=limit, database=database)
+    by_database = {name: list(infos) for name, infos in groupby(found, lambda info: info.database)}
     if json:
-        output.document([asdict(each) | {"lag": each.lag.total_seconds()} for each in found])
-        return
-    several = len({each.database for each in found}) > 1
-    columns = ["name", *(["database"] if several else []), "state", "cron", "last", "next", "lag"]
-    rows = [[_cell(each, column) for column in columns] for each in found]
-    output.table(columns, rows)
+        output.document([_document(each) for each in found])
+    else:
+        several = ["database"] if len(by_database) > 1 else []
+        columns = ["name", *several, "state", "expression", "last", "last_state", "next", "lag"]
+        output.table(columns, [[_cell(each, column) for column in columns] for each in found])
+    for name, infos in by_database.items():
+        if len(infos) == limit:
+            output.note(f"there may be more; continue with --database {quote(name)} --after {quote(infos[-1].name)}")
 
 
 @sentences
-def run(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
+def show(
+    name: Name, app: Application = None, payload: Payload = False, database: DatabaseOption = None, json: Json = False
+) -> None:
+    """Show one schedule: its times, its last runs, and what is wrong with it.
+
+    \b
+    Examples:
+      rowlock schedules show digest:42 newsroom.main:app --payload
+    """
+    with closing(application(app)) as program:
+        info = program.schedules.get(name, database=database)
+    document = _document(info) | ({"arguments": info.arguments} if payload else {})
+    lines = [f"{field:<12} {cell}" for field in document if (cell := _cell(info, field))]
+    if json:
+        output.document(document)
+    else:
+        for line in lines:
+            output.line(line)
+
+
+@sentences
+def put(
+    name: Name,
+    job: JobName,
+    expr: Expression,
+    app: Application = None,
+    *,
+    arguments: Arguments = "{}",
+    timezone: Zone = "UTC",
+    catch_up: CatchUp = None,
+    overlap: Overlap = None,
+    json: Json = False,
+) -> None:
+    """Create or replace a run-time schedule.
+
+    \b
+    Examples:
+      rowlock schedules put digest:42 mail.digest "0 8 * * *" --arguments '{"user": 42}' --timezone Europe/Berlin
+      rowlock schedules put poll feeds.poll 10s newsroom.main:app --overlap skip
+    """
+    from rowlock.errors import CorruptPayload
+    from rowlock.model.job import Call
+
+    options: dict[str, Any] = {"catch_up": catch_up, "overlap": overlap}
+    with closing(application(app)) as program:
+        if (target := program.declared_jobs.get(job)) is None:
+            raise CommandError(f"the application has no job {job!r}{did_you_mean(job, program.declared_jobs)}")
+        try:
+            encoded = target._parameters.encode(target._parameters.decode(arguments), program._payload_max)
+        except CorruptPayload as error:
+            raise CommandError(f"--arguments don't fit job {job!r}: {error}") from None
+        call = Call(target, target._request(encoded), {})
+        created = program.schedules.put(name, call, _trigger(expr, timezone), **options)
+    output.answer(f"{name}: {'created' if created else 'replaced'}", {"name": name, "created": created}, json=json)
+
+
+@sentences
+def delete(
+    name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
+) -> None:
+    """Delete a run-time schedule. Jobs already enqueued still run.
+
+    \b
+    Examples:
+      rowlock schedules delete digest:42 newsroom.main:app
+    """
+    with closing(application(app)) as program:
+        if not program.schedules.delete(name, by=by, database=database):
+            raise CommandError(f"there is no schedule {name!r}; `rowlock schedules list` shows them")
+    output.answer(f"{name}: deleted", {"name": name, "deleted": True}, json=json)
+
+
+@sentences
+def run(
+    name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
+) -> None:
     """Enqueue one extra run of a scheduled job now. The schedule is unaffected.
 
     \b
@@ -74,12 +175,14 @@ def run(name: Name, app: Application = None, by: By = None, json: Json = False) 
       rowlock schedules run report.daily newsroom.main:app
     """
     with closing(application(app)) as program:
-        id = program.schedules.run(name, by=by)
+        id = program.schedules.run(name, by=by, database=database)
     output.answer(f"{name}: job {id} is due now", {"name": name, "id": id}, json=json)
 
 
 @sentences
-def pause(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
+def pause(
+    name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
+) -> None:
     """Stop a schedule for all workers, until it is resumed. Jobs already enqueued still run.
 
     \b
@@ -87,13 +190,15 @@ def pause(name: Name, app: Application = None, by: By = None, json: Json = False
       rowlock schedules pause report.daily newsroom.main:app --by ann
     """
     with closing(application(app)) as program:
-        changed = program.schedules.pause(name, by=by)
+        changed = program.schedules.pause(name, by=by, database=database)
     said = "paused" if changed else "was paused already"
     output.answer(f"{name}: {said}", {"name": name, "paused": True, "changed": changed}, json=json)
 
 
 @sentences
-def resume(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
+def resume(
+    name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
+) -> None:
     """Resume a paused schedule. Runs that fell into the pause are skipped.
 
     \b
@@ -101,16 +206,16 @@ def resume(name: Name, app: Application = None, by: By = None, json: Json = Fals
       rowlock schedules resume report.daily newsroom.main:app
     """
     with closing(application(app)) as program:
-        changed = program.schedules.resume(name, by=by)
+        changed = program.schedules.resume(name, by=by, database=database)
     said = "resumed" if changed else "wasn't paused"
     output.answer(f"{name}: {said}", {"name": name, "paused": False, "changed": changed}, json=json)
 
 
 @sentences
 def accept(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
-    """Accept a schedule's changed cron expression. It applies from now on, and missed runs are skipped.
+    """Accept a schedule's changed times. They apply from now on, and missed runs are skipped.
 
-    Workers don't start before that.
+    Workers don't start before that, unless the application has schedule_changes="follow".
 
     \b
     Examples:
@@ -128,7 +233,7 @@ def forget(
 ) -> None:
     """Forget a schedule that the application no longer has.
 
-    If it comes back, it starts over in the minute in which a worker sees it.
+    If it comes back, it starts over when a worker sees it.
 
     \b
     Examples:
@@ -143,27 +248,40 @@ def forget(
 def explain(
     expr: Expression, start: From = None, timezone: Zone = "UTC", count: CountOption = 5, json: Json = False
 ) -> None:
-    """Explain a cron expression in words, and show its next runs. Needs no application and no database.
+    """Explain a cron expression or an interval, and show its next runs. Needs no application or database.
 
     \b
     Examples:
-      rowlock schedules explain "0 9 * * 1-5"
+      rowlock schedules explain "0 9 * * TUE#1"
+      rowlock schedules explain 90s
       rowlock schedules explain "30 2 * * *" --timezone Europe/Berlin
       rowlock schedules explain "0 0 29 2 *" --from 2027-01-01 --count 3 --json
     """
-    from rowlock.features.schedules.cron import Cron
-
-    cron = Cron(expr, timezone=timezone)
-    words, minutes = cron.describe(), cron.next(_moment(start, timezone), count)
+    trigger = _trigger(expr, timezone)
+    words, times = trigger.describe(), list(islice(trigger.between(_moment(start, timezone)), count))
     if json:
-        output.document({"cron": expr, "timezone": timezone, "words": words, "next": minutes})
+        output.document({"expression": expr, "timezone": timezone, "words": words, "next": times})
         return
     output.line(words)
-    for minute in minutes:
-        there = (
-            f"{minute:%a}" if timezone == "UTC" else f"{minute.astimezone(ZoneInfo(timezone)):%a %Y-%m-%d %H:%M %Z} "
-        )
-        output.line(f"{there} {output.instant(minute)}")
+    for time in times:
+        there = f"{time:%a}" if timezone == "UTC" else f"{time.astimezone(ZoneInfo(timezone)):%a %Y-%m-%d %H:%M %Z} "
+        output.line(f"{there} {output.instant(time)}")
+
+
+def _trigger(expr: str, timezone: str) -> Trigger:
+    from rowlock.features.schedules.cron import Cron
+    from rowlock.features.schedules.every import Every
+
+    if (interval := parsed(expr.removeprefix("every "))) is None:
+        return Cron(expr, timezone=timezone)
+    if timezone != "UTC":
+        raise CommandError("an interval has no time zone; leave --timezone out, or give a cron expression")
+    return Every(interval)
+
+
+def _document(info: ScheduleInfo) -> dict[str, Any]:
+    fields = {name: value for name, value in asdict(info).items() if name != "arguments"}
+    return fields | {"lag": info.lag.total_seconds()}
 
 
 def _moment(given: str | None, timezone: str) -> datetime:
@@ -171,15 +289,15 @@ def _moment(given: str | None, timezone: str) -> datetime:
         return datetime.now(UTC)
     try:
         moment = datetime.fromisoformat(given)
-    except ValueError:
+        return moment.replace(tzinfo=moment.tzinfo or ZoneInfo(timezone)).astimezone(UTC)
+    except (ValueError, OverflowError):
         raise CommandError(f"--from {given!r} isn't a time; write it as in 2027-03-01 or 2027-03-01T09:00") from None
-    return moment.replace(tzinfo=ZoneInfo(timezone)) if moment.tzinfo is None else moment.astimezone(UTC)
 
 
 def _cell(info: ScheduleInfo, column: str) -> str:
     value: object = getattr(info, column)
-    if column == "cron" and info.timezone != "UTC":
-        value = f"{value} in {info.timezone}"
+    if column == "recent_ids":
+        return " ".join(map(str, info.recent_ids))
     if isinstance(value, timedelta):
         return about(value) if value else ""
     return output.instant(value) if isinstance(value, datetime) else "" if value is None else str(value)

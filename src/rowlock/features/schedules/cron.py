@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo, available_timezones
 
 from rowlock.errors import CronError
 from rowlock.features.schedules.cron_describe import describe
-from rowlock.features.schedules.cron_parser import FIELDS, read_fields
+from rowlock.features.schedules.cron_parser import FIELDS, LAST, parse
 from rowlock.model.validation import check_int, shown
 
 MINUTE = timedelta(minutes=1)
@@ -25,10 +25,13 @@ _LEAP_YEAR = 2024
 
 
 class Cron:
-    """A cron expression. `text` has exactly five fields: minute, hour, day of month, month, day of week (Sunday is 0).
+    """A cron expression. `text` has five fields: minute, hour, day of month, month, day of week (Sunday is 0 or 7).
 
     A field is `*`, a number, a range such as `1-5`, a step such as `*/15` or `1-5/2`, or a list of these. If both day
     fields are restricted, a day must match either one. The expression has at most 512 bytes.
+
+    Months and weekdays also have names, as in `MON-FRI`. `L` is the last day of the month, `TUE#1` its first Tuesday,
+    and `FRI#L` or `5L` its last Friday. The macros are `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly`.
 
     Times are in UTC, or in `timezone`, for example "Europe/Berlin". On the day when its clock goes forward, a time that
     is skipped runs at the first minute after the gap. When the clock goes back, a time that occurs twice runs at the
@@ -39,21 +42,34 @@ class Cron:
     expression is invalid or never occurs, or the time zone is unknown.
     """
 
-    __slots__ = ("_follows_elapsed_time", "_hours", "_minutes", "_zone", "fields", "fingerprint", "text", "timezone")
+    __slots__ = (
+        "_follows_elapsed_time",
+        "_hours",
+        "_minutes",
+        "_parsed",
+        "_zone",
+        "fields",
+        "fingerprint",
+        "text",
+        "timezone",
+    )
 
     def __init__(self, text: str, timezone: str = "UTC") -> None:
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance]  # callers may be untyped
             raise CronError(f'cron is {shown(text)}, not a string; give five fields, for example "0 9 * * 1-5"')
         self.text = text
-        self.fields: tuple[frozenset[int], ...] = read_fields(text)
-        """The values that each field matches."""
+        self._parsed = parse(text)
+        self.fields: tuple[frozenset[int], ...] = self._parsed.fields
+        """The values that each field matches, apart from `L` and `#`."""
         self._minutes, self._hours = sorted(self.fields[0]), sorted(self.fields[1])
         self._refuse_never()
         self.timezone = timezone
         """The name of the time zone, "UTC" if none was given."""
         self._zone = None if timezone == "UTC" else _zone_info(timezone)
-        self._follows_elapsed_time = self._zone is not None and any(part.startswith("*") for part in text.split()[:2])
+        self._follows_elapsed_time = self._zone is not None and self._parsed.has_wildcard_time
         parsed = "\n".join(",".join(map(str, sorted(values))) for values in self.fields)
+        if self._parsed.last_day or self._parsed.nth_weekdays:
+            parsed += f"\n{self._parsed.last_day}\n{sorted(self._parsed.nth_weekdays)}"
         if self._zone is not None:
             parsed += f"\n{timezone}\n{self._follows_elapsed_time}"
         self.fingerprint: str = hashlib.sha256(_FORMAT + parsed.encode()).hexdigest()
@@ -73,7 +89,7 @@ class Cron:
 
     def describe(self) -> str:
         """Return an English description, for example "at 09:00 on Monday to Friday (UTC)"."""
-        return describe(self.fields, self.timezone)
+        return describe(self._parsed, self.timezone)
 
     def matches(self, minute: datetime) -> bool:
         """Return whether `minute`, an aware datetime, matches. Its seconds are ignored.
@@ -200,7 +216,13 @@ class Cron:
         _, _, days, months, weekdays = self.fields
         if day.month not in months:
             return False
-        of_month, of_week = day.day in days, day.isoweekday() % 7 in weekdays
+        weekday, nth_weekdays = day.isoweekday() % 7, self._parsed.nth_weekdays
+        of_month, of_week = day.day in days, weekday in weekdays
+        if self._parsed.last_day or nth_weekdays:
+            days_left = monthrange(day.year, day.month)[1] - day.day
+            of_month |= self._parsed.last_day and days_left == 0
+            of_week |= (weekday, (day.day + 6) // 7) in nth_weekdays
+            of_week |= (weekday, LAST) in nth_weekdays and days_left < 7
         if len(days) < FIELDS[2].size and len(weekdays) < FIELDS[4].size:
             return of_month or of_week
         return of_month and of_week  # at least one of the two day fields is unrestricted
@@ -209,7 +231,7 @@ class Cron:
         """Reject dates that never occur, such as 31 February. With a day of the week, there is always a match."""
         _, _, days, months, weekdays = self.fields
         longest = max(monthrange(_LEAP_YEAR, month)[1] for month in months)
-        if len(weekdays) == FIELDS[4].size and min(days) > longest:
+        if len(weekdays) == FIELDS[4].size and not self._parsed.last_day and min(days) > longest:
             raise CronError(
                 f"cron {self.text!r} never occurs: its first day of the month is {min(days)}, and its months have at "
                 f"most {longest} days; correct one of the two"

@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import product
 
-from rowlock.features.schedules.cron_parser import FIELDS, Field
+from rowlock.features.schedules.cron_parser import FIELDS, LAST, Field, Parsed
 
 MAX_TIMES = 6
 """The maximum number of times of day that are listed one by one."""
 _MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY = FIELDS
+_ORDINALS = {1: "first", 2: "second", 3: "third", 4: "fourth", 5: "fifth", LAST: "last"}
 
 
-def describe(fields: Sequence[frozenset[int]], zone: str) -> str:
+def describe(parsed: Parsed, zone: str) -> str:
     """Return an English description of parsed cron fields and their time zone."""
-    minutes, hours, days, months, weekdays = (sorted(values) for values in fields)
-    parts = [_times(minutes, hours), _days(days, weekdays)]
+    minutes, hours, days, months, weekdays = (sorted(values) for values in parsed.fields)
+    parts = [_times(minutes, hours), _days(days, weekdays, parsed)]
     if len(months) < _MONTH.size:
         parts.append(f"in {_listed(months, _MONTH)}")
     return f"{' '.join(filter(None, parts))} ({zone})"
@@ -42,9 +43,11 @@ def _step(values: list[int], field: Field) -> int | None:
     return step if step and field.size % step == 0 and values == list(range(0, field.size, step)) else None
 
 
-def _days(days: Sequence[int], weekdays: Sequence[int]) -> str:
-    of_month = f"on day{'' if len(days) == 1 else 's'} {_listed(days, _DAY)} of the month"
-    of_week = f"on {_listed(weekdays, _WEEKDAY)}"
+def _days(days: Sequence[int], weekdays: Sequence[int], parsed: Parsed) -> str:
+    numbered = [f"day{'' if len(days) == 1 else 's'} {_listed(days, _DAY)}"] if days else []
+    of_month = f"on {_joined([*numbered, 'the last day'] if parsed.last_day else numbered)} of the month"
+    nth = [f"the {_ORDINALS[n]} {_WEEKDAY.words[day]} of the month" for day, n in sorted(parsed.nth_weekdays)]
+    of_week = f"on {_joined([_listed(weekdays, _WEEKDAY), *nth] if weekdays else nth)}"
     if len(days) == _DAY.size:
         return "" if len(weekdays) == _WEEKDAY.size else of_week
     if len(weekdays) == _WEEKDAY.size:
@@ -68,4 +71,4 @@ def _listed(values: Sequence[int], field: Field) -> str:
 
 
 def _joined(words: Sequence[str]) -> str:
-    return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} and {words[-1]}"
+    return "".join(words) if len(words) <= 1 else f"{', '.join(words[:-1])} and {words[-1]}"

@@ -6,6 +6,7 @@ import re
 from typing import NamedTuple
 
 from rowlock.errors import CronError
+from rowlock.model.durations import parsed
 
 TEXT_BYTES = 512
 
@@ -58,18 +59,39 @@ _MACROS = {
 }
 _SYNTAX = "write *, a number, a range such as 1-5, a step such as */15 or 1-5/2, or a list such as 1,3,5"
 # ASCII digits only: int() and str.isdigit() also take digits of other scripts.
-_ITEM = re.compile(r"(?:(?P<any>\*)|(?P<first>[0-9]+)(?:-(?P<last>[0-9]+))?)(?:/(?P<step>[0-9]+))?")
+_VALUE = "[0-9]+|[A-Za-z]{3,9}"
+_ITEM = re.compile(rf"(?:(?P<any>\*)|(?P<first>{_VALUE})(?:-(?P<last>{_VALUE}))?)(?:/(?P<step>[0-9]+))?")
+_NTH_WEEKDAY = re.compile(rf"(?P<weekday>{_VALUE})(?:#(?P<nth>[0-9]+)|#?[Ll])")
+_DAY, _WEEKDAY = FIELDS[2], FIELDS[4]
+LAST = -1
 
 
-def read_fields(text: str) -> tuple[frozenset[int], ...]:
-    """Return the values that each field matches, in the order of `FIELDS`. Raises `CronError`."""
+class Parsed(NamedTuple):
+    """A parsed cron expression."""
+
+    fields: tuple[frozenset[int], ...]
+    """The plain values that each field matches, in the order of `FIELDS`."""
+    last_day: bool
+    """Whether the day of month has `L`."""
+    nth_weekdays: frozenset[tuple[int, int]]
+    """Pairs of weekday and its number in the month: (2, 1) for `TUE#1`, and (5, LAST) for `FRIL`."""
+    has_wildcard_time: bool
+    """Whether the minute or the hour begins with `*`."""
+
+
+def parse(text: str) -> Parsed:
+    """Parse five fields or a macro. Raises `CronError`."""
     quoted = _quoted(text)
     # Every legal character is ASCII, so a string with too many characters has too many bytes.
     if len(text) > TEXT_BYTES or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES:
         raise CronError(f"cron {quoted} has more than {TEXT_BYTES} bytes; write ranges and steps, not long lists")
     parts = [part for part in re.split(r"[ \t]+", text) if part]
     if parts and parts[0].startswith("@"):
-        raise CronError(f"cron {quoted} is a macro; write {_MACROS.get(parts[0].lower(), 'five fields')} instead")
+        if len(parts) > 1 or parts[0].lower() not in _MACROS:
+            raise CronError(f"cron {quoted} is an unknown macro; write five fields, or one of {', '.join(_MACROS)}")
+        parts = _MACROS[parts[0].lower()].split()
+    if len(parts) == 1 and parsed(parts[0]) is not None:
+        raise CronError(f"cron {quoted} is a duration; for an interval, write Every({quoted})")
     if parts and "=" in parts[0]:
         raise CronError(
             f'cron {quoted} names a time zone; give it separately: Cron("0 9 * * *", timezone="Europe/Berlin")'
@@ -77,10 +99,21 @@ def read_fields(text: str) -> tuple[frozenset[int], ...]:
     if len(parts) != len(FIELDS):
         names = ", ".join(field.name for field in FIELDS)
         raise CronError(f"cron {quoted} has {len(parts)} fields, not five; write {names}, for example 0 9 * * 1-5")
-    return tuple(
-        frozenset(value for item in part.split(",") for value in _Item(quoted, field, item).values())
-        for field, part in zip(FIELDS, parts, strict=True)
-    )
+    fields: list[frozenset[int]] = []
+    last_day, nth_weekdays = False, set[tuple[int, int]]()
+    for field, part in zip(FIELDS, parts, strict=True):
+        values: set[int] = set()
+        for item in (_Item(quoted, field, each) for each in part.split(",")):
+            if field is _DAY and item.text in ("L", "l"):
+                last_day = True
+            elif field is not _WEEKDAY:
+                values.update(item.values())
+            elif nth := item.nth_weekday():
+                nth_weekdays.add(nth)
+            else:
+                values.update(value % 7 for value in item.values())
+        fields.append(frozenset(values))
+    return Parsed(tuple(fields), last_day, frozenset(nth_weekdays), any(part.startswith("*") for part in parts[:2]))
 
 
 class _Item(NamedTuple):
@@ -101,6 +134,8 @@ class _Item(NamedTuple):
             last = first if match["last"] is None else self._number(match["last"])
         if match["step"] and not match["any"] and match["last"] is None:
             raise self._refusal("a step follows only * or a range", f"write {first}-{field.high}/{match['step']}")
+        if field is _WEEKDAY and last == 0 < first:  # as in SAT-SUN
+            last = 7
         if last < first:
             rest = f"{field.low}-{last}" if last > field.low else f"{last}"
             raise self._refusal("a range goes upwards", f"write {first}-{field.high},{rest}")
@@ -112,30 +147,38 @@ class _Item(NamedTuple):
             raise self._refusal(few, f"write {first} alone if you mean that, or a smaller step")
         return range(first, last + 1, step)
 
-    def _number(self, digits: str) -> int:
-        field, value = self.field, int(digits)
-        if field.low <= value <= field.high:
-            return value
-        instead = f"write a number in {field.low}..{field.high}"
-        if field.name == "day of week" and value == 7:
-            first = self.text.partition("-")[0]
-            rest = "" if first == "7" or "/" in self.text else "6," if first == "6" else f"{first}-6,"
-            instead = f"Sunday is 0: write {rest}0"
-        raise self._refusal(f"{digits} is outside {field.low}..{field.high}", instead)
+    def nth_weekday(self) -> tuple[int, int] | None:
+        if (match := _NTH_WEEKDAY.fullmatch(self.text)) is None:
+            return None
+        nth = int(match["nth"] or LAST)
+        if nth == 0 or nth > 5:
+            raise self._refusal("a weekday occurs 1 to 5 times in a month", "write #1 to #5, or #L for the last")
+        return self._number(match["weekday"]) % 7, nth
+
+    def _number(self, text: str) -> int:
+        field = self.field
+        high = 7 if field is _WEEKDAY else field.high  # Sunday is both 0 and 7
+        instead = f"write a number in {field.low}..{high}"
+        if text.isdigit():
+            if field.low <= int(text) <= high:
+                return int(text)
+            raise self._refusal(f"{text} is outside {field.low}..{high}", instead)
+        for number, name in enumerate(field.words, field.low):
+            if name.lower().startswith(text.lower()):
+                return number
+        names = f", or a name such as {field.words[1][:3].upper()}" if field.words else ""
+        raise self._refusal(f"{text} is an unknown name", instead + names)
 
     def _misspelt(self) -> CronError:
         if not self.text:
             return self._refusal("a list needs a value between its commas", "remove the extra comma")
         if "?" in self.text:
             return self._refusal("? isn't allowed", "write *")
-        for word in re.findall(r"[A-Za-z]{3,}", self.text):
-            for number, name in enumerate(self.field.words, self.field.low):
-                if name.lower().startswith(word.lower()[:3]):
-                    return self._refusal("names aren't allowed", f"write {number} for {word}")
-        if re.fullmatch(r"[0-9]*[LlWw#][0-9]*|[Ll][Ww]", self.text):
+        if re.fullmatch(r"([0-9]*|[Ll])[Ww]", self.text):
+            return self._refusal("W isn't supported", "write the possible days, and let the handler check ctx.run_at")
+        if "#" in self.text or self.text.endswith(("L", "l")):
             return self._refusal(
-                "L, W and # aren't allowed",
-                "write the possible days, such as 28-31, and let the handler check ctx.run_at",
+                "L and # can't be used like this", "write L as the day of month, or TUE#1 or FRI#L as the day of week"
             )
         if self.text.count("/") > 1:
             return self._refusal("a range has only one step", _SYNTAX)

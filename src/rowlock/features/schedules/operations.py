@@ -1,89 +1,172 @@
-"""List, run, pause and resume schedules: `app.schedules`."""
+"""Create, list, run, pause and delete schedules: `app.schedules`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-from datetime import datetime, timedelta
-from enum import StrEnum
+from collections.abc import Callable, Sequence
 from typing import Any, TypeVar, Unpack
 
+from msgspec.structs import replace
+from sqlalchemy.engine import Connection
+
 from rowlock.admin.filters import ActionOptions, checked_by
-from rowlock.connections import Async, Sync, arun, run
+from rowlock.connections import Async, Sync, arun, async_connection, run, sync_connection
 from rowlock.databases import pick
-from rowlock.errors import InvalidState, NotFound
-from rowlock.features.schedules import sql as schedules
-from rowlock.features.schedules.schedule import due_at
-from rowlock.features.schedules.sql import Cursor, CursorSnapshot
-from rowlock.model.job import Job
-from rowlock.model.job_options import job_name
-from rowlock.model.validation import did_you_mean, shown
+from rowlock.errors import ArgumentError, InvalidState, NotFound
+from rowlock.features.schedules import changes, inspection, sql
+from rowlock.features.schedules.calls import checked_call
+from rowlock.features.schedules.declarations import Definition, declared_schedules
+from rowlock.features.schedules.inspection import ScheduleInfo
+from rowlock.features.schedules.resolver import ADVICE, Resolver, reason
+from rowlock.features.schedules.schedule import ScheduleOptions, When, schedule_of
+from rowlock.model.calls import shared_connection
+from rowlock.model.enqueue_options import Enqueued
+from rowlock.model.job import Call, ConfiguredJob, Job
+from rowlock.model.validation import KEY_BYTES, check_int, check_text, did_you_mean, shown
+from rowlock.store import operation as operate
+from rowlock.store.admin import audit
 from rowlock.store.database import Database
-from rowlock.store.operation import Operation
+from rowlock.store.db import database_now
+from rowlock.store.jobs.insert import Insertion
+from rowlock.store.operation import On, Operation, Step
+from rowlock.store.payload_schemas import save_for_enqueue, with_schemas
 from rowlock.worker.application import AppView
 from rowlock.worker.monitoring.events import Events
-from rowlock.worker.registry import jobs_of
 
 T = TypeVar("T")
-
-
-class ScheduleState(StrEnum):
-    """The state of a schedule, compared with its cursor (the row that stores its position)."""
-
-    OK = "ok"
-    NEW = "new"
-    """No worker has seen the schedule yet. The schedule starts when the first worker sees it."""
-    CHANGED = "changed"
-    """The cron expression has changed. Workers refuse to start until the change is accepted."""
-    PAUSED = "paused"
-    """The schedule enqueues no jobs until it is resumed."""
-    GONE = "gone"
-    """The database knows the schedule, but this application doesn't declare it."""
-
-
-@dataclass(frozen=True, slots=True)
-class ScheduleInfo:
-    """One schedule, as it is now. Times are aware and in UTC."""
-
-    name: str
-    """The job's name."""
-    database: str
-    state: ScheduleState
-    cron: str | None
-    """The cron expression, or None if this application doesn't declare the schedule."""
-    last: datetime | None
-    """The scheduled time of the most recent run, or None."""
-    next: datetime | None
-    """The time of the next run, or None if the schedule is removed, changed or paused."""
-    lag: timedelta
-    """How overdue the next run is. Close to zero while a worker is running."""
-    last_minute: datetime | None
-    """The time up to which all runs have been enqueued or skipped."""
-    timezone: str = "UTC"
-    """The time zone of the cron expression."""
+ChooseConnection = Callable[[Job[Any, Any], object, bool], Any]
+_WHAT = "a change of a schedule"
 
 
 class Schedules:
-    """The schedules of an application, for operators."""
+    """The schedules of an application: those declared in code, and those created with `put`."""
 
-    def __init__(self, program: AppView) -> None:
+    def __init__(self, program: AppView, choose: ChooseConnection = lambda _job, given, _detached: given) -> None:
         self._program = program
+        self._choose = choose
 
-    def list(self) -> list[ScheduleInfo]:
-        """Return all schedules that this application declares or its databases store, by database and name."""
-        databases = self._program.databases.values()
-        return [info for db in databases for info in self._infos(db, db.run(schedules.read))]
+    def put(
+        self,
+        name: str,
+        call: Call | ConfiguredJob[...],
+        when: When,
+        *,
+        connection: Sync | None = None,
+        **options: Unpack[ScheduleOptions],
+    ) -> bool:
+        """Create or replace a schedule at run time: `put("digest:42", digest.prepare(42), "0 8 * * *")`.
 
-    async def alist(self) -> list[ScheduleInfo]:
-        """`list` for async code, with the same arguments, result and errors."""
-        databases = self._program.databases.values()
-        return [info for db in databases for info in self._infos(db, await db.aread(schedules.read))]
-
-    def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
-        """Accept a schedule's changed cron expression. It applies from now on, and missed runs are skipped.
+        New times apply from now on. A run that is already due is still enqueued, with the new call. A paused schedule
+        stays paused.
 
         Args:
-            name: The name of the scheduled job.
+            name: The schedule's name, 1..1,024 bytes.
+            call: A prepared call, or a job that needs no arguments. It can't have a delay, a batch or a debounce.
+            when: A cron expression, a `Cron`, an `Every`, a timedelta, or a list of these.
+            connection: As for `job.using`. The schedule is written in its transaction.
+            **options: `catch_up`, `catch_up_max` and `overlap`, see `ScheduleOptions`.
+
+        Returns:
+            True if the schedule is new, False if it replaced one.
+
+        Raises:
+            DeclarationError: The times or an option are invalid.
+            ArgumentError: The name is invalid.
+            InvalidState: A schedule with this name is declared in code.
+            RowlockError: The errors of `job.enqueue`.
+        """
+        db, definition, joined = self._definition(name, call, when, connection, options)
+        caller = None if joined is None else sync_connection(joined, who="schedules.put")
+        return operate.run(db, _put(db, definition, caller), caller, what=_WHAT)
+
+    async def aput(
+        self,
+        name: str,
+        call: Call | ConfiguredJob[...],
+        when: When,
+        *,
+        connection: Async | None = None,
+        **options: Unpack[ScheduleOptions],
+    ) -> bool:
+        """`put` for async code, with the same arguments, result and errors."""
+        db, definition, joined = self._definition(name, call, when, connection, options)
+        caller = None if joined is None else await async_connection(joined, who="schedules.aput")
+        return await operate.arun(db, _put(db, definition, caller and caller.sync_connection), caller, what=_WHAT)
+
+    def delete(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
+        """Delete a schedule that `put` created. After the commit, it enqueues no job. Jobs already enqueued still run.
+
+        Args:
+            name: The schedule's name.
+            connection: As for `job.using`. The schedule is deleted in its transaction.
+            **options: `by` and `database`, see `ActionOptions`. `database` is required if jobs are in several.
+
+        Returns:
+            False if there was no such schedule.
+
+        Raises:
+            InvalidState: The schedule is declared in code.
+        """
+        return run(*self._delete(name, connection, **options), who="schedules.delete")
+
+    async def adelete(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
+        """`delete` for async code, with the same arguments, result and errors."""
+        return await arun(*self._delete(name, connection, **options), who="schedules.adelete")
+
+    def get(self, name: str, *, database: str | None = None) -> ScheduleInfo:
+        """Return one schedule.
+
+        Args:
+            name: The schedule's name.
+            database: The database of a run-time schedule. Required if the application's jobs are in several.
+
+        Raises:
+            NotFound: There is no such schedule.
+        """
+        return self._locate(name, database)[0].run(inspection.get, self._program, name)
+
+    async def aget(self, name: str, *, database: str | None = None) -> ScheduleInfo:
+        """`get` for async code, with the same arguments, result and errors."""
+        return await self._locate(name, database)[0].aread(inspection.get, self._program, name)
+
+    def list(
+        self,
+        *,
+        search: str | None = None,
+        after: str | None = None,
+        limit: int | None = None,
+        database: str | None = None,
+    ) -> list[ScheduleInfo]:
+        """Return the schedules that this application declares or its databases store, by database and name.
+
+        Args:
+            search: A part of the schedule's or the job's name. An ASCII search ignores case.
+            after: The last name of the previous page.
+            limit: The maximum number for each database, 1..1,000,000. By default, all are returned.
+            database: The name of a configured database. By default, all are read.
+
+        Raises:
+            ArgumentError: A value has a wrong type or is out of bounds.
+        """
+        page = _checked_page(search, after, limit)
+        return [info for db in self._databases(database) for info in db.run(inspection.list_, self._program, *page)]
+
+    async def alist(
+        self,
+        *,
+        search: str | None = None,
+        after: str | None = None,
+        limit: int | None = None,
+        database: str | None = None,
+    ) -> list[ScheduleInfo]:
+        """`list` for async code, with the same arguments, result and errors."""
+        page, databases = _checked_page(search, after, limit), self._databases(database)
+        return [info for db in databases for info in await db.aread(inspection.list_, self._program, *page)]
+
+    def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
+        """Accept a declared schedule's changed times. They apply from now on, and missed runs are skipped.
+
+        Args:
+            name: The schedule's name.
             by: The person or program that does it, for the audit log, at most 255 bytes.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
 
@@ -93,17 +176,17 @@ class Schedules:
         Raises:
             NotFound: The application has no such schedule, or no worker has seen it yet.
         """
-        return run(*self._change(schedules.accept, name, by), connection, who="schedules.accept")
+        return run(*self._accept(name, by), connection, who="schedules.accept")
 
     async def aaccept(self, name: str, *, by: str | None = None, connection: Async | None = None) -> bool:
         """`accept` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(schedules.accept, name, by), connection, who="schedules.aaccept")
+        return await arun(*self._accept(name, by), connection, who="schedules.aaccept")
 
     def forget(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> None:
         """Delete the stored state of a removed schedule. If it is declared again, it counts as a new schedule.
 
         Args:
-            name: The name that the scheduled job had.
+            name: The schedule's name.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
             **options: `by` and `database`, see `ActionOptions`.
 
@@ -117,36 +200,36 @@ class Schedules:
         """`forget` for async code, with the same arguments, result and errors."""
         await arun(*self._forget(name, **options), connection, who="schedules.aforget")
 
-    def run(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> int:
+    def run(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> int:
         """Enqueue one extra run of a scheduled job now. The schedule is unaffected.
 
         With `overlap="skip"`, this run counts like a scheduled one.
 
         Args:
-            name: The name of the scheduled job.
-            by: The person or program that does it, for the audit log, at most 255 bytes.
+            name: The schedule's name.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
 
         Returns:
             The id of the new job.
 
         Raises:
             NotFound: The application has no such schedule.
-            InvalidState: The schedule has `overlap="skip"`, and its last run is pending or running.
+            InvalidState: The schedule is broken, or has `overlap="skip"` and its last run is pending or running.
         """
-        return run(*self._change(self._run_now, name, by), connection, who="schedules.run")
+        return run(*self._run_now(name, **options), connection, who="schedules.run")
 
-    async def arun(self, name: str, *, by: str | None = None, connection: Async | None = None) -> int:
+    async def arun(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> int:
         """`run` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(self._run_now, name, by), connection, who="schedules.arun")
+        return await arun(*self._run_now(name, **options), connection, who="schedules.arun")
 
-    def pause(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
+    def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Stop a schedule for all workers, until it is resumed. Jobs already enqueued still run.
 
         Args:
-            name: The name of the scheduled job.
-            by: The person or program that does it, for the audit log, at most 255 bytes.
+            name: The schedule's name.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
 
         Returns:
             False if it was paused already.
@@ -154,19 +237,19 @@ class Schedules:
         Raises:
             NotFound: The application has no such schedule.
         """
-        return run(*self._change(schedules.pause, name, by), connection, who="schedules.pause")
+        return run(*self._set_paused(name, paused=True, **options), connection, who="schedules.pause")
 
-    async def apause(self, name: str, *, by: str | None = None, connection: Async | None = None) -> bool:
+    async def apause(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
         """`pause` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(schedules.pause, name, by), connection, who="schedules.apause")
+        return await arun(*self._set_paused(name, paused=True, **options), connection, who="schedules.apause")
 
-    def resume(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
+    def resume(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Resume a paused schedule. Runs that fell into the pause are skipped.
 
         Args:
-            name: The name of the scheduled job.
-            by: The person or program that does it, for the audit log, at most 255 bytes.
+            name: The schedule's name.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
+            **options: `by` and `database`, see `ActionOptions`.
 
         Returns:
             False if it wasn't paused.
@@ -174,75 +257,162 @@ class Schedules:
         Raises:
             NotFound: The application has no such schedule.
         """
-        return run(*self._change(schedules.resume, name, by), connection, who="schedules.resume")
+        return run(*self._set_paused(name, paused=False, **options), connection, who="schedules.resume")
 
-    async def aresume(self, name: str, *, by: str | None = None, connection: Async | None = None) -> bool:
+    async def aresume(self, name: str, *, connection: Async | None = None, **options: Unpack[ActionOptions]) -> bool:
         """`resume` for async code, with the same arguments, result and errors."""
-        return await arun(*self._change(schedules.resume, name, by), connection, who="schedules.aresume")
+        return await arun(*self._set_paused(name, paused=False, **options), connection, who="schedules.aresume")
 
     # --- helpers ------------------------------------------------------------------------------------------
 
-    def _run_now(self, db: Database, job: Job[Any, Any], by: str | None) -> Operation[int]:
-        events = Events(self._program._hooks)
-        request = events.enqueuing(job.prepare())
-        made = yield from schedules.run_now(db, job, request, by)
-        events.enqueued(self._program._meter, job.name, db.name, [request], [made])
-        db.wakeups.enqueued([request], [made])
-        return made.id
+    def _databases(self, name: str | None) -> Sequence[Database]:
+        return [*self._program.databases.values()] if name is None else [pick(self._program.databases, name)]
 
-    def _change(
-        self, change: Callable[[Database, Job[Any, Any], str | None], Operation[T]], name: str, by: str | None
-    ) -> tuple[Database, Operation[T]]:
-        job = self._program.declared_jobs.get(job_name(name, what="schedule"))
-        if job is None or job.schedule is None:
-            scheduled = [job.name for job in self._program.declared_jobs.values() if job.schedule is not None]
-            hint = did_you_mean(name, scheduled) or "; `rowlock schedules list` shows what there is"
-            raise NotFound(f"the application has no schedule {shown(name)}{hint}")
-        db = self._program.databases[job.database]
-        return db, change(db, job, checked_by(by))
+    def _declared(self, name: str) -> Definition | None:
+        check_text(name, what="the schedule's name", high=KEY_BYTES, error_class=ArgumentError)
+        return declared_schedules(self._program).get(name)
+
+    def _locate(self, name: str, database: str | None) -> tuple[Database, Definition | None]:
+        """Return a schedule's database, and its declaration if it has one."""
+        own = self._declared(name)
+        if own is not None and database in (None, own.job.database):
+            return pick(self._program.databases, own.job.database), own
+        if database is None:
+            used = sorted({job.database for job in self._program.declared_jobs.values()})
+            if len(used) > 1:
+                raise ArgumentError(f"schedule {shown(name)} can be in {' or '.join(used)}; name its database")
+            database = used[0] if used else None
+        return pick(self._program.databases, database), None
+
+    def _definition(
+        self, name: str, given: object, when: When, connection: object, options: ScheduleOptions
+    ) -> tuple[Database, Definition, Any]:
+        """Check the arguments of `put`. Return the database, the schedule, and the connection to join."""
+        if self._declared(name):
+            raise changes.declared_error(name)
+        where, jobs = f"schedule {shown(name)}", self._program.declared_jobs
+        call, schedule = checked_call(given, jobs, where=where), schedule_of(when, options, where=where)
+        joined = self._choose(call.job, *shared_connection([call], jobs, connection, False, who="schedules.put"))
+        definition = Definition((name,), call.job, schedule, lambda: call, where, declared=False)
+        return pick(self._program.databases, call.job.database), definition, joined
+
+    def _delete(
+        self, name: str, connection: object, *, by: str | None = None, database: str | None = None
+    ) -> tuple[Database, Operation[bool], Any]:
+        (db, own), by = self._locate(name, database), checked_by(by)
+        if own is not None:
+            raise changes.declared_error(name)
+        # Join the transaction that an enqueue in this database would join.
+        job = next((job for job in self._program.declared_jobs.values() if job.database == db.name), None)
+        joined = connection if job is None else self._choose(job, connection, False)
+        return db, _atomically(db, lambda conn: changes.delete(conn, db, name, by)), joined
+
+    def _accept(self, name: str, by: str | None) -> tuple[Database, Operation[bool]]:
+        own, by = self._declared(name), checked_by(by)
+        if own is None:
+            raise NotFound(f"the application declares no schedule {shown(name)}; `rowlock schedules list` shows them")
+        db = pick(self._program.databases, own.job.database)
+        return db, _atomically(db, lambda conn: changes.accept(conn, db, own, by))
 
     def _forget(
         self, name: str, *, by: str | None = None, database: str | None = None
     ) -> tuple[Database, Operation[None]]:
-        job = self._program.declared_jobs.get(job_name(name, what="schedule"))
-        if job is not None and job.schedule is not None:
+        (db, own), by = self._locate(name, database), checked_by(by)
+        if own is not None:
             raise InvalidState(
-                f"schedule {shown(name)} isn't gone: {job!r} has it, and a worker would create its cursor again; "
+                f"schedule {shown(name)} isn't gone: {own.job!r} has it, and a worker would create its cursor again; "
                 f"remove the schedule first, or accept a changed one with `rowlock schedules accept`"
             )
-        db = pick(self._program.databases, database)
-        return db, schedules.forget(db, name, checked_by(by))
+        return db, _atomically(db, lambda conn: changes.forget(conn, db, name, by))
 
-    def _infos(self, db: Database, snapshot: CursorSnapshot) -> list[ScheduleInfo]:
-        jobs = {job.name: job for job in jobs_of(self._program, db) if job.schedule is not None}
-        named = {name for job in jobs.values() for name in job.names}
-        gone = [_gone(db, cursor) for name, cursor in snapshot.cursors.items() if name not in named]
-        return sorted([*(_info(db, job, snapshot) for job in jobs.values()), *gone], key=lambda info: info.name)
+    def _set_paused(
+        self, name: str, *, paused: bool, by: str | None = None, database: str | None = None
+    ) -> tuple[Database, Operation[bool]]:
+        (db, own), by = self._locate(name, database), checked_by(by)
+
+        def change(conn: Connection) -> bool:
+            rows = sql.lock(conn, own.names) if own and not paused else self._lock(conn, db, name, own)
+            if changed := changes.set_paused(conn, db, rows, paused=paused):
+                action = audit.Action.PAUSE if paused else audit.Action.RESUME
+                audit.note(conn, db, action, detail={"schedule": name}, by=by)
+            return changed
+
+        return db, _atomically(db, change)
+
+    def _run_now(
+        self, name: str, *, by: str | None = None, database: str | None = None
+    ) -> tuple[Database, Operation[int]]:
+        (db, own), by = self._locate(name, database), checked_by(by)
+        events = Events(self._program._hooks)
+
+        def enqueue(conn: Connection) -> tuple[Call, Enqueued]:
+            seen = sql.read(conn, db, own.names if own else [name])
+            rows = self._lock(conn, db, name, own)
+            row, now = sql.furthest(rows), database_now(conn, db)
+            resolved = (own.schedule, own.call()) if own else Resolver(self._program, db).resolve(row)
+            if isinstance(resolved, sql.Fault):
+                raise InvalidState(f"schedule {shown(name)} can't run, because {reason(resolved, row.job)}; {ADVICE}")
+            schedule, call = resolved
+            # In MySQL's REPEATABLE READ, only the locking read sees a run that is newer than the caller's snapshot.
+            is_newer = row.last_id not in {None, *(each.last_id for each in seen.values())}
+            is_active = sql.job_states(conn, db, [row.last_id]).get(row.last_id) in sql.ACTIVE
+            if schedule.overlap == "skip" and (is_newer or is_active):
+                raise InvalidState(
+                    f'schedule {name!r} has overlap="skip", and its last run (job {row.last_id}) is still pending or '
+                    f"running; wait for it, or cancel it"
+                )
+            call = replace(call, request=events.enqueuing(call))
+            insertion = Insertion(db, call.job, [call.request])
+            insertion.join(conn)
+            [job] = insertion.results()
+            last = {"last_run_at": now, "last_id": job.id, "recent_ids": row.recent_with([job.id])}
+            sql.update(conn, [each.id for each in rows], last)
+            audit.note(conn, db, audit.Action.RUN, detail={"schedule": name}, by=by)
+            return call, job
+
+        def operation() -> Operation[int]:
+            call, job = yield from _atomically(db, enqueue)
+            events.enqueued(self._program._meter, call.job.name, db.name, [call.request], [job])
+            db.wakeups.enqueued([call.request], [job])
+            return job.id
+
+        return db, operation() if own else with_schemas(db, operation())
+
+    def _lock(self, conn: Connection, db: Database, name: str, own: Definition | None) -> Sequence[sql.Row]:
+        """Lock a schedule's rows. Store a declared one first, in case no worker has seen it."""
+        if own is not None:
+            changes.create(conn, db, own)
+        if rows := sql.lock(conn, own.names if own else [name]):
+            return rows
+        raise changes.not_found(db, name, did_you_mean(name, Resolver(self._program, db).by_name))
 
 
-def _info(db: Database, job: Job[Any, Any], snapshot: CursorSnapshot) -> ScheduleInfo:
-    there, schedule = snapshot.of(job), job.schedule
-    assert schedule is not None
-    cron = schedule.cron
-    if not there:
-        following = next(cron.between(snapshot.now, None), None)
-        return ScheduleInfo(
-            job.name, db.name, ScheduleState.NEW, cron.text, None, following, timedelta(0), None, cron.timezone
-        )
-    last = schedules.last_of(there)
-    if schedules.is_changed(job, there):
-        state, following = ScheduleState.CHANGED, None
-    elif schedules.is_paused(there):
-        state, following = ScheduleState.PAUSED, None
-    else:
-        state, following = ScheduleState.OK, due_at(schedule, last.last_minute)
-    lag = timedelta(0) if following is None else max(snapshot.now - following, timedelta(0))
-    return ScheduleInfo(
-        job.name, db.name, state, cron.text, last.last_run_at, following, lag, last.last_minute, cron.timezone
-    )
+def _checked_page(
+    search: str | None, after: str | None, limit: int | None
+) -> tuple[str | None, str | None, int | None]:
+    for what, value in (("search", search), ("after", after)):
+        if value not in (None, ""):
+            check_text(value, what=what, high=KEY_BYTES, error_class=ArgumentError)
+    if limit is not None:
+        check_int(limit, what="limit", low=1, high=1_000_000, error_class=ArgumentError)
+    return search, after, limit
 
 
-def _gone(db: Database, cursor: Cursor) -> ScheduleInfo:
-    return ScheduleInfo(
-        cursor.name, db.name, ScheduleState.GONE, None, cursor.last_run_at, None, timedelta(0), cursor.last_minute
-    )
+def _put(db: Database, definition: Definition, caller: Connection | None) -> Operation[bool]:
+    parameters = definition.job._parameters
+    yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
+    return (yield from _atomically(db, lambda conn: changes.put(conn, db, definition)))
+
+
+def _atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
+    """Run `work` in the caller's transaction. An autocommit connection holds no locks, so use Rowlock's own then."""
+
+    def joined(conn: Connection) -> list[T]:
+        return [work(conn)] if db.in_transaction(conn) or not db.dialect.enqueue.is_autocommit(conn) else []
+
+    def alone(conn: Connection) -> list[T]:
+        with db.transaction(conn):
+            return [work(conn)]
+
+    [result] = (yield Step(joined)) or (yield Step(alone, On.OWN))
+    return result

@@ -2,163 +2,183 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+import logging
+import random
+import secrets
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
-from functools import lru_cache
-from time import monotonic
-from typing import TYPE_CHECKING, Any
 
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy.engine import Connection
 
-from rowlock.features.schedules import sql as schedules
-from rowlock.features.schedules.schedule import due_at, floor_minute
-from rowlock.features.schedules.sql import CursorSnapshot, Made
-from rowlock.model.job import Job
+from rowlock.features.schedules import changes, heartbeats, sql
+from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.dispatch import Dispatched, Dispatcher, InsertError
+from rowlock.features.schedules.resolver import ADVICE, Resolver, reason
+from rowlock.features.schedules.sql import Fault, Position
+from rowlock.model.validation import counted
+from rowlock.store import payload_schemas
+from rowlock.store.database import Database
+from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
-from rowlock.worker.monitoring.error_log import log
-from rowlock.worker.monitoring.events import Events
-from rowlock.worker.monitoring.metrics import Meter
+from rowlock.worker.feature import ServiceContext
+from rowlock.worker.monitoring.error_log import brief, log
 
-if TYPE_CHECKING:
-    from rowlock.store.database import Database
-    from rowlock.worker.monitoring.outage import ServiceHealth
-
-LONGEST_PAUSE_S = 60.0
-"""The maximum poll interval, because the clock can change or a cursor can be deleted."""
+POLL_S = 1.0
+"""The poll interval, for schedules that other processes create. A longer `job.poll_ms` lengthens it."""
 BUSY_PAUSE_S = 0.5
-"""The pause after a pass in which another process had locked a cursor."""
+"""The longest pause while a due schedule is locked, or left to other workers."""
+REFRESH = timedelta(minutes=1)
+"""How often declarations are compared with their rows, and suspended schedules are checked."""
+RETRY = timedelta(seconds=10)
+"""The delay after the database has refused a schedule's job."""
 _JUST_AFTER_S = 0.001  # a timer may be early by its resolution
 
 
 class Scheduler(Service):
-    """The service that enqueues a database's scheduled jobs. It sleeps until the next run, by the database's clock.
+    """The service that enqueues a database's scheduled jobs, by the database's clock.
 
-    An idle pass is one statement, however many schedules there are. Each of `jobs` has a schedule. `on_made` gets the
-    queues of new records. Once `is_draining` returns True, the scheduler enqueues nothing more.
+    An idle pass reads one index entry, however many schedules there are.
     """
 
-    def __init__(
-        self,
-        db: Database,
-        health: ServiceHealth,
-        events: Events,
-        meter: Meter,
-        jobs: Sequence[Job[Any, Any]],
-        *,
-        on_made: Callable[[Collection[str]], None],
-        is_draining: Callable[[], bool],
-    ) -> None:
-        super().__init__(db, health)
-        self._events = events
-        self._meter = meter
-        self._jobs = sorted(jobs, key=lambda job: job.name)
-        self._on_made = on_made
-        self._is_draining = is_draining
-        self._warned: set[str] = set()
-        # Cache the next run times. They seldom change, and computing them for 1,000 schedules takes 50 ms.
-        self._due_at = lru_cache(len(jobs))(due_at)
+    def __init__(self, context: ServiceContext) -> None:
+        super().__init__(context.db, context.health("scheduler"))
+        self._context = context
+        self._id = secrets.token_hex(16)
+        self._resolver = Resolver(context.app, context.db)
+        self._dispatcher = Dispatcher(self._resolver, context.jobs, context.resources.events.enqueuing)
+        self._poll_s = min(max(POLL_S, context.app.settings.job.poll_ms / 1000), heartbeats.INTERVAL.total_seconds())
+        self._position: Position | None = None
+        self._heartbeat_at: datetime | None = None
+        self._refreshed_at: datetime | None = None
+        self._changed: Sequence[Definition] = ()
+        self._failed_at: dict[str, datetime] = {}
+        self._warned: set[tuple[str, Fault]] = set()
 
     async def work(self) -> float:
-        """Enqueue the runs of up to 256 minutes for each schedule. Return the pause in seconds, 0 if more is due."""
+        """Enqueue one batch of due runs. Return the pause in seconds, 0 if more may be due."""
         fault_points.hit("scheduler")
-        sent = monotonic()
-        snapshot = await self._read_cursors()
-        due: list[Job[Any, Any]] = []
-        later: list[datetime] = []
-        for job in self._jobs:
-            at = self._next_minute(job, snapshot)
-            if at is not None and at <= floor_minute(snapshot.now):
-                due.append(job)
-            elif at is not None:
-                later.append(at)
-        made, busy = await self._make_all(due, snapshot)
-        if made:
-            return 0.0
-        if busy:
-            return BUSY_PAUSE_S
-        if not later:
-            return LONGEST_PAUSE_S
-        pause_s = (min(later) - snapshot.now) / timedelta(seconds=1) - (monotonic() - sent) + _JUST_AFTER_S
-        return min(max(pause_s, _JUST_AFTER_S), LONGEST_PAUSE_S)
+        now, next_at = await self.ask(self.db.aread(sql.poll))
+        if self._resolver.declared and _has_passed(heartbeats.INTERVAL, self._heartbeat_at, now):
+            await self.ask(self.db.arun(heartbeats.write, self._id, self._resolver.declared))
+            self._heartbeat_at = now
+        if _has_passed(REFRESH, self._refreshed_at, now):
+            await self._refresh(now)
+            now, next_at = await self.ask(self.db.aread(sql.poll))
+        elif self._changed:
+            await self._register(self._changed)
+        if next_at is None or self._context.resources.draining:
+            return self._poll_s
+        if next_at > now:
+            return min((next_at - now).total_seconds() + _JUST_AFTER_S, self._poll_s)
+        # Jitter keeps a worker that can't run a schedule from always locking it just before the one that can.
+        return 0.0 if await self._dispatch(now) else random.uniform(BUSY_PAUSE_S / 2, BUSY_PAUSE_S)  # noqa: S311 - jitter
 
     async def catch_up(self) -> None:
         """Enqueue all due runs. The test kit uses this, because its clock is frozen."""
-        while await self.work() == 0.0:
-            pass
+        try:
+            while await self.work() == 0.0:
+                pass
+        finally:
+            await self.leave()
 
-    async def _read_cursors(self) -> CursorSnapshot:
-        snapshot = await self.ask(self.db.aread(schedules.read))
-        missing = [job for job in self._jobs if job.name not in snapshot.cursors]
-        if any(not schedules.is_changed(job, snapshot.of(job)) for job in missing):
-            await self.ask(self.db.arun(schedules.begin, missing, snapshot))
-            snapshot = await self.ask(self.db.aread(schedules.read))
-        return snapshot
+    async def leave(self) -> None:
+        """Delete the heartbeat, so that changed schedules can take over at once."""
+        if self._resolver.declared:
+            self._heartbeat_at = None
+            await self.db.arun(heartbeats.delete, self._id)
 
-    def _next_minute(self, job: Job[Any, Any], snapshot: CursorSnapshot) -> datetime | None:
-        """Return the next scheduled time to enqueue. None if there is none, or the schedule is changed or paused."""
-        found = snapshot.of(job)
-        assert job.schedule is not None
-        if schedules.is_changed(job, found):
-            if job.name not in self._warned:
-                self._warned.add(job.name)
-                log.warning(
-                    "job %r: somebody accepted another schedule than %r, so this program no longer enqueues it; "
-                    "restart it with the accepted schedule",
-                    job.name,
-                    str(job.schedule.cron),
-                )
-            return None
-        if not found or schedules.is_paused(found):
-            return None
-        return self._due_at(job.schedule, schedules.last_of(found).last_minute)
+    async def _refresh(self, now: datetime) -> None:
+        await self._register(self._resolver.declared)
+        for problem, version in await self.ask(self.db.aread(self._runnable_again)):
+            while await self.ask(self.db.arun(sql.reactivate_version, problem, version)):
+                pass
+        self._refreshed_at = now
 
-    async def _make_all(self, due: Sequence[Job[Any, Any]], snapshot: CursorSnapshot) -> tuple[bool, bool]:
-        """Enqueue due runs. Return whether any schedule advanced, and whether any was locked by another process.
+    def _runnable_again(self, conn: Connection, db: Database) -> list[tuple[str, JobVersion]]:
+        """Return the groups of suspended schedules that this worker can run. Invalid ones get one try at its start."""
+        groups = sql.versions(conn, suspended=True)
+        payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
+        names = {name for job in self._context.jobs for name in job.names}
+        return [
+            (problem, version)
+            for problem, version in groups
+            if version.job in names
+            and self._resolver.check_version(*version) is None
+            and (problem != Fault.INVALID or self._refreshed_at is None)
+        ]
 
-        If a statement fails for one schedule, the other schedules are still processed. The error is raised afterwards.
-        """
-        advanced = busy = False
-        fault: DBAPIError | None = None
-        for job in due:
-            if self._is_draining():
-                break
-            try:
-                made = await self.ask(
-                    self.db.arun(schedules.materialise, job, snapshot, _hit_fault, self._events.enqueuing)
-                )
-            except DBAPIError as error:
-                if not self.db.dialect.errors.is_statement_fault(error):
-                    raise
-                fault = fault or error
+    async def _register(self, declared: Sequence[Definition]) -> None:
+        follow, changed = self._resolver.follow, list[Definition]()
+        for start in range(0, len(declared), 100):  # each call must end within the service's timeout
+            changed += await self.ask(self.db.arun(changes.register, declared[start : start + 100], follow=follow))
+        for each in changed:
+            if each in self._changed:
                 continue
-            advanced, busy = advanced or made is not None, busy or made is None
-            if made is not None:
-                self._report(job, made)
-        if fault is not None:
-            raise fault
-        return advanced, busy
+            if follow:
+                log.info("schedule %r has changed; it takes over once no live worker declares the old one", each.name)
+            else:
+                log.warning(
+                    "schedule %r: somebody accepted other times than %r, so this program no longer enqueues it; "
+                    "restart it with the accepted schedule",
+                    each.name,
+                    str(each.schedule),
+                )
+        self._changed = changed
 
-    def _report(self, job: Job[Any, Any], made: Made) -> None:
-        since = f"{made.since:%Y-%m-%d %H:%M}Z"
-        if made.left_out:
-            log.warning(
-                "job %r: %d runs since %s were missed and are left out, as catch_up says",
-                job.name,
-                made.left_out,
-                since,
+    async def _dispatch(self, now: datetime) -> bool:
+        """Process one batch. Return whether to continue without a pause."""
+        self._failed_at = {name: at for name, at in self._failed_at.items() if not _has_passed(RETRY, at, now)}
+        dispatch = self._dispatcher.dispatch
+        try:
+            result = await self.ask(self.db.arun(dispatch, self._position, exclude=self._failed_at))
+        except InsertError as failure:
+            for name in failure.names:  # find the schedule that fails, so that it stops no other
+                await self._dispatch_one(name)
+            return True
+        self._report(result)
+        self._position = result.position
+        return result.advanced or result.position is not None
+
+    async def _dispatch_one(self, name: str) -> None:
+        try:
+            self._report(await self.ask(self.db.arun(self._dispatcher.dispatch, only=name)))
+        except InsertError as failure:
+            now, _ = await self.ask(self.db.aread(sql.poll))
+            # Restart all delays. Otherwise several slow failures could take turns, and leave no time for the rest.
+            self._failed_at = dict.fromkeys([*self._failed_at, name], now)
+            cause = brief(failure.__cause__ or failure)
+            log.warning("schedule %r: its job can't be enqueued (%s); retrying in %d s", name, cause, RETRY.seconds)
+
+    def _report(self, result: Dispatched) -> None:
+        context = self._context
+        for job, (requests, enqueued) in result.jobs.items():
+            context.resources.events.enqueued(context.app._meter, job.name, self.db.name, requests, enqueued)
+            context.wake({request.queue for request in requests})
+        _log_skipped(logging.WARNING, result.missed, "they were missed, and catch_up leaves them out")
+        _log_skipped(logging.INFO, result.overlapped, "the previous run hasn't ended")
+        for row, problem in result.unresolved:
+            if problem is Fault.UNDECLARED:
+                if (own := self._resolver.by_name.get(row.name)) and own not in self._changed:
+                    self._refreshed_at = None  # another version has taken over
+            elif (row.job, problem) not in self._warned:
+                self._warned.add((row.job, problem))
+                log.warning("schedule %r is due, but can't run here: %s", row.name, reason(problem, row.job))
+        broken = Counter(reason(why, row.job) for row, why in result.suspended if why is not Fault.UNDECLARED)
+        for why, count in broken.items():
+            log.error(
+                "database %r: suspended %s, because %s; %s", self.db.name, counted(count, "schedule"), why, ADVICE
             )
-        if made.skipped:
-            log.info(
-                "job %r: %d runs since %s are skipped, because the previous one hasn't ended",
-                job.name,
-                made.skipped,
-                since,
-            )
-        if made.ids:
-            self._events.enqueued(self._meter, job.name, self.db.name, made.requests, made.enqueued)
-            self._on_made({job.queue})
 
 
-def _hit_fault() -> None:
-    fault_points.hit("cursor-advanced")
+def _has_passed(interval: timedelta, since: datetime | None, now: datetime) -> bool:
+    return since is None or abs(now - since) >= interval  # the clock can be set back
+
+
+def _log_skipped(level: int, runs: Mapping[str, int], why: str) -> None:
+    if runs:
+        others = f" and {counted(len(runs) - 1, 'other')}" if len(runs) > 1 else ""
+        log.log(
+            level, "schedule %r%s: skipped %s, because %s", min(runs), others, counted(sum(runs.values()), "run"), why
+        )

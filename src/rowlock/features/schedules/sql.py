@@ -1,343 +1,272 @@
-"""Schedule cursors, which store each schedule's position, and the jobs enqueued as they advance.
+"""Read, lock and write the rows of `rowlock_schedule`.
 
-One transaction locks a cursor, inserts the records of its due minutes, and moves it on. So each minute makes at most
-one record, however many workers run. If a job was renamed, each of its names has a cursor. They are locked and moved
-together, because programs with the old and the new name may run at the same time.
+A row has a schedule's definition and its cursor. Every write locks the row first, and binds all values. A renamed job
+has a row for each of its names. They change together, because programs with both names may run at the same time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from enum import StrEnum
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from msgspec.structs import replace
-from sqlalchemy import ColumnElement, LargeBinary, column, literal_column, select
+import msgspec
+from sqlalchemy import Select, String, cast, func, or_, select, text
 from sqlalchemy.engine import Connection
 
-from rowlock.errors import InvalidState, NotFound
-from rowlock.features.schedules.catch_up import plan
-from rowlock.features.schedules.schedule import Schedule, floor_minute
-from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
-from rowlock.model.job import Call, Job
 from rowlock.model.settlement import State
 from rowlock.store import schema
-from rowlock.store.admin import audit
-from rowlock.store.db import database_now
+from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
-from rowlock.store.jobs.insert import Insertion
-from rowlock.store.operation import Operation, Step
+from rowlock.store.types import JobVersion
+from rowlock.store.workers import LIVELY
 
-if TYPE_CHECKING:
-    from rowlock.store.database import Database
+T = TypeVar("T")
+RECENT_RUNS = 10
+ACTIVE = (State.PENDING, State.RUNNING)
+_CHUNK = 250
+c = schema.schedule.c
 
-AnyJob = Job[Any, Any]
-ACTIVE = (State.PENDING.value, State.RUNNING.value)
+
+class Fault(StrEnum):
+    """Why workers have suspended a schedule. It has no `next_at` until a worker can run it."""
+
+    UNDECLARED = "undeclared"
+    UNKNOWN_JOB = "unknown_job"
+    SCHEMA_MISMATCH = "schema_mismatch"
+    INVALID = "invalid"
 
 
-class Cursor(NamedTuple):
-    """A schedule's stored position: one row of `rowlock_schedule`. Times are aware and in UTC."""
+class Row(msgspec.Struct, gc=False):
+    """One row of `rowlock_schedule`. `store/schema.py` describes the columns."""
 
+    id: str
     name: str
+    job: str
+    signature: str
+    request: str
+    timing: str
     fingerprint: str
-    last_minute: datetime
-    """All runs up to this time have been enqueued or skipped."""
-    updated_at: datetime
+    cursor_at: datetime
+    next_at: datetime | None
+    backlog: str
     last_run_at: datetime | None
-    """The scheduled time of the last run."""
     last_id: int | None
-    """The job id of the last run. The job may have been deleted since."""
+    recent_ids: str
     paused_at: datetime | None
-
-
-class CursorSnapshot(NamedTuple):
-    """All cursors, and the instant at which they were read."""
-
-    now: datetime
-    cursors: Mapping[str, Cursor]
-
-    def of(self, job: AnyJob) -> list[Cursor]:
-        """Return the cursors stored under the job's name and its aliases, in that order."""
-        return [self.cursors[name] for name in job.names if name in self.cursors]
-
-
-class Made(NamedTuple):
-    """The result of one pass of one schedule."""
-
-    requests: list[EnqueueRequest]
-    enqueued: list[Enqueued]
-    """The jobs that this pass enqueued."""
-    left_out: int
-    """The number of missed minutes that `catch_up` skips."""
-    skipped: int
-    """The number of minutes that `overlap="skip"` skips, because the previous record hasn't ended."""
-    since: datetime
-    """The cursor's position before this pass."""
+    problem: str
 
     @property
-    def ids(self) -> list[int]:
-        """The ids of the jobs that this pass enqueued."""
-        return [each.id for each in self.enqueued]
+    def declared(self) -> bool:
+        """Whether the schedule comes from code. Its call is then in the code, too."""
+        return bool(self.fingerprint)
+
+    @property
+    def backlog_times(self) -> list[datetime]:
+        """The runs that were due, but not yet enqueued, when the times were changed."""
+        return [datetime.fromisoformat(each) for each in self.backlog.split()]
+
+    def recent_with(self, job_ids: Sequence[int]) -> str:
+        """Return `recent_ids` after these further runs."""
+        return " ".join(list(dict.fromkeys([*map(str, reversed(job_ids)), *self.recent_ids.split()]))[:RECENT_RUNS])
 
 
-_COLUMNS = tuple(schema.schedule.c[name] for name in Cursor._fields)
+class Advance(NamedTuple):
+    """The new values of a row whose due runs were enqueued or skipped."""
+
+    id: str
+    cursor_at: datetime
+    next_at: datetime | None
+    last_run_at: datetime | None
+    """The time of the last enqueued run, or None if all were skipped."""
+    recent_ids: str
 
 
-def _cursor_of(row: Any) -> Cursor:
-    return Cursor(**{name: getattr(row, name) for name in Cursor._fields})
+class Position(NamedTuple):
+    """A position in the index of due schedules."""
+
+    next_at: datetime
+    id: str
 
 
-def read(conn: Connection, db: Database) -> CursorSnapshot:
-    """Return all cursors. It takes one statement, however many schedules there are."""
-    bound = bool(db.now_params())
-    now: list[ColumnElement[Any]] = [] if bound else [literal_column(db.dialect.scan_now(db)).label("rowlock_now")]
-    rows: list[Any] = fetch(conn, select(*_COLUMNS, *now))
-    cursors = {row.name: _cursor_of(row) for row in rows}
-    at = db.clock.host_now() if bound else db.dialect.from_db(rows[0].rowlock_now) if rows else database_now(conn, db)
-    assert at is not None
-    return CursorSnapshot(at, cursors)
+_SELECT = select(*(c[name] for name in Row.__struct_fields__))
 
 
-def last_of(cursors: Iterable[Cursor]) -> Cursor:
-    """Return the cursor that has got furthest. A job with aliases can have several."""
-    return max(cursors, key=lambda cursor: cursor.last_minute)
+def id_of(name: str) -> str:
+    """Return a schedule's primary key. Unlike the name, it is short, and the same in every character set."""
+    return sha256(name.encode()).hexdigest()[:32]
 
 
-def is_changed(job: AnyJob, cursors: Iterable[Cursor]) -> bool:
-    """Return whether a stored cron expression differs from the job's declared expression."""
-    return any(cursor.fingerprint != _schedule(job).cron.fingerprint for cursor in cursors)
+def furthest(rows: Iterable[Row]) -> Row:
+    """Return the row of a renamed job whose cursor has got furthest."""
+    return max(rows, key=lambda row: row.cursor_at)
 
 
-def is_paused(cursors: Iterable[Cursor]) -> bool:
-    """Return whether an operator has paused the schedule."""
-    return any(cursor.paused_at is not None for cursor in cursors)
+def _string(value: str | bytes) -> str:
+    return value if isinstance(value, str) else value.decode(errors="replace")
 
 
-# --- new schedules ---------------------------------------------------------------------------------------------
+def _rows(conn: Connection, statement: Select[Any]) -> list[Row]:
+    # `_SELECT` takes its columns from the fields of `Row`, so their order can't differ.
+    return [Row(id, _string(name), _string(job), *rest) for id, name, job, *rest in fetch(conn, statement)]
 
 
-def begin(
-    conn: Connection, db: Database, jobs: Sequence[AnyJob], snapshot: CursorSnapshot, *, at: datetime | None = None
-) -> None:
-    """Create the missing cursors, at the current minute, or at the minute of an alias's cursor.
-
-    Two programs may do this at once. A schedule that has changed is left alone. The test kit passes another minute
-    as `at`.
-    """
-    new = [job for job in jobs if not snapshot.of(job)]
-    renamed = [job for job in jobs if snapshot.of(job) and job.name not in snapshot.cursors]
-    if new:
-        with db.transaction(conn):
-            now = database_now(conn, db)
-            minute = floor_minute(at or now)
-            _insert(conn, db, [_first(db, job, now, minute, None) for job in new])
-    for job in renamed:
-        with db.transaction(conn):
-            there = _lock(conn, db, job, snapshot)
-            if there and not is_changed(job, there):
-                of_alias = last_of(there)
-                _insert(conn, db, [_first(db, job, database_now(conn, db), of_alias.last_minute, of_alias)])
+def _chunks(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    return (items[start : start + _CHUNK] for start in range(0, len(items), _CHUNK))
 
 
-def _first(db: Database, job: AnyJob, now: datetime, last_minute: datetime, of: Cursor | None) -> dict[str, Any]:
-    last_run_at, paused_at = (None, None) if of is None else (of.last_run_at, of.paused_at)
-    return {
-        "name": job.name,
-        "fingerprint": _schedule(job).cron.fingerprint,
-        "last_minute": db.dialect.to_db(last_minute),
-        "updated_at": db.dialect.to_db(now),
-        "last_run_at": last_run_at and db.dialect.to_db(last_run_at),
-        "last_id": None if of is None else of.last_id,
-        "paused_at": paused_at and db.dialect.to_db(paused_at),
-    }
+# --- reading ---------------------------------------------------------------------------------------------------
 
 
-def _insert(conn: Connection, db: Database, rows: list[dict[str, Any]]) -> None:
-    names = ", ".join(Cursor._fields)
-    marks = ", ".join(f":{name}" for name in Cursor._fields)
-    for row in rows:
-        db.dialect.insert_new(conn, f"INSERT INTO rowlock_schedule ({names}) VALUES ({marks})", row)
+def read(conn: Connection, _db: SqlContext, names: Iterable[str]) -> dict[str, Row]:
+    """Return the rows with these names, by name."""
+    chunks = _chunks([id_of(name) for name in names])
+    return {row.name: row for ids in chunks for row in _rows(conn, _SELECT.where(c.id.in_(ids)))}
 
 
-# --- enqueueing ------------------------------------------------------------------------------------------------
+def page(conn: Connection, search: str | None, after: str | None, limit: int | None) -> list[Row]:
+    """Return rows in the order of their names. `search` is a part of the schedule's or the job's name."""
+    statement = _SELECT.order_by(c.name).limit(limit)
+    if after is not None:
+        statement = statement.where(c.name > after)
+    if search:
+        # The second form ignores case, but some databases fold only ASCII letters.
+        exact = (each.contains(search, autoescape=True) for each in (c.name, c.job))
+        folded = (cast(each, String).icontains(search, autoescape=True) for each in (c.name, c.job))
+        statement = statement.where(or_(*(folded if search.isascii() else exact)))
+    return _rows(conn, statement)
 
 
-def materialise(
-    conn: Connection,
-    db: Database,
-    job: AnyJob,
-    snapshot: CursorSnapshot,
-    advanced: Callable[[], None] = lambda: None,
-    with_hooks: Callable[[Call], EnqueueRequest] = lambda call: call.request,
-) -> Made | None:
-    """Enqueue the due runs of one schedule. `snapshot` has its cursors, and `advanced` is called before the commit.
+def poll(conn: Connection, db: SqlContext) -> tuple[datetime, datetime | None]:
+    """Return the database's time, and when the next schedule is due. This reads one index entry."""
+    earliest = "SELECT min(next_at) FROM rowlock_schedule"
+    if db.now_params():
+        return db.clock.host_now(), db.dialect.from_db(conn.exec_driver_sql(earliest).scalar())
+    [row] = fetch(conn, text(f"SELECT {db.dialect.scan_now(db)} AS polled_at, ({earliest}) AS next_at"))
+    now = db.dialect.from_db(row.polled_at)
+    assert now is not None
+    return now, db.dialect.from_db(row.next_at)
 
-    Returns None if another process has locked a cursor, if it was changed or deleted, or if nothing is due.
-    """
+
+def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tuple[int, Row] | None:
+    """Return how many schedules were due before this time, and the oldest. Of declared ones, only these count."""
+    where = (c.next_at < before, or_(c.fingerprint == "", c.id.in_([id_of(name) for name in declared])))
+    oldest = _rows(conn, _SELECT.where(*where).order_by(c.next_at).limit(1))
+    return (conn.execute(select(func.count()).where(*where)).scalar_one(), oldest[0]) if oldest else None
+
+
+def versions(conn: Connection, *, suspended: bool) -> dict[tuple[str, JobVersion], int]:
+    """Count the run-time schedules, or only the suspended ones, by stored problem and job version."""
+    columns = (c.problem, c.job, c.signature)
+    statement = select(*columns, func.count().label("schedules")).group_by(*columns)
+    rows = fetch(conn, statement.where(c.problem > "") if suspended else statement)
+    return {(row.problem, JobVersion(_string(row.job), row.signature)): row.schedules for row in rows if row.signature}
+
+
+def _of_version(problem: str, version: JobVersion) -> Select[Any]:
+    return _SELECT.where(c.problem == problem, c.job == version.job, c.signature == version.fingerprint)
+
+
+def example(conn: Connection, problem: str, version: JobVersion) -> Row | None:
+    """Return one row of a group that `versions` has counted."""
+    return next(iter(_rows(conn, _of_version(problem, version).limit(1))), None)
+
+
+def announced(conn: Connection, now: datetime) -> set[JobVersion]:
+    """Return the job versions that live workers of any program can run."""
+    known = schema.known_job.c
+    rows = fetch(conn, select(known.job, known.fingerprint).where(known.announced_at > now - LIVELY))
+    return {JobVersion(row.job, row.fingerprint) for row in rows}
+
+
+def job_states(conn: Connection, db: SqlContext, job_ids: Iterable[int | None]) -> dict[int | None, State]:
+    """Return the states of those of the jobs that still exist."""
+    query = f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE id "
+    chunks = _chunks([each for each in job_ids if each is not None])
+    return {row.id: State(row.state) for ids in chunks for row in fetch(conn, text(query + db.dialect.in_ids(ids)))}
+
+
+# --- locking ---------------------------------------------------------------------------------------------------
+
+
+def lock(conn: Connection, names: Iterable[str], *, skip_locked: bool = False) -> list[Row]:
+    """Lock and return the rows with these names."""
+    statement = _SELECT.with_for_update(skip_locked=skip_locked)
+    return [row for id in sorted(map(id_of, names)) for row in _rows(conn, statement.where(c.id == id))]
+
+
+def lock_or_create(conn: Connection, db: SqlContext, name: str) -> Row | None:
+    """Lock and return a row. If there is none, insert an empty one that the caller must fill, and return None."""
+    # On MySQL, two callers deadlock if they lock a missing row and then insert, or update after a failed insert.
+    upsert = text(
+        "INSERT INTO rowlock_schedule (id, request, timing, backlog, cursor_at, updated_at)"
+        f" VALUES ('{id_of(name)}', '', '', '', :now, :now) {db.dialect.or_update('id', 'updated_at')}"
+    )
+    conn.execute(upsert, {"now": db.dialect.to_db(db.clock.host_now())})
+    [row] = lock(conn, [name])
+    return row if row.name else None
+
+
+def lock_due(conn: Connection, now: datetime, after: Position | None, limit: int) -> list[Row]:
+    """Lock and return due rows, oldest first. Rows that others have locked are skipped."""
+    statement = _SELECT.where(c.next_at <= now).order_by(c.next_at, c.id).limit(limit)
+    if after is not None:
+        statement = statement.where(c.next_at >= after.next_at, or_(c.next_at > after.next_at, c.id > after.id))
+    for dialect in ("mysql", "mariadb"):  # a filesort would lock all due rows
+        statement = statement.with_hint(schema.schedule, "FORCE INDEX (rowlock_schedule_due)", dialect)
+    return _rows(conn, statement.with_for_update(skip_locked=True))
+
+
+# --- writing locked rows ---------------------------------------------------------------------------------------
+
+
+def update(conn: Connection, ids: Sequence[str], values: Mapping[str, Any]) -> None:
+    """Set the same values in these rows."""
+    for chunk in _chunks(ids):
+        conn.execute(schema.schedule.update().where(c.id.in_(chunk)).values(dict(values)))
+
+
+def delete(conn: Connection, name: str, *, declared: bool) -> bool:
+    """Delete a declared or a run-time schedule. Return False if there is none."""
+    kind = c.fingerprint != "" if declared else c.fingerprint == ""
+    return conn.execute(schema.schedule.delete().where(c.id == id_of(name), kind)).rowcount > 0
+
+
+def reactivate(conn: Connection, rows: Iterable[Row]) -> None:
+    """Make suspended rows due. The next pass computes their real `next_at`."""
+    update(conn, [row.id for row in rows], {"problem": "", "next_at": c.cursor_at})
+
+
+def reactivate_version(conn: Connection, db: SqlContext, problem: str, version: JobVersion) -> bool:
+    """Reactivate some rows of a group that `versions` has counted. Return whether there may be more."""
     with db.transaction(conn):
-        cursors = _lock(conn, db, job, snapshot)
-        if not cursors or is_changed(job, cursors) or is_paused(cursors):
-            return None
-        last = last_of(cursors)
-        now = database_now(conn, db)
-        planned = plan(_schedule(job), last.last_minute, now)
-        if planned is None:
-            return None
-        minutes = planned.minutes
-        if _schedule(job).overlap == "skip" and minutes:
-            minutes = [] if _is_active(conn, last.last_id) else minutes[:1]
-        requests = [replace(with_hooks(job.prepare()), run_at=minute) for minute in minutes]
-        enqueued = _enqueue(conn, db, job, requests)
-        _advance(conn, db, cursors, planned.cursor, now, (minutes[-1], enqueued[-1].id) if minutes else None)
-        advanced()
-    return Made(requests, enqueued, planned.left_out, len(planned.minutes) - len(minutes), last.last_minute)
+        rows = _rows(conn, _of_version(problem, version).limit(_CHUNK).with_for_update(skip_locked=True))
+        reactivate(conn, rows)
+    return len(rows) == _CHUNK
 
 
-def _lock(conn: Connection, db: Database, job: AnyJob, snapshot: CursorSnapshot) -> list[Cursor]:
-    """Lock and return the job's cursors. Return an empty list if another transaction has locked any."""
-    statement = select(*_COLUMNS).where(_named(db, job.names)).order_by(schema.schedule.c.name)
-    found = [_cursor_of(row) for row in conn.execute(statement.with_for_update(skip_locked=True))]
-    return found if {cursor.name for cursor in found} >= {cursor.name for cursor in snapshot.of(job)} else []
-
-
-def _is_active(conn: Connection, id: int | None) -> bool:
-    if id is None:
-        return False
-    return conn.execute(select(schema.job.c.state).where(schema.job.c.id == id)).scalar() in ACTIVE
-
-
-def _enqueue(conn: Connection, db: Database, job: AnyJob, requests: Sequence[EnqueueRequest]) -> list[Enqueued]:
-    insertion = Insertion(db, job, requests, exact=True)
-    insertion.join(conn)
-    return insertion.results()
-
-
-def _advance(
-    conn: Connection,
-    db: Database,
-    cursors: Sequence[Cursor],
-    minute: datetime,
-    now: datetime,
-    last: tuple[datetime, int] | None,
-) -> None:
-    values: dict[str, Any] = {"last_minute": minute, "updated_at": now}
-    if last is not None:
-        values |= {"last_run_at": last[0], "last_id": last[1]}
-    names = [cursor.name for cursor in cursors]
-    conn.execute(schema.schedule.update().where(_named(db, names)).values(values))
-
-
-# --- operator actions ------------------------------------------------------------------------------------------
-
-
-def accept(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
-    """Accept the job's cron expression. Return False if it is unchanged. Raises NotFound without a cursor."""
-    accepted: bool = yield Step(lambda conn: _accept(conn, db, job, by))
-    return accepted
-
-
-def forget(db: Database, name: str, by: str | None) -> Operation[None]:
-    """Delete the cursor of this name. Raises NotFound."""
-    yield Step(lambda conn: _forget(conn, db, name, by))
-
-
-def run_now(db: Database, job: AnyJob, request: EnqueueRequest, by: str | None) -> Operation[Enqueued]:
-    """Enqueue one extra run, due now. The cursor stays where it is."""
-    made: Enqueued = yield Step(lambda conn: _run_now(conn, db, job, request, by))
-    return made
-
-
-def pause(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
-    """Pause the schedule. Return False if it was already paused."""
-    changed: bool = yield Step(lambda conn: _set_paused(conn, db, job, by, pause=True))
-    return changed
-
-
-def resume(db: Database, job: AnyJob, by: str | None) -> Operation[bool]:
-    """Resume the schedule, skipping the runs of the pause. Return False if it wasn't paused."""
-    changed: bool = yield Step(lambda conn: _set_paused(conn, db, job, by, pause=False))
-    return changed
-
-
-def _run_now(conn: Connection, db: Database, job: AnyJob, request: EnqueueRequest, by: str | None) -> Enqueued:
-    now, skips = database_now(conn, db), _schedule(job).overlap == "skip"
-    if skips:
-        if not (seen := read(conn, db).of(job)):  # no worker has seen the schedule yet
-            _insert(conn, db, [_first(db, job, now, floor_minute(now), None)])
-        last = last_of(_locked(conn, db, job.names)).last_id
-        # In MySQL's REPEATABLE READ, only the locking read sees a run that is newer than the caller's snapshot.
-        is_newer = last not in {None, *(each.last_id for each in seen)}
-        if is_newer or _is_active(conn, last):
-            raise InvalidState(
-                f'schedule {job.name!r} has overlap="skip", and its last run (job {last}) is still pending or '
-                f"running; wait for it, or cancel it"
+def advance(conn: Connection, db: SqlContext, advances: Iterable[Advance]) -> None:
+    """Move cursors. Rows with the same times share a statement."""
+    groups: dict[tuple[datetime | None, ...], list[Advance]] = defaultdict(list)
+    for each in advances:
+        groups[each.cursor_at, each.next_at, each.last_run_at].append(each)
+    for times, group in groups.items():
+        cursor_at, next_at, last_run_at = (time and db.dialect.to_db(time) for time in times)
+        for chunk in _chunks(group):
+            # Ids are written as literals, because thousands of parameters take longer than the statement itself.
+            ids = [f"'{bytes.fromhex(each.id).hex()}'" for each in chunk]
+            changes = "cursor_at = :cursor_at, next_at = :next_at, updated_at = :cursor_at, backlog = ''"
+            if last_run_at is not None:
+                runs = [(id, each.recent_ids.split()) for id, each in zip(ids, chunk, strict=True)]
+                last = " ".join([f"WHEN {id} THEN {int(jobs[0])}" for id, jobs in runs])
+                recent = " ".join([f"WHEN {id} THEN '{' '.join(filter(str.isdigit, jobs))}'" for id, jobs in runs])
+                changes += f", last_run_at = :run_at, last_id = CASE id {last} END, recent_ids = CASE id {recent} END"
+            hint = db.dialect.index_hints.by_id if db.dialect.row_locks else ""
+            conn.execute(
+                text(f"UPDATE rowlock_schedule {hint} SET {changes} WHERE id IN ({','.join(ids)})"),
+                {"cursor_at": cursor_at, "next_at": next_at, "run_at": last_run_at},
+                execution_options={"compiled_cache": None},
             )
-    [made] = _enqueue(conn, db, job, [replace(request, run_at=now)])
-    if skips:
-        conn.execute(schema.schedule.update().where(_named(db, job.names)).values(last_id=made.id))
-    audit.note(conn, db, audit.Action.RUN, detail={"schedule": job.name}, by=by)
-    return made
-
-
-def _set_paused(conn: Connection, db: Database, job: AnyJob, by: str | None, *, pause: bool) -> bool:
-    now = database_now(conn, db)
-    if not read(conn, db).of(job):  # no worker has seen the schedule yet
-        if not pause:
-            return False
-        _insert(conn, db, [_first(db, job, now, floor_minute(now), None)])
-    there = _locked(conn, db, job.names)
-    if is_paused(there) is pause:
-        return False
-    values: dict[str, Any] = {"paused_at": now if pause else None, "updated_at": now}
-    if not pause:
-        values["last_minute"] = max(floor_minute(now), last_of(there).last_minute)
-    conn.execute(schema.schedule.update().where(_named(db, job.names)).values(values))
-    action = audit.Action.PAUSE if pause else audit.Action.RESUME
-    audit.note(conn, db, action, detail={"schedule": job.name}, by=by)
-    return True
-
-
-def _accept(conn: Connection, db: Database, job: AnyJob, by: str | None) -> bool:
-    there = _locked(conn, db, job.names)
-    if not is_changed(job, there):
-        return False
-    now = database_now(conn, db)
-    # The new expression didn't apply before now, so don't catch up.
-    minute = max(floor_minute(now), last_of(there).last_minute)
-    values = {"fingerprint": _schedule(job).cron.fingerprint, "last_minute": minute, "updated_at": now}
-    conn.execute(schema.schedule.update().where(_named(db, job.names)).values(values))
-    audit.note(conn, db, audit.Action.ACCEPT, detail={"schedule": job.name}, by=by)
-    return True
-
-
-def _forget(conn: Connection, db: Database, name: str, by: str | None) -> None:
-    _locked(conn, db, [name])
-    conn.execute(schema.schedule.delete().where(_named(db, [name])))
-    audit.note(conn, db, audit.Action.FORGET, detail={"schedule": name}, by=by)
-
-
-def _locked(conn: Connection, db: Database, names: Sequence[str]) -> list[Cursor]:
-    statement = select(*_COLUMNS).where(_named(db, names)).order_by(schema.schedule.c.name)
-    found = [_cursor_of(row) for row in conn.execute(statement.with_for_update())]
-    if not found:
-        raise NotFound(
-            f"no schedule {names[0]!r} has a cursor in database {db.name!r}; `rowlock schedules list` shows them"
-        )
-    return found
-
-
-def _named(db: Database, names: Sequence[str]) -> ColumnElement[bool]:
-    """Return the condition for cursors of these names, in a form that uses the index."""
-    if db.dialect.name_hash is None:
-        return schema.schedule.c.name.in_(names)
-    # Use hex literals, which work in any connection character set.
-    hashes: list[ColumnElement[Any]] = [
-        literal_column(f"X'{sha256(name.encode()).hexdigest()}'", LargeBinary) for name in names
-    ]
-    return column(db.dialect.name_hash).in_(hashes)
-
-
-def _schedule(job: AnyJob) -> Schedule:
-    assert job.schedule is not None
-    return job.schedule

@@ -42,6 +42,8 @@ class Action(StrEnum):
     RESUME = "resume"
     ACCEPT = "accept"
     """Accept a schedule's changed cron expression."""
+    DELETE = "delete"
+    """Delete a run-time schedule."""
     FORGET = "forget"
     """Delete a schedule's cursor."""
     RUN = "run"

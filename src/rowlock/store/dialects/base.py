@@ -57,7 +57,6 @@ class Dialect(ABC):
     """The statements that begin a snapshot transaction, which doesn't block writers."""
     begin: ClassVar[str] = "BEGIN"
     aging: ClassVar[TimeColumns] = TimeColumns()  # SQL for timestamp columns in users' tables
-    name_hash: ClassVar[str | None] = None  # the hash column, if schedule names are too long to index
     due_hint: ClassVar[str] = ""
     """The index hint for queries on pending jobs. It follows the table name."""
     index_hints: ClassVar[IndexHints] = IndexHints()

@@ -6,13 +6,12 @@ from datetime import UTC, datetime, timedelta
 
 from starlette.responses import Response
 
-from rowlock.features.schedules.operations import ScheduleState
+from rowlock.features.schedules.inspection import changed
 from rowlock.store.history import history
 from rowlock.web.chart import bars
 from rowlock.web.page import Page
 from rowlock.web.pages.failures import failure_groups
 from rowlock.web.pages.queues import queue_rows
-from rowlock.web.pages.schedules import schedule_infos
 
 QUARTERS = 96
 """The number of 15-minute intervals in the overview's chart: one day."""
@@ -39,5 +38,5 @@ def overview(page: Page) -> Response:
         # A heartbeat can be missing for a moment, so warn only if jobs are overdue, too.
         deserted=not workers and oldest is not None and datetime.now(UTC) - oldest > DESERTED,
         failures=failure_groups(page),
-        changed=[info for info in schedule_infos(page) if info.state is ScheduleState.CHANGED],
+        changed=page.db.run(changed, page.views.program),
     )

@@ -1,59 +1,76 @@
-"""The page of schedules, and its form."""
+"""The list of schedules, the page of one schedule, and their form."""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-from itertools import islice
-from zoneinfo import ZoneInfo
+from contextlib import suppress
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
-from rowlock.features.schedules.cron import Cron
-from rowlock.features.schedules.operations import ScheduleInfo
+from rowlock.errors import NotFound
+from rowlock.features.schedules import inspection
+from rowlock.store.admin.records import JobRecord
 from rowlock.web.page import Page
+from rowlock.web.redaction import visible_record
+from rowlock.web.words import readable
 
-
-def schedule_infos(page: Page) -> list[ScheduleInfo]:
-    """Return the schedules of the page's database."""
-    databases = page.views.program.databases
-    wanted = page.database or (next(iter(databases)) if len(databases) == 1 else "default")
-    return [info for info in page.views.schedules.list() if info.database == wanted]
+PAGE_SIZE = 50
 
 
 def schedules(page: Page) -> Response:
-    """List the schedules, with their next times."""
-    now = datetime.now(UTC)
-    rows: list[tuple[ScheduleInfo, str | None, list[datetime]]] = []
-    for info in schedule_infos(page):
-        job = page.views.program.declared_jobs.get(info.name)
-        cron = job and job.schedule and job.schedule.cron
-        rows.append((info, cron and cron.describe(), _next(cron, now) if cron else []))
-    return page.draw("schedules.html", schedules=rows)
+    """List a page of schedules. The first page also reports broken and late ones."""
+    search, after = page.asked("q"), page.asked("after")
+    found = page.views.schedules.list(search=search, after=after, limit=PAGE_SIZE + 1, database=page.db.name)
+    return page.draw(
+        "schedules.html",
+        schedules=found[:PAGE_SIZE],
+        search=search,
+        next=found[PAGE_SIZE - 1].name if len(found) > PAGE_SIZE else None,
+        problems=[] if search or after else page.db.run(inspection.problems, page.views.program),
+    )
 
 
-def _next(cron: Cron, now: datetime) -> list[datetime]:
-    return [each.astimezone(ZoneInfo(cron.timezone)) for each in islice(cron.between(now), 2)]
+def schedule(page: Page) -> Response:
+    """Show one schedule, with its last runs."""
+    info = page.views.schedules.get(_name(page), database=page.db.name)
+    runs: list[JobRecord] = []
+    for id in info.recent_ids:
+        with suppress(NotFound):  # deleted by retention, or purged
+            runs.append(visible_record(page.access, page.views.jobs.get(id, database=page.db.name)))
+    arguments = readable(info.arguments.encode()) if info.arguments and page.access.payloads else None
+    return page.draw("schedule.html", info=info, runs=runs, arguments=arguments)
+
+
+def _name(page: Page) -> str:
+    if (name := page.asked("name", strip=False)) is None:
+        raise HTTPException(400, "The schedule's name is missing.")
+    return name
 
 
 def change_schedule(page: Page) -> Response:
-    """Run, pause, resume, accept or forget a schedule."""
-    name, action, does = page.asked("name") or "", page.asked("action"), page.views.schedules
+    """Run, pause, resume, accept, forget or delete a schedule."""
+    name, action, does = _name(page), page.asked("action"), page.views.schedules
     match action:
         case "run":
-            return page.back(f"/jobs/{does.run(name, by=page.by)}", "This extra job runs as soon as a worker is free.")
+            id = does.run(name, by=page.by, database=page.db.name)
+            return page.back(f"/jobs/{id}", "This extra job runs as soon as a worker is free.")
         case "pause":
-            does.pause(name, by=page.by)
+            does.pause(name, by=page.by, database=page.db.name)
             said = "is paused"
         case "resume":
-            does.resume(name, by=page.by)
+            does.resume(name, by=page.by, database=page.db.name)
             said = "goes on"
         case "accept":
             does.accept(name, by=page.by)
             said = "follows its new times"
         case "forget":
-            does.forget(name, by=page.by, database=page.database)
+            does.forget(name, by=page.by, database=page.db.name)
             said = "is forgotten"
+        case "delete":
+            deleted = does.delete(name, by=page.by, database=page.db.name)
+            said = "is deleted" if deleted else "was deleted already"
         case _:
             raise HTTPException(400, "There is no such action.")
-    return page.back("/schedules", f"{name} {said}.")
+    if page.asked("detail") and action not in ("forget", "delete"):
+        return page.back("/schedule", f"{name} {said}.", name=name)
+    return page.back("/schedules", f"{name} {said}.", q=page.asked("q"), after=page.asked("after"))

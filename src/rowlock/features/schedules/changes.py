@@ -1,0 +1,181 @@
+"""Create, change, pause and delete stored schedules. Unless noted, a function needs an open transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any
+
+from sqlalchemy.engine import Connection
+
+from rowlock.errors import InvalidState, NotFound
+from rowlock.features.schedules import heartbeats, sql
+from rowlock.features.schedules.calls import encode_call
+from rowlock.features.schedules.catch_up import plan, with_backlog
+from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.resolver import is_changed, rows_of
+from rowlock.features.schedules.schedule import decode_schedule
+from rowlock.features.schedules.sql import Row
+from rowlock.store.admin import audit
+from rowlock.store.database import Database
+from rowlock.store.db import database_now
+
+MAX_BACKLOG = 10_080
+"""The maximum number of overdue runs that survive a change of times: a week of minutes."""
+
+
+def not_found(db: Database, name: str, hint: str = "") -> NotFound:
+    """Return the error for a name without a row."""
+    return NotFound(f"database {db.name!r} has no schedule {name!r}{hint or '; `rowlock schedules list` shows them'}")
+
+
+def _columns(db: Database, definition: Definition) -> dict[str, Any]:
+    values = {"job": db.dialect.as_text(definition.job.name), "timing": definition.schedule.encode(), "problem": ""}
+    if definition.declared:
+        return values | {"fingerprint": definition.schedule.fingerprint, "signature": "", "request": ""}
+    call = definition.call()
+    return values | {"fingerprint": "", "signature": call.request.fingerprint, "request": encode_call(call)}
+
+
+def _fill(conn: Connection, db: Database, definition: Definition, start: datetime, **inherited: Any) -> None:
+    """Fill the row that `lock_or_create` has inserted."""
+    name, next_at = definition.name, definition.schedule.next(start)
+    values = {"name": db.dialect.as_text(name), "cursor_at": start, "updated_at": start, "next_at": next_at}
+    sql.update(conn, [sql.id_of(name)], _columns(db, definition) | values | inherited)
+
+
+def _redefine(conn: Connection, db: Database, definition: Definition, rows: Sequence[Row], *, catch_up: bool) -> None:
+    """Replace a definition. New times apply from now on. With `catch_up`, runs that are already due are kept."""
+    row, now = sql.furthest(rows), database_now(conn, db)
+    old, paused = decode_schedule(row.timing), any(each.paused_at for each in rows)
+    cursor, backlog = max(now, row.cursor_at), list[datetime]()
+    if catch_up and old is not None and not paused:
+        if old.fingerprint == definition.schedule.fingerprint:
+            cursor, backlog = row.cursor_at, row.backlog_times
+        else:
+            due = with_backlog(old, row.backlog_times, plan(old, row.cursor_at, now, MAX_BACKLOG))
+            backlog = due.times[:MAX_BACKLOG]
+    next_at = None if paused else backlog[0] if backlog else definition.schedule.next(cursor)
+    values = {"cursor_at": cursor, "next_at": next_at, "backlog": " ".join(time.isoformat() for time in backlog)}
+    sql.update(conn, [each.id for each in rows], _columns(db, definition) | values | {"updated_at": now})
+
+
+# --- run-time schedules ----------------------------------------------------------------------------------------
+
+
+def put(conn: Connection, db: Database, definition: Definition) -> bool:
+    """Create or replace a run-time schedule. Return whether it is new."""
+    row = sql.lock_or_create(conn, db, definition.name)
+    if row is None:
+        _fill(conn, db, definition, database_now(conn, db))
+    elif row.declared:
+        raise declared_error(row.name)
+    else:
+        _redefine(conn, db, definition, [row], catch_up=True)
+    return row is None
+
+
+def delete(conn: Connection, db: Database, name: str, by: str | None) -> bool:
+    """Delete a run-time schedule. Return False if there is none."""
+    if sql.delete(conn, name, declared=False):
+        audit.note(conn, db, audit.Action.DELETE, detail={"schedule": name}, by=by)
+        return True
+    if any(row.declared for row in sql.read(conn, db, [name]).values()):
+        raise declared_error(name)
+    return False
+
+
+def declared_error(name: str) -> InvalidState:
+    """Return the error for a put or delete of a declared schedule."""
+    return InvalidState(
+        f"schedule {name!r} was declared in code, so it can't be changed or deleted at run time; pause it, or remove "
+        f"the declaration and run `rowlock schedules forget`"
+    )
+
+
+# --- declared schedules ----------------------------------------------------------------------------------------
+
+
+def create(conn: Connection, db: Database, definition: Definition, start: datetime | None = None) -> None:
+    """Store a declared schedule if it is missing. It begins at an alias's cursor, else at `start` or now."""
+    aliases = sql.lock(conn, definition.names[1:])
+    if is_changed(definition, aliases) or sql.lock_or_create(conn, db, definition.name) is not None:
+        return
+    if aliases:
+        row = sql.furthest(aliases)
+        inherited = ("backlog", "last_run_at", "last_id", "recent_ids", "paused_at")
+        _fill(conn, db, definition, row.cursor_at, **{name: getattr(row, name) for name in inherited})
+    else:
+        _fill(conn, db, definition, start or database_now(conn, db))
+
+
+def register(
+    conn: Connection,
+    db: Database,
+    declared: Sequence[Definition],
+    *,
+    follow: bool = False,
+    start: datetime | None = None,
+) -> list[Definition]:
+    """Bring the rows of declared schedules up to date, in short transactions. Return those that remain changed."""
+    stored = sql.read(conn, db, (name for each in declared for name in each.names))
+    changed: list[Definition] = []
+    for each in declared:
+        rows = rows_of(each, stored)
+        if is_changed(each, rows) and not (follow and _take_over(conn, db, each, len(rows))):
+            changed.append(each)
+        elif each.name not in stored:
+            with db.transaction(conn):
+                create(conn, db, each, start)
+        elif suspended := [row.name for row in rows if row.problem]:
+            with db.transaction(conn):
+                sql.reactivate(conn, sql.lock(conn, suspended, skip_locked=True))
+    return changed
+
+
+def _take_over(conn: Connection, db: Database, definition: Definition, expected_rows: int) -> bool:
+    """Store changed times, unless a live worker declares the stored ones. Return whether they are stored now."""
+    with db.transaction(conn):
+        rows = sql.lock(conn, definition.names, skip_locked=True)
+        old = {heartbeats.version(row.name, row.fingerprint) for row in rows if is_changed(definition, [row])}
+        if len(rows) < expected_rows or old & heartbeats.live_versions(conn, database_now(conn, db)):
+            return False
+        if old:
+            _redefine(conn, db, definition, rows, catch_up=True)
+            audit.note(conn, db, audit.Action.ACCEPT, detail={"schedule": definition.name}, by="worker")
+    return True
+
+
+def accept(conn: Connection, db: Database, definition: Definition, by: str | None) -> bool:
+    """Store a declared schedule's changed times. Return False if they are unchanged."""
+    if not (rows := sql.lock(conn, definition.names)):
+        raise not_found(db, definition.name, "; it gets its cursor when the first worker starts")
+    if not is_changed(definition, rows):
+        return False
+    _redefine(conn, db, definition, rows, catch_up=False)
+    audit.note(conn, db, audit.Action.ACCEPT, detail={"schedule": definition.name}, by=by)
+    return True
+
+
+def forget(conn: Connection, db: Database, name: str, by: str | None) -> None:
+    """Delete the row of a schedule that was declared."""
+    if not sql.delete(conn, name, declared=True):
+        raise not_found(db, name, " that was declared in code; for other ones, use `rowlock schedules delete`")
+    audit.note(conn, db, audit.Action.FORGET, detail={"schedule": name}, by=by)
+
+
+# --- both kinds ------------------------------------------------------------------------------------------------
+
+
+def set_paused(conn: Connection, db: Database, rows: Sequence[Row], *, paused: bool) -> bool:
+    """Pause or resume a schedule whose rows are locked. Return False if it is in that state already."""
+    if any(row.paused_at for row in rows) is paused:
+        return False
+    row, now = sql.furthest(rows), database_now(conn, db)
+    values: dict[str, Any] = {"paused_at": now, "next_at": None}
+    if not paused:
+        cursor, schedule = max(now, row.cursor_at), decode_schedule(row.timing)
+        next_at = schedule.next(cursor) if schedule else cursor
+        values = {"paused_at": None, "cursor_at": cursor, "next_at": next_at, "backlog": "", "problem": ""}
+    sql.update(conn, [each.id for each in rows], values | {"updated_at": now})
+    return True

@@ -1,0 +1,87 @@
+"""The schedules in an application's code: `schedule=` on a job, and `app.schedule`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol, cast
+
+from rowlock.errors import DeclarationError
+from rowlock.features.schedules.calls import checked_call
+from rowlock.features.schedules.schedule import Schedule, schedule_of
+from rowlock.model.job import Call, Job
+from rowlock.model.source_location import Site
+from rowlock.model.validation import KEY_BYTES, check_text, shown
+from rowlock.worker.application import AppView
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Definition:
+    """A named schedule and the call that it enqueues."""
+
+    names: tuple[str, ...]
+    """The name, then the aliases of a renamed job."""
+    job: Job[Any, Any]
+    schedule: Schedule
+    call: Callable[[], Call]
+    where: str
+    declared: bool = True
+
+    @property
+    def name(self) -> str:
+        """The schedule's current name."""
+        return self.names[0]
+
+
+class DeclaredSchedules:
+    """The schedules that an application declares, and its `schedule_changes` policy."""
+
+    def __init__(self, changes: object, jobs: Callable[[], Mapping[str, Job[Any, Any]]]) -> None:
+        if changes not in ("refuse", "follow"):
+            raise DeclarationError(f'App: schedule_changes is {shown(changes)}; it must be "refuse" or "follow"')
+        self.follow = changes == "follow"
+        self._jobs = jobs
+        self._named: dict[str, Definition] = {}
+
+    def add(self, name: str, given: object, when: object, options: Mapping[str, object], site: Site) -> None:
+        """Validate and add a schedule. See `App.schedule`."""
+        name = check_text(name, what="app.schedule: name", high=KEY_BYTES)
+        where = f"schedule {shown(name)} ({site})"
+        if other := self.get(name):
+            raise DeclarationError(f"{where}: the name is taken by {other.where}; rename one of them")
+        call = checked_call(given, self._jobs(), where=where)
+        if not call.job.has_handler:
+            raise DeclarationError(
+                f"{where}: the handler of {call.job.name!r} lives in another program; declare the schedule there, or "
+                f"use app.schedules.put"
+            )
+        self._named[name] = Definition((name,), call.job, schedule_of(when, options, where=where), lambda: call, where)
+
+    def check_job(self, job: Job[Any, Any]) -> None:
+        """Raise `DeclarationError` if a new job's schedule would have the name of another schedule."""
+        if job.schedule is not None and (taken := self._named.keys() & job.names):
+            raise DeclarationError(f"{job.where}: {self._named[min(taken)].where} has the same name; rename one")
+
+    def get(self, name: str) -> Definition | None:
+        """Return the schedule with this name or alias, or None."""
+        job = self._jobs().get(name)
+        if job is None or job.schedule is None:
+            return self._named.get(name)
+        return Definition(job.names, job, job.schedule, job.prepare, job.where)
+
+    def in_database(self, database: str) -> list[Definition]:
+        """Return the schedules of one database, sorted by name."""
+        return [
+            each
+            for name in sorted({*self._named, *self._jobs()})
+            if (each := self.get(name)) and each.name == name and each.job.database == database
+        ]
+
+
+class _HasSchedules(Protocol):
+    _schedules: DeclaredSchedules
+
+
+def declared_schedules(app: AppView) -> DeclaredSchedules:
+    """Return the application's schedules. They aren't in `AppView`, because the engine imports no feature."""
+    return cast("_HasSchedules", app)._schedules

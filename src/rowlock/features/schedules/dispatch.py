@@ -1,0 +1,226 @@
+"""Enqueue the due runs of many schedules.
+
+One transaction locks the rows, inserts the jobs and moves the cursors. So each scheduled time creates at most one job,
+however many workers run, and none after the row's deletion has committed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from itertools import islice
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.errors import EnqueueBusy, EnqueueValueError
+from rowlock.features.schedules import heartbeats, sql
+from rowlock.features.schedules.catch_up import Plan, plan, with_backlog
+from rowlock.features.schedules.resolver import Resolver, is_changed
+from rowlock.features.schedules.schedule import Schedule
+from rowlock.features.schedules.sql import Advance, Fault, Position, Row
+from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
+from rowlock.model.job import Call, Job
+from rowlock.store import payload_schemas
+from rowlock.store.database import Database
+from rowlock.store.db import database_now
+from rowlock.store.jobs.insert import Insertion
+from rowlock.worker import fault_points
+
+BATCH_SIZE = 500
+MAX_JOBS = 2_000
+"""A transaction takes no further schedule once it has this many jobs."""
+GRACE = timedelta(seconds=30)
+"""How long a worker leaves a due schedule that it can't run to other workers, before it suspends the schedule."""
+
+
+class InsertError(Exception):
+    """The database refused a job of one of these schedules, and the transaction was rolled back."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        super().__init__()
+        self.names = names
+
+
+@dataclass(slots=True)
+class Dispatched:
+    """The result of one transaction."""
+
+    jobs: dict[Job[Any, Any], tuple[list[EnqueueRequest], list[Enqueued]]] = field(default_factory=dict)
+    missed: dict[str, int] = field(default_factory=dict[str, int])
+    """The number of runs that `catch_up` skipped, by schedule."""
+    overlapped: dict[str, int] = field(default_factory=dict[str, int])
+    """The number of runs that `overlap` skipped, by schedule."""
+    unresolved: list[tuple[Row, Fault]] = field(default_factory=list[tuple[Row, Fault]])
+    suspended: list[tuple[Row, Fault]] = field(default_factory=list[tuple[Row, Fault]])
+    advanced: bool = False
+    position: Position | None = None
+    """Where the next transaction continues, or None after the last due row."""
+
+
+class _Due(NamedTuple):
+    row: Row
+    ids: list[str]
+    """The row's id, and those of its aliases."""
+    call: Call
+    plan: Plan
+    skips_overlap: bool
+
+
+class Dispatcher:
+    """The scheduler's transaction. It enqueues only `jobs`, and `with_hooks` runs the `before_enqueue` hooks."""
+
+    def __init__(
+        self, resolver: Resolver, jobs: Collection[Job[Any, Any]], with_hooks: Callable[[Call], EnqueueRequest]
+    ) -> None:
+        self._resolver = resolver
+        self._jobs = set(jobs)
+        self._with_hooks = with_hooks
+        self._started_at: datetime | None = None
+
+    def dispatch(
+        self,
+        conn: Connection,
+        db: Database,
+        after: Position | None = None,
+        *,
+        only: str | None = None,
+        exclude: Collection[str] = (),
+    ) -> Dispatched:
+        """Process the due schedules after a position, or `only` the one with this name. Raises `InsertError`."""
+        with db.transaction(conn):
+            now = database_now(conn, db)
+            rows = sql.lock(conn, [only], skip_locked=True) if only else sql.lock_due(conn, now, after, BATCH_SIZE)
+            payload_schemas.load(conn, db, {row.signature for row in rows})
+            due, unresolved, last = self._plan(conn, db, [row for row in rows if row.name not in exclude], now)
+            last = last or (rows[-1] if len(rows) == BATCH_SIZE else None)
+            result = Dispatched(
+                missed={each.row.name: each.plan.missed for each in due if each.plan.missed},
+                unresolved=unresolved,
+                suspended=self._suspend(conn, unresolved, now),
+                advanced=bool(due),
+                position=Position(last.next_at, last.id) if last and last.next_at else None,
+            )
+            if due:
+                self._enqueue(conn, db, _without_overlap(conn, db, due, result.overlapped), result)
+                fault_points.hit("cursor-advanced")
+        return result
+
+    def _plan(
+        self, conn: Connection, db: Database, rows: Sequence[Row], now: datetime
+    ) -> tuple[list[_Due], list[tuple[Row, Fault]], Row | None]:
+        """Return the due runs, the rows that can't run here, and the last row if `MAX_JOBS` was reached."""
+        due: dict[str, _Due] = {}
+        unresolved: list[tuple[Row, Fault]] = []
+        plans: dict[tuple[str, datetime | None], Plan] = {}
+        jobs = 0
+        for locked in rows:
+            resolved = self._resolver.resolve(locked)
+            if isinstance(resolved, Fault):
+                unresolved.append((locked, resolved))
+                continue
+            schedule, call = resolved
+            if call.job not in self._jobs:
+                continue
+            row, ids, paused = locked, [locked.id], locked.paused_at is not None
+            if locked.declared:
+                if not (group := self._with_aliases(conn, db, locked)):
+                    continue
+                row, ids = sql.furthest(group), [each.id for each in group]
+                paused = any(each.paused_at for each in group)
+            planned = Plan([], row.cursor_at, None, 0) if paused else _cached_plan(schedule, row, now, plans)
+            due[row.id] = _Due(row, ids, call, planned, schedule.overlap == "skip")
+            if (jobs := jobs + len(planned.times)) >= MAX_JOBS:
+                return list(due.values()), unresolved, locked
+        return list(due.values()), unresolved, None
+
+    def _with_aliases(self, conn: Connection, db: Database, row: Row) -> list[Row]:
+        """Lock all rows of a declared schedule. Return none if one is locked by somebody else, or has other times."""
+        definition = self._resolver.by_name[row.name]
+        if len(definition.names) == 1:
+            return [row]
+        rows = sql.lock(conn, definition.names, skip_locked=True)
+        complete = len(rows) == len(sql.read(conn, db, definition.names))
+        return rows if complete and not is_changed(definition, rows) else []
+
+    def _enqueue(self, conn: Connection, db: Database, due: Sequence[_Due], result: Dispatched) -> None:
+        by_job: dict[Job[Any, Any], list[_Due]] = defaultdict(list)
+        for each in due:
+            by_job[each.call.job].append(each)
+        advances: list[Advance] = []
+        for job in sorted(by_job, key=lambda job: job.name):  # the order of all enqueues, so that keys can't deadlock
+            group = by_job[job]
+            requests = [replace(self._with_hooks(each.call), run_at=at) for each in group for at in each.plan.times]
+            enqueued = _insert(conn, db, group, requests)
+            result.jobs[job] = (requests, enqueued)
+            job_ids = (each.id for each in enqueued)
+            for row, ids, _, (times, cursor, next_at, _), _ in group:
+                recent = row.recent_with(list(islice(job_ids, len(times))))
+                advances += [Advance(id, cursor, next_at, times[-1] if times else None, recent) for id in ids]
+        sql.advance(conn, db, advances)
+
+    def _suspend(
+        self, conn: Connection, unresolved: Sequence[tuple[Row, Fault]], now: datetime
+    ) -> list[tuple[Row, Fault]]:
+        """Take overdue schedules that no worker runs out of the index, so that they cost nothing. Return them."""
+        started_at = self._started_at = self._started_at or now
+        overdue = [(row, why) for row, why in unresolved if now - max(row.next_at or now, started_at) > GRACE]
+        if not overdue:
+            return []
+        declared, announced = heartbeats.live_versions(conn, now), sql.announced(conn, now)
+        suspended = [
+            (row, why)
+            for row, why in overdue
+            if why is Fault.INVALID
+            or not (heartbeats.version(row.name, row.fingerprint) in declared or (row.job, row.signature) in announced)
+        ]
+        for problem in Fault:
+            ids = [row.id for row, why in suspended if why is problem]
+            sql.update(conn, ids, {"problem": problem.value, "next_at": None})
+        return suspended
+
+
+def _cached_plan(schedule: Schedule, row: Row, now: datetime, plans: dict[tuple[str, datetime | None], Plan]) -> Plan:
+    if row.backlog:
+        return with_backlog(schedule, row.backlog_times, plan(schedule, row.cursor_at, now))
+    if row.declared or row.next_at is None or not row.cursor_at < row.next_at <= now:
+        return plan(schedule, row.cursor_at, now)
+    # No run lies between the cursor and `next_at`, so rows with different cursors can share a plan.
+    key = (row.timing, row.next_at)
+    if key not in plans:
+        plans[key] = plan(schedule, row.cursor_at, now)
+    shared = plans[key]
+    # That doesn't hold if a time zone's rules have changed since `next_at` was computed.
+    return shared if not shared.times or shared.times[0] > row.cursor_at else plan(schedule, row.cursor_at, now)
+
+
+def _without_overlap(conn: Connection, db: Database, due: Sequence[_Due], skipped: dict[str, int]) -> list[_Due]:
+    """Apply `overlap="skip"`, and count the runs that it removes in `skipped`."""
+    states = sql.job_states(conn, db, (each.row.last_id for each in due if each.skips_overlap))
+
+    def limited(each: _Due) -> _Due:
+        times = [] if states.get(each.row.last_id) in sql.ACTIVE else each.plan.times[:1]
+        if count := len(each.plan.times) - len(times):
+            skipped[each.row.name] = count
+        return each._replace(plan=each.plan._replace(times=times))
+
+    return [limited(each) if each.skips_overlap else each for each in due]
+
+
+def _insert(
+    conn: Connection, db: Database, group: Sequence[_Due], requests: Sequence[EnqueueRequest]
+) -> list[Enqueued]:
+    insertion, errors = Insertion(db, group[0].call.job, requests, exact=True), db.dialect.errors
+    try:
+        insertion.join(conn)
+    except (DBAPIError, EnqueueBusy, EnqueueValueError) as error:
+        if isinstance(error, DBAPIError):
+            key_is_busy = insertion.has_keys and errors.is_lock_timeout(error)
+            if not key_is_busy and not errors.is_statement_fault(error):
+                raise
+        raise InsertError([each.row.name for each in group]) from error
+    return insertion.results()

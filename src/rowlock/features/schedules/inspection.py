@@ -1,0 +1,202 @@
+"""Describe stored and declared schedules, and find those that need attention."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from enum import StrEnum
+
+from msgspec import DecodeError
+from sqlalchemy.engine import Connection
+
+from rowlock.features.schedules import sql
+from rowlock.features.schedules.calls import decode_call
+from rowlock.features.schedules.changes import not_found
+from rowlock.features.schedules.declarations import Definition
+from rowlock.features.schedules.resolver import ADVICE, Resolver, is_changed, reason, rows_of
+from rowlock.features.schedules.schedule import decode_schedule
+from rowlock.features.schedules.sql import Fault, Row
+from rowlock.model.durations import about
+from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.settlement import State
+from rowlock.model.validation import counted, did_you_mean
+from rowlock.store import payload_schemas
+from rowlock.store.database import Database
+from rowlock.store.db import database_now
+from rowlock.worker.application import AppView
+
+LATE = timedelta(minutes=1)
+OVERDUE = timedelta(seconds=5)
+
+
+class ScheduleState(StrEnum):
+    """The state of a schedule, as this application sees it."""
+
+    OK = "ok"
+    NEW = "new"
+    """No worker has seen the declared schedule yet. It starts when the first worker sees it."""
+    CHANGED = "changed"
+    """The declared times differ from the stored ones. The change waits for `accept`, or for old workers to stop."""
+    PAUSED = "paused"
+    """The schedule enqueues no jobs until it is resumed."""
+    GONE = "gone"
+    """The schedule was declared in code, but this application doesn't declare it."""
+    BROKEN = "broken"
+    """The schedule's job is gone, or no longer takes the stored arguments."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleInfo:
+    """One schedule, as it is now. Times are aware and in UTC."""
+
+    name: str
+    """The schedule's name. For `schedule=` on a job, it is the job's name."""
+    database: str
+    state: ScheduleState
+    job: str
+    declared: bool
+    """False for a schedule from `app.schedules.put`."""
+    expression: str
+    """The cron expressions with their time zones, and the intervals. Empty if the stored ones are invalid."""
+    description: str
+    """The times in English."""
+    next: datetime | None
+    """The time of the next run, or None unless the state is ok or new."""
+    lag: timedelta
+    """How overdue the next run is. Close to zero while a worker is running."""
+    last: datetime | None
+    """The scheduled time of the most recent run, or None."""
+    last_state: State | None
+    """The state of the most recent run's job, or None if that doesn't exist."""
+    recent_ids: tuple[int, ...]
+    """The job ids of the last ten runs, newest first. Retention may have deleted the jobs."""
+    problem: str | None
+    """Why the schedule is changed, gone or broken, and what to do."""
+    arguments: str | None = field(repr=False)
+    """The arguments as a JSON object, or None if they are unknown."""
+
+
+def list_(
+    conn: Connection, db: Database, app: AppView, search: str | None, after: str | None, limit: int | None
+) -> list[ScheduleInfo]:
+    """Return a page of the stored and the declared schedules, by name."""
+    resolver, part = Resolver(app, db), (search or "").lower()
+    rows = {row.name: row for row in sql.page(conn, search, after, limit and limit + len(resolver.by_name))}
+    declared = [
+        each.name
+        for each in resolver.declared
+        if each.name > (after or "") and (part in each.name.lower() or part in each.job.name.lower())
+    ]
+    return _describe(conn, db, resolver, sorted([*declared, *rows.keys() - resolver.by_name.keys()])[:limit], rows)
+
+
+def get(conn: Connection, db: Database, app: AppView, name: str) -> ScheduleInfo:
+    """Return one schedule. Raises `NotFound`."""
+    resolver, rows = Resolver(app, db), sql.read(conn, db, [name])
+    if name not in rows and name not in resolver.by_name:
+        raise not_found(db, name, did_you_mean(name, resolver.by_name))
+    return _describe(conn, db, resolver, [name], rows)[0]
+
+
+def _describe(
+    conn: Connection, db: Database, resolver: Resolver, names: Sequence[str], loaded: Mapping[str, Row]
+) -> list[ScheduleInfo]:
+    declared = {alias for name in names if name in resolver.by_name for alias in resolver.by_name[name].names}
+    stored = {**loaded, **sql.read(conn, db, declared - loaded.keys())}
+    payload_schemas.load(conn, db, {row.signature for row in stored.values()})
+    now, states = database_now(conn, db), sql.job_states(conn, db, (row.last_id for row in stored.values()))
+
+    def info(name: str) -> ScheduleInfo:
+        own = resolver.by_name.get(name)
+        rows = rows_of(own, stored) if own else [stored[name]]
+        row = sql.furthest(rows) if rows else None
+        state, problem = _state(resolver, own, rows)
+        schedule = own.schedule if own else decode_schedule(rows[0].timing)
+        next_at = None
+        if schedule and state in (ScheduleState.OK, ScheduleState.NEW):
+            next_at = row.next_at if row and row.backlog else schedule.next(row.cursor_at if row else now)
+        arguments = None
+        with suppress(DecodeError):
+            arguments = own.call().request.payload if own else decode_call(rows[0].request).payload
+        return ScheduleInfo(
+            name=own.name if own else name,
+            database=db.name,
+            state=state,
+            job=own.job.name if own else rows[0].job,
+            declared=own is not None or rows[0].declared,
+            expression=str(schedule or ""),
+            description=schedule.describe() if schedule else "",
+            next=next_at,
+            lag=now - min(next_at or now, now),
+            last=row.last_run_at if row else None,
+            last_state=states.get(row.last_id) if row else None,
+            recent_ids=tuple(map(int, row.recent_ids.split())) if row else (),
+            problem=problem,
+            arguments=arguments,
+        )
+
+    return [info(name) for name in names]
+
+
+def _state(resolver: Resolver, own: Definition | None, rows: Sequence[Row]) -> tuple[ScheduleState, str | None]:
+    if not rows:
+        return ScheduleState.NEW, None
+    if own and is_changed(own, rows):
+        if resolver.follow:
+            return ScheduleState.CHANGED, "these new times take over once no live worker declares the old ones"
+        return ScheduleState.CHANGED, "no worker starts before these new times are accepted"
+    row = rows[0]
+    resolved = resolver.resolve(row)
+    if resolved is Fault.UNDECLARED:
+        return ScheduleState.GONE, "it was removed from the code, or belongs to another program"
+    if problem := resolved if isinstance(resolved, Fault) else "" if own else row.problem:
+        return ScheduleState.BROKEN, f"{reason(problem, row.job)}; {ADVICE}"
+    return ScheduleState.PAUSED if any(each.paused_at for each in rows) else ScheduleState.OK, None
+
+
+def changed(conn: Connection, db: Database, app: AppView) -> list[Definition]:
+    """Return the declared schedules whose stored times differ."""
+    resolver = Resolver(app, db)
+    stored = sql.read(conn, db, resolver.by_name)
+    return [each for each in resolver.declared if is_changed(each, rows_of(each, stored))]
+
+
+def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
+    """Return the changed, broken and late schedules. Those with the same cause are one problem."""
+    resolver, now = Resolver(app, db), database_now(conn, db)
+    found = [
+        Problem(
+            ProblemKind.CHANGED_SCHEDULE,
+            f"Schedule {each.name!r} has changed, so no worker can start",
+            "Accept the new times, or restore the old ones.",
+            ("schedules", "accept", each.name),
+            count=1,
+        )
+        for each in (() if resolver.follow else changed(conn, db, app))
+    ]
+    groups = sql.versions(conn, suspended=False)
+    payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
+    announced = sql.announced(conn, now) if groups else ()
+    for (suspended, version), count in groups.items():
+        fault = suspended or resolver.check_version(*version)
+        if not fault or (row := sql.example(conn, suspended, version)) is None:
+            continue
+        # The job may belong to another program. That program's workers would keep the schedule on time.
+        if suspended or version not in announced or now - (row.next_at or now) > OVERDUE:
+            summary = f"can't run, because {reason(fault, row.job)}"
+            found.append(_problem(ProblemKind.BROKEN_SCHEDULE, row, count, summary, f"{ADVICE.capitalize()}."))
+    if late := sql.overdue(conn, now - LATE, resolver.by_name):
+        count, row = late
+        summary = f"{'is' if count == 1 else 'are up to'} {about(now - (row.next_at or now))} late"
+        advice = f"Start a worker that has job {row.job!r}. If one is running, check its log."
+        found.append(_problem(ProblemKind.LATE_SCHEDULE, row, count, summary, advice))
+    return found
+
+
+def _problem(kind: ProblemKind, example: Row, count: int, summary: str, advice: str) -> Problem:
+    subject = f"Schedule {example.name!r}" + (f" and {counted(count - 1, 'other')}" if count > 1 else "")
+    return Problem(
+        kind, f"{subject} {summary}", advice, ("schedules", "show", example.name), count=count, job=example.job
+    )

@@ -1,0 +1,68 @@
+"""Match stored schedules with the jobs and declarations of this application."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from rowlock.features.schedules.calls import restore_call
+from rowlock.features.schedules.declarations import Definition, declared_schedules
+from rowlock.features.schedules.schedule import Schedule, decode_schedule
+from rowlock.features.schedules.sql import Fault, Row
+from rowlock.model.job import Call
+from rowlock.store.database import Database
+from rowlock.worker.application import AppView
+
+ADVICE = "restore the job (aliases= keeps a name, accepts= a signature), put the schedule again, or delete it"
+_REASONS: Mapping[str, str] = {
+    Fault.UNDECLARED: "this application doesn't declare this schedule of job {job!r}",
+    Fault.UNKNOWN_JOB: "this application has no job {job!r}",
+    Fault.SCHEMA_MISMATCH: "the stored arguments don't fit the parameters of job {job!r}",
+    Fault.INVALID: "the stored times, time zone, arguments or options for job {job!r} are no longer valid",
+}
+
+
+def reason(problem: str, job: str) -> str:
+    """Describe a problem, without any of the schedule's arguments."""
+    return _REASONS.get(problem, _REASONS[Fault.INVALID]).format(job=job)
+
+
+def is_changed(definition: Definition, rows: Iterable[Row]) -> bool:
+    """Return whether the stored times differ from the declared ones."""
+    return any(row.fingerprint != definition.schedule.fingerprint for row in rows)
+
+
+def rows_of(definition: Definition, rows: Mapping[str, Row]) -> list[Row]:
+    """Return the rows that are stored under a schedule's name and aliases."""
+    return [rows[name] for name in definition.names if name in rows]
+
+
+class Resolver:
+    """An application's view of one database's schedules. Load the rows' payload schemas before resolving them."""
+
+    def __init__(self, app: AppView, db: Database) -> None:
+        self._db = db
+        self._jobs = app.declared_jobs
+        self.follow = declared_schedules(app).follow
+        self.declared = declared_schedules(app).in_database(db.name)
+        self.by_name = {name: each for each in self.declared for name in each.names}
+
+    def check_version(self, name: str, signature: str) -> Fault | None:
+        """Return why calls with this job name and signature can't be enqueued, or None."""
+        job = self._jobs.get(name)
+        if job is None or job.database != self._db.name:
+            return Fault.UNKNOWN_JOB
+        return None if job._knows(signature, self._db.payload_schemas) else Fault.SCHEMA_MISMATCH
+
+    def resolve(self, row: Row) -> tuple[Schedule, Call] | Fault:
+        """Return a row's times and call, or why this application can't run it."""
+        try:
+            if row.declared:
+                own = self.by_name.get(row.name)
+                return Fault.UNDECLARED if own is None or is_changed(own, [row]) else (own.schedule, own.call())
+            if problem := self.check_version(row.job, row.signature):
+                return problem
+            call = restore_call(self._jobs[row.job], row.signature, row.request)
+        except Exception:  # noqa: BLE001 - this runs the user's validators and upgrades, which must stop no other schedule
+            return Fault.INVALID
+        schedule = decode_schedule(row.timing)
+        return Fault.INVALID if schedule is None else (schedule, call)
