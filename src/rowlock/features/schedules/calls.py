@@ -46,7 +46,7 @@ def encode_call(call: Call) -> str:
     options = {
         name: value.total_seconds() if isinstance(value, timedelta) else value
         for name, value in given.items()
-        if value is not None and name not in ("connection", "detached")
+        if value is not None and name not in ("connection", "detached", "schema")
     }
     return json.dumps(msgspec.to_builtins(StoredCall(call.request.payload, options)))
 

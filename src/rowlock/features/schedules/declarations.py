@@ -50,6 +50,8 @@ class DeclaredSchedules:
         if other := self.get(name):
             raise DeclarationError(f"{where}: the name is taken by {other.where}; rename one of them")
         call = checked_call(given, self._jobs(), where=where)
+        if call.options.get("schema") is not None:
+            raise DeclarationError(f"{where}: declared schedules run in the main schema; use app.schedules.put")
         if not call.job.has_handler:
             raise DeclarationError(
                 f"{where}: the handler of {call.job.name!r} lives in another program; declare the schedule there, or "

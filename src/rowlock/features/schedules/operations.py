@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from sqlalchemy.engine import Connection
 
 from rowlock.admin.filters import ActionOptions, checked_by
-from rowlock.connections import Async, Sync, arun, async_connection, run, sync_connection
-from rowlock.databases import pick
+from rowlock.connections import Async, Sync, arun, run
+from rowlock.databases import in_current_schema, of_call, pick
 from rowlock.errors import ArgumentError, InvalidState, NotFound
 from rowlock.features.schedules import changes, inspection, sql
 from rowlock.features.schedules.calls import checked_call
@@ -34,7 +34,6 @@ from rowlock.worker.monitoring.events import Events
 
 T = TypeVar("T")
 ChooseConnection = Callable[[Job[Any, Any], object, bool], Any]
-_WHAT = "a change of a schedule"
 
 
 class Schedules:
@@ -75,8 +74,9 @@ class Schedules:
             RowlockError: The errors of `job.enqueue`.
         """
         db, definition, joined = self._definition(name, call, when, connection, options)
-        caller = None if joined is None else sync_connection(joined, who="schedules.put")
-        return operate.run(db, _put(db, definition, caller), caller, what=_WHAT)
+        if joined is None and definition.call().options.get("detached"):
+            return operate.run(db, _put(db, definition))
+        return run(db, _put(db, definition), joined, who="schedules.put")
 
     async def aput(
         self,
@@ -89,8 +89,7 @@ class Schedules:
     ) -> bool:
         """`put` for async code, with the same arguments, result and errors."""
         db, definition, joined = self._definition(name, call, when, connection, options)
-        caller = None if joined is None else await async_connection(joined, who="schedules.aput")
-        return await operate.arun(db, _put(db, definition, caller and caller.sync_connection), caller, what=_WHAT)
+        return await arun(db, _put(db, definition), joined, who="schedules.aput")
 
     def delete(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Delete a schedule that `put` created. After the commit, it enqueues no job. Jobs already enqueued still run.
@@ -281,7 +280,8 @@ class Schedules:
             used = sorted({job.database for job in self._program.declared_jobs.values()})
             if len(used) > 1:
                 raise ArgumentError(f"schedule {shown(name)} can be in {' or '.join(used)}; name its database")
-            database = used[0] if used else None
+            if used:
+                return in_current_schema(self._program.databases, used[0]), None
         return pick(self._program.databases, database), None
 
     def _definition(
@@ -294,7 +294,7 @@ class Schedules:
         call, schedule = checked_call(given, jobs, where=where), schedule_of(when, options, where=where)
         joined = self._choose(call.job, *shared_connection([call], jobs, connection, False, who="schedules.put"))
         definition = Definition((name,), call.job, schedule, lambda: call, where, declared=False)
-        return pick(self._program.databases, call.job.database), definition, joined
+        return of_call(self._program.databases, call), definition, joined
 
     def _delete(
         self, name: str, connection: object, *, by: str | None = None, database: str | None = None
@@ -303,7 +303,7 @@ class Schedules:
         if own is not None:
             raise changes.declared_error(name)
         # Join the transaction that an enqueue in this database would join.
-        job = next((job for job in self._program.declared_jobs.values() if job.database == db.name), None)
+        job = next((job for job in self._program.declared_jobs.values() if job.database == db.declared_name), None)
         joined = connection if job is None else self._choose(job, connection, False)
         return db, _atomically(db, lambda conn: changes.delete(conn, db, name, by)), joined
 
@@ -398,9 +398,11 @@ def _checked_page(
     return search, after, limit
 
 
-def _put(db: Database, definition: Definition, caller: Connection | None) -> Operation[bool]:
+def _put(db: Database, definition: Definition) -> Operation[bool]:
     parameters = definition.job._parameters
-    yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
+    if parameters.fingerprint not in db.payload_schemas:
+        caller = yield Step(lambda conn: None if db.in_transaction(conn) else conn)
+        yield from save_for_enqueue(db, {parameters.fingerprint: parameters.schema}, caller)
     return (yield from _atomically(db, lambda conn: changes.put(conn, db, definition)))
 
 

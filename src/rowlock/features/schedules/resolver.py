@@ -49,7 +49,7 @@ class Resolver:
     def check_version(self, name: str, signature: str) -> Fault | None:
         """Return why calls with this job name and signature can't be enqueued, or None."""
         job = self._jobs.get(name)
-        if job is None or job.database != self._db.name:
+        if job is None or job.database != self._db.declared_name:
             return Fault.UNKNOWN_JOB
         return None if job._knows(signature, self._db.payload_schemas) else Fault.SCHEMA_MISMATCH
 
