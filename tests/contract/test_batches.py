@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -139,6 +140,20 @@ async def test_batches_work_in_coroutines(
         await wait_until_async(lambda: made.ends)
     assert made.ends == [BatchEnded(batch.id, 3, 1, 0, 0)]
     assert [event.id for event in live.told("enqueued") if event.job == "last"] == [live.rows()[-1].id]
+
+
+@pytest.mark.databases("sqlite", reason="only SQLite runs async calls on one thread")
+async def test_an_enqueue_in_a_transaction_does_not_queue_behind_a_write_that_waits_for_it(
+    app_factory: Callable[..., App], database: Database
+) -> None:
+    live = Live(app_factory, database)
+    made = Work(live.jobs)
+    async with live.app.batch(then=made.last) as batch:
+        waiting = asyncio.create_task(live.app.queues.apause("other"))
+        await asyncio.sleep(0)
+        await made.work.using(batch=batch).aenqueue("ok")
+        assert not waiting.done()
+    assert await waiting
 
 
 # --- what an operator does meanwhile --------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from rowlock import App, Context, JobGroup
 from rowlock.store import schema
 from rowlock.store.jobs.claim import claim
-from rowlock.store.jobs.known_jobs import block_unknown, strangers
+from rowlock.store.jobs.known_jobs import block_unknown, unknown_versions
 from rowlock.store.jobs.rescue import bury, rescue
 from rowlock.store.types import JobVersion, Source, VersionSet
 from rowlock.testing import TestApp
@@ -237,7 +237,7 @@ def test_undecodable_bytes_do_not_affect_other_jobs(database: Database, column: 
         assert [record.id for record in jobs.db.run(bury)] == [spent]
         assert [record.id for record in jobs.db.run(rescue)] == [held.id]
         known = {JobVersion("a", FINGERPRINT)}
-        jobs.db.run(strangers, known, 0)
+        jobs.db.run(unknown_versions, known, 0)
         moved = {record.id for record in jobs.db.run(block_unknown, known, 0)}
         assert moved == {"job": {*bad, held.id}, "fingerprint": {*bad, held.id}}.get(column, set())
 

@@ -170,9 +170,18 @@ class Database(SqlContext):
         """`arun` for a function that only reads. On SQLite it never takes the write lock."""
         return await self._arun(Kind.READ, function, args, kwargs)
 
+    async def aread_concurrently(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """`aread` for a caller with an open transaction.
+
+        On SQLite it bypasses the writer thread, which may be waiting for that transaction's write lock.
+        """
+        return await self._arun(Kind.CONCURRENT_READ, function, args, kwargs)
+
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         with translated(self):
             if self.dialect.one_writer:
+                if kind is Kind.CONCURRENT_READ:
+                    return await asyncio.to_thread(self.run, function, *args, **kwargs)
                 while True:
                     try:
                         return await self._writer_thread().submit(kind, function, args, kwargs)

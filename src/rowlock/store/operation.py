@@ -81,7 +81,7 @@ async def arun(
     async def do(step: Step) -> Any:
         if caller is not None and step.on is On.CALLER:
             return await caller.run_sync(step.work)
-        return await (db.aread if step.on is On.BESIDE else db.arun)(_do, step)
+        return await (db.aread_concurrently if step.on is On.BESIDE else db.arun)(_do, step)
 
     with qualifying(None if caller is None else caller.sync_connection, db):
         return await _driven(db, operation, do, what=what, joined=caller is not None)

@@ -28,6 +28,7 @@ class Kind(Enum):
     """Whether a function reads, may write, or always writes."""
 
     READ = "reads"
+    CONCURRENT_READ = "reads, and must not wait for queued writes"
     SEEK = "looks first, and writes only what it finds"
     WRITE = "writes"
 
