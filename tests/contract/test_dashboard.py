@@ -10,7 +10,6 @@ from functools import partial
 from typing import Any
 
 import pytest
-from sqlalchemy import func, select
 from starlette.exceptions import HTTPException
 
 from rowlock import App, Backoff, BatchEnded, Context, JobGroup
@@ -19,16 +18,14 @@ from rowlock.model.limits import read_limit
 from rowlock.store import schema
 from rowlock.store.admin import failures
 from rowlock.store.admin.limits import declare
-from rowlock.store.history import add, history
 from rowlock.store.workers import write_alive
 from rowlock.web.dashboard import dashboard
 from rowlock.web.guards import TokenGuard
-from support.databases import Database
 from support.jobtable import JobTable
 from support.visitor import ADA, EVE, Visitor, by_name
 from support.waiting import wait_until
 
-PAGES = ("/", "/jobs", "/failures", "/batches", "/queues", "/schedules", "/limits", "/workers", "/audit")
+PAGES = ("/", "/jobs", "/failures", "/charts", "/batches", "/queues", "/schedules", "/limits", "/workers", "/audit")
 HOSTILE = "<script>alert(1)</script>\"'><img src=x onerror=alert(1)>{{ 7*7 }}"
 PASSWORD = "a long enough password"
 
@@ -104,46 +101,18 @@ def test_the_overview_has_a_history(jobs: JobGroup, shop: App, ada: Visitor) -> 
     assert "The last 24 hours 3 attempts succeeded, 2 failed" in ada.text("/")
 
 
-def test_a_worker_has_one_row_for_each_quarter_of_an_hour(database: Database) -> None:  # contract: D1
-    with JobTable(database) as table:
-        place = None
-        for minutes in (1, 13, 1, 30):
-            place = table.db.run(add, 5, 1, place)
-            table.clock.move(minutes=minutes)
-        table.db.run(add, 7, 0, None)  # another worker
-        assert [tuple(each)[1:] for each in table.db.run(history, 4)] == [(15, 3), (5, 1), (0, 0), (7, 0)]
-        assert table.db.run(lambda conn, _db: conn.execute(select(func.count(schema.history.c.id))).scalar()) == 3
-
-
 def test_records_by_state_filter_and_page(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1, O1
     letters(shop, table, 55, key=None)
     [id] = table.add(key="order:7", queue="billing")
     table.add(queue="billing")
     assert "Due 2 Retrying Scheduled Running Succeeded Dead 55" in ada.text("/jobs")
-    assert f"a {id} pending order:7" in ada.text("/jobs?state=pending&key=order:7&queue=billing")
+    assert f"a {id} due order:7" in ada.text("/jobs?state=pending&key=order:7&queue=billing")
     assert "No job matches" in ada.text("/jobs?key=order:8")
     assert "No job is running" in ada.text("/jobs?state=running")
     first = ada.get("/jobs?state=dead&error=mail.Refused").text
     [older] = re.findall(r'href="([^"]*after=[^"]*)" rel="next"', first)
     second = ada.get(older.replace("&amp;", "&")).text
     assert (first.count('<tr id="record-'), second.count('<tr id="record-')) == (50, 5)
-
-
-def test_a_filter_looks_at_the_newest_records_first(
-    ada: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
-) -> None:  # contract: D4
-    monkeypatch.setattr("rowlock.web.pages.jobs.SEARCHED", 3)
-    [old] = table.add(key="order:7")
-    table.change(old, state="succeeded")
-    assert "were searched" not in ada.text("/jobs?key=none")  # there are no others
-    table.add(5)
-    for path in ("/jobs?key=order:7", "/jobs?key=order:7&state=succeeded"):
-        said = ada.get(path).text
-        assert "No job matches" in said
-        assert "Only the newest 3 jobs were searched" in said
-        [everything] = re.findall(r'href="([^"]*all=yes[^"]*)"', said)
-        assert f'id="record-{old}"' in ada.get(everything.replace("&amp;", "&")).text
-    assert "were searched" not in ada.text("/jobs")
 
 
 def test_one_record_with_its_attempts(ada: Visitor, jobs: JobGroup, shop: App) -> None:  # contract: D1, S8

@@ -20,8 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from rowlock import Access, App, Backoff, BatchEnded, Context, SafeError
-from rowlock.store import schema
-from rowlock.store.history import QUARTER, quarter_of
+from rowlock.store.history import QUARTER, Counters, add, quarter_of
 from support.browser import browser, served
 from support.waiting import wait_until
 
@@ -32,7 +31,11 @@ PAGES = (
     "jobs",
     "jobs?state=dead",
     "failures",
+    "jobs?search=partner+771",
+    "charts",
+    "charts?job=shop.call_partner",
     "batches",
+    "batches/1",
     "queues",
     "schedules",
     "limits",
@@ -79,11 +82,16 @@ def lively(app: App) -> None:
     """Run some jobs, let some fail, and enqueue a backlog."""
     jobs = app.declared_jobs
     now = quarter_of(datetime.now(UTC))
-    day = [
-        {"at": now - n * QUARTER, "succeeded": int(900 + 700 * sin(n / 15)), "failed": 0 if n > 9 else 40 - 4 * n}
-        for n in range(1, 96)
-    ]
-    app.databases["default"].run(lambda conn, _db: conn.execute(schema.history.insert(), day))
+    for n in range(1, 96):
+        good, bad = int(450 + 350 * sin(n / 15)), 0 if n > 9 else 40 - 4 * n
+        calls = good + bad
+        quarter = {
+            ("billing", "shop.send_invoice"): Counters(good, 0, good, good * 80_000, good, good**2 * 300),
+            ("default", "shop.call_partner"): Counters(
+                good, bad, calls, good * (240_000 + n * 7919 % 50_000) + bad * 9_000_000, calls, calls**2 * 500
+            ),
+        }
+        app.databases["default"].run(add, quarter, now - n * QUARTER)
     jobs["shop.send_invoice"].enqueue_many(range(1, 41))
     jobs["shop.call_partner"].enqueue_many(range(7700, 7731))
     wait_until(lambda: all(count.state in {"succeeded", "dead"} for count in app.jobs.counts()))

@@ -74,6 +74,7 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
 
         # One of them: read its error, look at its input, run it again, and see it succeed without a reload.
         page.get_by_role("link", name="Jobs").click()
+        page.get_by_text("Filters", exact=True).click()
         page.get_by_label("Key").fill(HOSTILE)
         page.get_by_role("button", name="Filter").click()
         assert "queue=" not in page.url

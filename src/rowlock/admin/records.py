@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, Unpack, overload
 
 from rowlock.admin.filters import (
@@ -16,10 +17,12 @@ from rowlock.admin.filters import (
     checked_ids,
     checked_limit,
     checked_max,
+    checked_timeout,
 )
 from rowlock.connections import Async, Sync, arun, run
 from rowlock.databases import pick
 from rowlock.errors import ArgumentError
+from rowlock.model.durations import Duration
 from rowlock.model.settlement import State
 from rowlock.model.validation import shown
 from rowlock.store import attachments
@@ -35,6 +38,7 @@ from rowlock.store.admin.release import Known, Release
 from rowlock.store.admin.replay import Purge, Replay, Restore
 from rowlock.store.admin.rerun import Rerun
 from rowlock.store.admin.run_now import RunNow
+from rowlock.store.admin.scan import scan
 from rowlock.store.database import Database
 from rowlock.store.db import in_snapshot
 from rowlock.store.failed_attempts import FailedAttempt, last_of
@@ -47,6 +51,13 @@ from rowlock.worker.registry import KnownVersions
 _CHANGES = {Action.PURGE: Purge, Action.RUN_NOW: RunNow}
 _REQUEUES = {Action.REPLAY: Replay, Action.RELEASE: Release, Action.RESTORE: Restore, Action.RERUN: Rerun}
 """The changes that depend on the jobs that the application declares."""
+
+
+def _page_query(filter: JobFilter, limit: int, after: int | None, timeout: Duration | None) -> Callable[..., Page]:
+    wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
+    if timeout is None:
+        return partial(in_snapshot(records.list_), filter=wanted, limit=limit, after=after)
+    return partial(scan, filter=wanted, limit=limit, after=after, timeout_s=checked_timeout(timeout).total_seconds())
 
 
 class StoredJobs:
@@ -110,13 +121,22 @@ class StoredJobs:
         return await self._database(database).aread(attachments.load, "results", checked_id(id))
 
     def list(
-        self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[JobFilter]
+        self,
+        *,
+        limit: int = 50,
+        after: int | None = None,
+        timeout: Duration | None = None,
+        database: str | None = None,
+        **filter: Unpack[JobFilter],
     ) -> Page:
         """Return a page of the jobs that match every given filter, newest first.
 
         Args:
             limit: The size of the page, 1..1,000.
             after: The `next` of the previous page.
+            timeout: A time limit for searching: a timedelta, seconds, or a string such as "5s". It is checked between
+                statements. When it is reached, the page can be short or empty: its `searched_to` says how far the
+                search got, and its `next` continues from there. By default there is no limit.
             database: The name of a configured database. Optional if there is only one, or one named "default".
             **filter: See `JobFilter`.
 
@@ -126,15 +146,19 @@ class StoredJobs:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
-        return self._database(database).run(in_snapshot(records.list_), wanted, limit=limit, after=after)
+        return self._database(database).run(_page_query(filter, limit, after, timeout))
 
     async def alist(
-        self, *, limit: int = 50, after: int | None = None, database: str | None = None, **filter: Unpack[JobFilter]
+        self,
+        *,
+        limit: int = 50,
+        after: int | None = None,
+        timeout: Duration | None = None,
+        database: str | None = None,
+        **filter: Unpack[JobFilter],
     ) -> Page:
         """`list` for async code, with the same arguments, result and errors."""
-        wanted, limit, after = checked_filter(**filter), checked_limit(limit), checked_after(after)
-        return await self._database(database).aread(in_snapshot(records.list_), wanted, limit=limit, after=after)
+        return await self._database(database).aread(_page_query(filter, limit, after, timeout))
 
     def counts(self, *, states: Collection[State] = tuple(State), database: str | None = None) -> tuple[Count, ...]:
         """Return the number of jobs by queue and state. Pending jobs are split into due, retrying and scheduled.

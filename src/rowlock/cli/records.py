@@ -72,6 +72,12 @@ Search = Annotated[
         show_default=False,
     ),
 ]
+Timeout = Annotated[
+    str | None,
+    typer.Option(
+        metavar="SPAN", help="Stop searching after this long. The default is 10s with --search.", show_default=False
+    ),
+]
 Limit = Annotated[int, typer.Option(min=1, max=1000, help="The page size.")]
 After = Annotated[
     int | None,
@@ -100,6 +106,7 @@ def list_(
     search: Search = None,
     limit: Limit = 50,
     after: After = None,
+    timeout: Timeout = None,
     database: DatabaseOption = None,
     json: Json = False,
 ) -> None:
@@ -109,6 +116,7 @@ def list_(
     Examples:
       rowlock jobs list newsroom.main:app --state dead --limit 20
       rowlock jobs list --job news.publish --older-than 1d --json
+      rowlock jobs list --search "order 4750" --since 7d
     """
     with closing(application(app)) as program:
         page = program.jobs.list(
@@ -126,16 +134,21 @@ def list_(
             search=search,
             limit=limit,
             after=after,
+            timeout=age(timeout or (search and "10s"), "--timeout"),
             database=database,
         )
         if not page.items:
             note_unknown(program, job)
     if json:
-        output.document({"items": [_as_json(record) for record in page.items], "next": page.next})
+        output.document(
+            {"items": [_as_json(record) for record in page.items], "next": page.next, "searched_to": page.searched_to}
+        )
         return
     columns = ("id", "state", "job", "queue", "attempt", "run at", "key", "error")
     output.table(columns, [_row(record) for record in page.items])
-    if page.next is not None:
+    if page.searched_to is not None:
+        output.note(f"time limit reached; searched back to {instant(page.searched_to)}; continue: --after {page.next}")
+    elif page.next is not None:
         output.note(f"there are more: --after {page.next}")
 
 

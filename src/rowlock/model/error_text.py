@@ -87,7 +87,13 @@ def full_summary(error: BaseException) -> str:
 @_guarded
 def full_text(error: BaseException) -> str:
     """Return the traceback including exception messages. A long traceback is truncated at the start."""
-    parts = traceback.format_exception(error)
+    first = error.__traceback__
+    while first is not None and _package(first.tb_frame) in {
+        "rowlock",
+        "contextlib",
+    }:  # the frames that call the handler
+        first = first.tb_next
+    parts = traceback.format_exception(type(error), error, first or error.__traceback__)
     text = _storable("".join(part if len(part) <= PART_LIMIT else f"{part[:PART_LIMIT]}…\n" for part in parts))
     return text.encode()[-KEPT_BYTES:].decode("utf-8", "ignore")
 

@@ -1,39 +1,71 @@
-"""Counts of succeeded and failed attempts, in 15-minute buckets.
+"""Counts and durations of attempts, for each queue and job, in 15-minute buckets.
 
-Each worker updates its own rows, which avoids both lock contention and counting the job table.
+All workers add to the same rows, so reading them doesn't get slower with more workers or more stored jobs.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from sqlalchemy import func, select
+from sqlalchemy import Select, func, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.store import schema
 from rowlock.store.db import database_now
+from rowlock.store.dialects.base import digest, fetch
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 QUARTER = timedelta(minutes=15)
+_IDS_PER_QUARTER = 2**38
+_ROWS_PER_INSERT = 100
 
 
-class Quarter(NamedTuple):
-    """The counts of one 15-minute bucket."""
+class Counters(NamedTuple):
+    """Sums over some attempts. `run_us` is the run time of `runs` of them, `wait_us` the waiting time of `claims`."""
 
-    at: datetime
-    """The start of the bucket."""
-    succeeded: int
-    failed: int
+    succeeded: int = 0
+    failed: int = 0
+    runs: int = 0
+    run_us: int = 0
+    claims: int = 0
+    wait_us: int = 0
+
+    @property
+    def run_time(self) -> timedelta | None:
+        """The mean run time of the handler, or None if none has ended."""
+        return timedelta(microseconds=self.run_us / self.runs) if self.runs else None
+
+    @property
+    def waiting_time(self) -> timedelta | None:
+        """The mean time from due to claimed, or None if nothing was claimed."""
+        return timedelta(microseconds=self.wait_us / self.claims) if self.claims else None
 
 
-class Place(NamedTuple):
-    """The history row that a worker last updated."""
+class Totals(NamedTuple):
+    """The counters of one job in one queue. For a queue table, both names are the subscription's."""
 
-    id: int
-    at: datetime
+    queue: str
+    job: str
+    counters: Counters
+
+    @property
+    def succeeded(self) -> int:
+        """The number of attempts that succeeded."""
+        return self.counters.succeeded
+
+    @property
+    def failed(self) -> int:
+        """The number of attempts that failed."""
+        return self.counters.failed
+
+
+def combined(counters: Iterable[Counters]) -> Counters:
+    """Return the sum of these counters."""
+    return Counters(*map(sum, zip(*counters, strict=True)))
 
 
 def quarter_of(moment: datetime) -> datetime:
@@ -41,23 +73,64 @@ def quarter_of(moment: datetime) -> datetime:
     return moment.replace(minute=moment.minute // 15 * 15, second=0, microsecond=0)
 
 
-def add(conn: Connection, db: SqlContext, succeeded: int, failed: int, last: Place | None) -> Place:
-    """Add a worker's counts to the current bucket. Pass the returned row as `last` next time."""
-    c, at = schema.history.c, quarter_of(database_now(conn, db))
-    if last is not None and last.at == at:
-        sums = {"succeeded": c.succeeded + succeeded, "failed": c.failed + failed}
-        conn.execute(schema.history.update().where(c.id == last.id).values(sums))
-        return last
-    made = conn.execute(schema.history.insert().values(at=at, succeeded=succeeded, failed=failed))
-    assert made.inserted_primary_key is not None
-    return Place(made.inserted_primary_key[0], at)
+def _first_id(quarter: datetime) -> int:
+    """Return a bucket's lowest row id. A row's id is this plus a hash of its queue and job.
+
+    So the upsert needs no second unique index, whose gap locks deadlock on MySQL, and a period is one range of ids.
+    """
+    return int(quarter.timestamp() // QUARTER.total_seconds()) * _IDS_PER_QUARTER
 
 
-def history(conn: Connection, db: SqlContext, quarters: int) -> list[Quarter]:
-    """Return the last `quarters` buckets, oldest first, including empty ones."""
-    last, c = quarter_of(database_now(conn, db)), schema.history.c
-    times = [last - n * QUARTER for n in reversed(range(quarters))]
-    succeeded, failed = func.sum(c.succeeded).label("succeeded"), func.sum(c.failed).label("failed")
-    sums = select(c.at, succeeded, failed).where(c.at >= times[0]).group_by(c.at)
-    found = {row.at: Quarter(row.at, int(row.succeeded), int(row.failed)) for row in conn.execute(sums)}
-    return [found.get(at, Quarter(at, 0, 0)) for at in times]
+def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters], at: datetime | None = None) -> None:
+    """Add counters, keyed by queue and job, to the bucket of the time `at`. The default is now."""
+    at = quarter_of(at or database_now(conn, db))
+    # All workers lock the rows in the order of their ids.
+    rows = sorted({_first_id(at) + int.from_bytes(digest(*names)) % _IDS_PER_QUARTER: names for names in new}.items())
+    insert = f"INSERT INTO rowlock_history (id, at, queue, job, {', '.join(Counters._fields)})"
+    upsert = db.dialect.or_increment("rowlock_history", "id", *Counters._fields)
+    for start in range(0, len(rows), _ROWS_PER_INSERT):
+        values: list[str] = []
+        params = {"at": db.dialect.to_db(at)}
+        for n, (id, (queue, job)) in enumerate(rows[start : start + _ROWS_PER_INSERT]):
+            values.append(f"({id}, :at, :queue{n}, :job{n}, {', '.join(map(str, new[queue, job]))})")
+            params |= {f"queue{n}": queue, f"job{n}": job}
+        # Each statement is unique, and would only evict others from the cache.
+        statement = text(f"{insert} VALUES {', '.join(values)} {upsert}")
+        conn.execute(statement, params, execution_options={"compiled_cache": None})
+
+
+def history(
+    conn: Connection, db: SqlContext, quarters: int, queue: str | None = None, job: str | None = None
+) -> dict[datetime, Counters]:
+    """Return the last `quarters` buckets by their start, oldest first, including empty ones."""
+    times, c = _last_quarters(conn, db, quarters), schema.history.c
+    found = {row.at: _counters(row) for row in fetch(conn, _sums(times, queue, job).add_columns(c.at).group_by(c.at))}
+    return {at: found.get(at, Counters()) for at in times}
+
+
+def totals(
+    conn: Connection, db: SqlContext, quarters: int, queue: str | None = None, job: str | None = None
+) -> list[Totals]:
+    """Return the sums of the last `quarters` buckets, for each queue and job that had an attempt."""
+    c = schema.history.c
+    sums = _sums(_last_quarters(conn, db, quarters), queue, job)
+    # Grouping by the hash is much faster than by the long names.
+    groups = sums.add_columns(func.max(c.id).label("id")).group_by(c.id % _IDS_PER_QUARTER).subquery()
+    named = select(groups, c.queue, c.job).join(schema.history, c.id == groups.c.id)
+    return sorted(Totals(row.queue, row.job, _counters(row)) for row in fetch(conn, named))
+
+
+def _last_quarters(conn: Connection, db: SqlContext, quarters: int) -> list[datetime]:
+    last = quarter_of(database_now(conn, db))
+    return [last - n * QUARTER for n in reversed(range(quarters))]
+
+
+def _sums(times: list[datetime], queue: str | None, job: str | None) -> Select[Any]:
+    c = schema.history.c
+    names = [column == value for column, value in ((c.queue, queue), (c.job, job)) if value is not None]
+    sums = select(*(func.sum(c[name]).label(name) for name in Counters._fields))
+    return sums.where(c.id >= _first_id(times[0]), c.id < _first_id(times[-1] + QUARTER), *names)
+
+
+def _counters(row: Any) -> Counters:
+    return Counters(*(int(getattr(row, name)) for name in Counters._fields))

@@ -157,12 +157,18 @@ debounce = Table(
 history = Table(
     "rowlock_history",
     metadata,
-    Column("id", BigInteger, primary_key=True),
+    Column("id", BigInteger, primary_key=True, autoincrement=False),
     Column("at", Instant, nullable=False),
+    Column("queue", String(1024), nullable=False),
+    Column("job", String(1024), nullable=False),
     Column("succeeded", BigInteger, nullable=False),
     Column("failed", BigInteger, nullable=False),
+    Column("runs", BigInteger, nullable=False),
+    Column("run_us", BigInteger, nullable=False),
+    Column("claims", BigInteger, nullable=False),
+    Column("wait_us", BigInteger, nullable=False),
 )
-"""How many attempts succeeded and failed in each quarter of an hour. Each worker has rows of its own."""
+"""The counts and durations of each job's attempts, in each queue and quarter of an hour."""
 
 meta = Table(
     "rowlock_meta",

@@ -1,30 +1,71 @@
-"""The overview's history chart, rendered on the server with one bar per 15 minutes."""
+"""Bar charts of the attempt history. The server renders them as SVG."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
+from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from rowlock.store.history import Quarter
+from rowlock.model.durations import about
+from rowlock.store.history import QUARTER, Counters, combined
+from rowlock.web.words import duration
 
-LEAST = 3.0
+MAX_BARS = 96
+MIN_HEIGHT = 3.0
 """The minimum height of a bar in percent, so that one attempt is visible beside thousands."""
+History = Mapping[datetime, Counters]
 
 
 class Bar(NamedTuple):
-    """One 15-minute bar of the chart, with the heights of its succeeded and failed parts in percent."""
+    """One bar: its tooltip, and the heights of its normal and its red part in percent."""
 
-    quarter: Quarter
-    succeeded: float
+    label: str
+    normal: float
     failed: float
 
 
-def bars(quarters: Sequence[Quarter]) -> list[Bar]:
-    """Return one bar per 15-minute interval, scaled so that the tallest is 100 percent."""
-    peak = max(each.succeeded + each.failed for each in quarters) or 1
-    drawn: list[Bar] = []
-    for each in quarters:
-        failed = max(each.failed / peak * 100, LEAST) if each.failed else 0.0
-        succeeded = min(max(each.succeeded / peak * 100, LEAST), 100 - failed) if each.succeeded else 0.0
-        drawn.append(Bar(each, succeeded, failed))
-    return drawn
+class Chart(NamedTuple):
+    """A chart. `peak` describes its tallest bar, and `total` sums the whole period."""
+
+    title: str
+    bars: list[Bar]
+    peak: str
+    period: timedelta
+    total: Counters
+
+
+def throughput(history: History) -> Chart:
+    """Return the chart of succeeded and failed attempts."""
+    return _chart(
+        "Throughput", history, lambda c: Bar(f"{c.succeeded:,} succeeded, {c.failed:,} failed", c.succeeded, c.failed)
+    )
+
+
+def all_charts(history: History) -> list[Chart]:
+    """Return the charts of throughput, failures, run time and waiting time."""
+    return [
+        throughput(history),
+        _chart("Failures", history, lambda c: Bar(f"{c.failed:,} failed", 0, c.failed)),
+        _chart("Run time", history, lambda c: _time_bar(c.run_time)),
+        _chart("Waiting time", history, lambda c: _time_bar(c.waiting_time)),
+    ]
+
+
+def _time_bar(mean: timedelta | None) -> Bar:
+    return Bar(f"{duration(mean)} on average", mean.total_seconds() if mean else 0, 0)
+
+
+def _chart(title: str, history: History, measure: Callable[[Counters], Bar]) -> Chart:
+    """Merge the buckets into at most `MAX_BARS` bars, and scale them so that the tallest is 100 percent."""
+    times, counters = list(history), list(history.values())
+    step = next(n for n in (1, 4, 8) if len(times) <= n * MAX_BARS)
+    unscaled = {times[n]: measure(combined(counters[n : n + step])) for n in range(0, len(times), step)}
+    tallest = max(unscaled.values(), key=lambda bar: bar.normal + bar.failed)
+    peak = tallest.normal + tallest.failed
+    bars: list[Bar] = []
+    for at, bar in unscaled.items():
+        failed = max(bar.failed / peak * 100, MIN_HEIGHT) if bar.failed else 0.0
+        normal = min(max(bar.normal / peak * 100, MIN_HEIGHT), 100 - failed) if bar.normal else 0.0
+        bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed))
+    caption = f"peak {about(step * QUARTER)}: {tallest.label}" if peak else "none"
+    return Chart(title, bars, caption, len(times) * QUARTER, combined(counters))

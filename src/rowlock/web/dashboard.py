@@ -31,6 +31,7 @@ from rowlock.web.pages import (
     actions,
     audit,
     batches,
+    charts,
     failures,
     job,
     jobs,
@@ -80,7 +81,7 @@ class _Dashboard:
             trim_blocks=True,
             lstrip_blocks=True,
         )
-        named = (words.ago, words.since, words.exact, about, words.number, words.job_count)
+        named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count)
         environment.filters.update({function.__name__: function for function in named})
         environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
         parts: Any = environment.get_template("parts.html").module
@@ -95,6 +96,7 @@ class _Dashboard:
             "/jobs/{id:int}": (job.job, None),
             "/change": (actions.preview, actions.change),
             "/failures": (failures.failures, None),
+            "/charts": (charts.charts, None),
             "/batches": (batches.batches, None),
             "/batches/{id:int}": (batches.batch, None),
             "/queues": (queues.queues, queues.change_queue),

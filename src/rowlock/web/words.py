@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from rowlock.model.durations import about
@@ -67,6 +68,13 @@ def since(then: datetime) -> str:
     return about(_whole(datetime.now(UTC) - then))
 
 
+def duration(span: timedelta | None) -> str:
+    """Return a rounded duration such as "4.2 s", or a dash for None."""
+    if span is None:
+        return "\N{EN DASH}"
+    return "<1 ms" if span < timedelta(milliseconds=1) else about(span)
+
+
 def exact(then: datetime) -> str:
     """Return the full timestamp in UTC."""
     return f"{then.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
@@ -76,7 +84,7 @@ def number(count: int, estimated: bool = False) -> str:
     """Return a count, rounded if it is estimated."""
     if not estimated:
         return f"{count:,}"
-    return f"~{count / 1e6:.1f} M" if count >= 1e6 else f"~{round(count, -3):,}"
+    return f"~{count / 1e6:.1f} M" if count >= 1e6 else f"~{round(count, -3) or count:,}"
 
 
 def job_count(count: int) -> str:
@@ -103,11 +111,26 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
 
 
 def headers(record: JobRecord) -> dict[str, str]:
-    """Return a job's headers by name, tolerating invalid data that another program has stored."""
+    """Return a job's headers except Rowlock's own, tolerating invalid data that another program has stored."""
     try:
-        return dict(json.loads(record.headers or "{}"))
+        stored = dict(json.loads(record.headers or "{}"))
     except (TypeError, ValueError, RecursionError):
         return {"headers": record.headers or ""}
+    return {name: value for name, value in stored.items() if not str(name).startswith("rowlock-")}
+
+
+def short_arguments(stored: bytes) -> str:
+    """Return a payload, or its start, as one short line such as `order=7, note="urgent"`."""
+    text = stored.decode("utf-8", "replace")
+    with suppress(ValueError, AttributeError, RecursionError):  # truncated, or not an object
+        text = ", ".join(
+            f"{name}={_cut(json.dumps(value, ensure_ascii=False), 80)}" for name, value in json.loads(text).items()
+        )
+    return _cut(text, 200).encode("utf-8", "backslashreplace").decode()  # JSON can contain lone surrogates
+
+
+def _cut(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
 def readable(stored: bytes) -> str:

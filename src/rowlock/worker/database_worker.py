@@ -82,7 +82,8 @@ class DatabaseWorker:
         self._pollers: list[Service] = [] if self._listener is None else [self._listener]
         """The services that find new work. They stop when the shutdown begins."""
         self._feature_services: list[Service] = []
-        self._historian: Historian | None = None
+        self._historian = Historian(db, self._health("stats"), resources.tally)
+        self._serving.append(self._historian)
         self._processes = group.processes if is_main else None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
@@ -144,8 +145,6 @@ class DatabaseWorker:
             self.producers.append(Producer(slots, claimer, claiming, poll_s=self._group.idle_poll_s(db)))
         self.kept.append(RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments))
         self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
-        self._historian = Historian(db, health("stats"), resources.tally.of(db.tenant), registry.names)
-        self._serving.append(self._historian)
         self._pollers += [
             Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake),
             Announcer(
@@ -208,8 +207,7 @@ class DatabaseWorker:
         with suppress(*DATABASE_FAILURES):
             for service in (self._presence, *self._feature_services):
                 await service.leave()
-            if self._historian is not None:
-                await self._historian.work()
+            await self._historian.work()
 
     async def run_maintenance(self) -> None:
         """Run the maintenance services once, for the test kit's drain."""

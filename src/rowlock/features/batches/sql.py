@@ -32,6 +32,8 @@ PAGE = 100
 """The maximum number of batches that one poll ends."""
 CHUNK = 1_000
 """The maximum number of rows in one INSERT."""
+LIST_COUNTED = 10_000
+"""The maximum number of jobs that one list of batches counts."""
 ENDED = (State.SUCCEEDED, State.DEAD, State.CANCELLED)
 NOT_ENDED = (State.PENDING, State.RUNNING, State.BLOCKED)
 PURGED = "purged"
@@ -144,7 +146,7 @@ SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for
 
 _COUNTS = """
 SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, max(m.job_id) AS newest
-  FROM rowlock_batch_job m LEFT JOIN rowlock_job j ON j.id = m.job_id
+  FROM {members} m LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE m.batch = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
 """Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
 
@@ -237,7 +239,8 @@ def _adopt_children(conn: Connection, id: int) -> bool:
 
 def _counts(conn: Connection, id: int) -> dict[str, _Count]:
     """Count a batch's jobs by state."""
-    return {row.job_state: _Count(row.jobs, row.newest) for row in fetch(conn, text(_COUNTS), {"id": id})}
+    statement = text(_COUNTS.format(members="rowlock_batch_job"))
+    return {row.job_state: _Count(row.jobs, row.newest) for row in fetch(conn, statement, {"id": id})}
 
 
 def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
@@ -298,24 +301,41 @@ def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
 
 
 class Summary(NamedTuple):
-    """A batch's row. An open batch has no counts here, because counting its jobs can be slow."""
+    """A batch's row. The counts of an open batch are `partial` if it has too many jobs to count for a list."""
 
     id: int
     job: str
     created_at: datetime
     ended_at: datetime | None
-    succeeded: int | None
-    dead: int | None
-    cancelled: int | None
-    purged: int | None
+    succeeded: int
+    dead: int
+    cancelled: int
+    purged: int
+    unfinished: int
+    partial: bool
 
 
 def newest(conn: Connection, _db: SqlContext, before: int | None, limit: int) -> list[Summary]:
     """Return the newest batches, or those before an id."""
     c = schema.batch.c
-    wanted = select(*(c[name] for name in Summary._fields)).order_by(c.id.desc()).limit(limit)
-    rows = conn.execute(wanted if before is None else wanted.where(c.id < before))
-    return [Summary(**row) for row in rows.mappings()]
+    columns = (c[name] for name in ("id", "job", "created_at", "ended_at", *ENDED, PURGED))
+    wanted = select(*columns).order_by(c.id.desc()).limit(limit)
+    rows = fetch(conn, wanted if before is None else wanted.where(c.id < before))
+    share = LIST_COUNTED // max(sum(row.ended_at is None for row in rows), 1)
+    return [_summary(conn, row, share) for row in rows]
+
+
+def _summary(conn: Connection, row: Any, max_jobs: int) -> Summary:
+    if row.ended_at is not None:
+        return Summary(**row._asdict(), unfinished=0, partial=False)
+    members = f"(SELECT * FROM rowlock_batch_job WHERE batch = :id ORDER BY job_id LIMIT {max_jobs + 1})"
+    statement = text(_COUNTS.format(members=members))
+    counts = {each.job_state: each.jobs for each in fetch(conn, statement, {"id": row.id})}
+    return Summary(
+        **row._asdict() | {name: counts.get(name, 0) for name in (*ENDED, PURGED)},
+        unfinished=sum(counts.get(state, 0) for state in NOT_ENDED),
+        partial=sum(counts.values()) > max_jobs,
+    )
 
 
 def of_record(conn: Connection, _db: SqlContext, record: int) -> list[int]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import BigInteger, ColumnElement, Row, column, func, literal_column, select, text
+from sqlalchemy import BigInteger, ColumnElement, Row, column, literal_column, select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.errors import NotFound
@@ -29,6 +29,7 @@ _SHOWN = [column for column in schema.job.c if column.name not in {"payload", "t
 
 
 MAX_ID = 2**63 - 1
+_PREFIX_LENGTH = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +78,8 @@ class Page:
 
     items: list[JobRecord]
     next: int | None
+    searched_to: datetime | None = None
+    """If the timeout cut this page short, the creation time of the oldest job that was checked. Otherwise None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +151,7 @@ def list_(
         following = rows[limit - 1].id if len(rows) > limit else None
     else:
         rest = conditions(conn, db, replace(filter, state=None))
-        ids = newest(conn, db, filter.state, rest + newer, before=before, limit=limit + 1)
+        ids = newest(conn, db, filter.state, newer + rest, before=before, limit=limit + 1)
         following = ids[limit - 1] if len(ids) > limit else None
         rows = _shown(conn, db, ids[:limit], wanted)
     return Page(_told(conn, rows[:limit]), following)
@@ -159,10 +162,13 @@ def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, lim
     return oldest(conn, db, state, conditions(conn, db, replace(filter, state=None)), after=0, limit=limit)
 
 
-def below_newest(conn: Connection, _db: SqlContext, ids: int) -> int:
-    """Return the highest id minus `ids`, as a lower bound for searches. Return 0 if no job is that old."""
-    last, first = (conn.execute(select(end(schema.job.c.id))).scalar_one() for end in (func.max, func.min))
-    return last - ids if last is not None and first <= last - ids else 0
+def payload_prefixes(conn: Connection, db: SqlContext, ids: Sequence[int]) -> dict[int, bytes]:
+    """Return the start of each job's payload, by id."""
+    if not ids:
+        return {}
+    prefix = f"SUBSTR({db.dialect.raw('payload')}, 1, {_PREFIX_LENGTH})"
+    rows = conn.exec_driver_sql(f"SELECT id, {prefix} AS prefix FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}")
+    return {row.id: row.prefix.encode() if isinstance(row.prefix, str) else bytes(row.prefix or b"") for row in rows}
 
 
 def listed(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[JobRecord]:
@@ -204,6 +210,15 @@ def in_phase(phase: Phase, now: datetime) -> ColumnElement[bool]:
     if phase is Phase.DUE:
         return run_at <= now
     return (run_at > now) & (attempt > 0 if phase is Phase.RETRYING else attempt <= 0)
+
+
+def phase_of(record: JobRecord, now: datetime) -> State | Phase:
+    """Return the phase of a pending job, or the state of any other."""
+    if record.state is not State.PENDING:
+        return record.state
+    if record.run_at <= now:
+        return Phase.DUE
+    return Phase.RETRYING if record.attempt > 0 else Phase.SCHEDULED
 
 
 def _in_batch(conn: Connection, batch: int) -> list[ColumnElement[bool]]:

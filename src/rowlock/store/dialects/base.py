@@ -190,6 +190,11 @@ class Dialect(ABC):
         For each character of the word, `characters` has a string of its case variants, the lowercase one first.
         """
 
+    def or_increment(self, table: str, key: str, *columns: str) -> str:
+        """Return the end of an INSERT that adds to these columns if there is a row with the same `key` already."""
+        changes = ", ".join(f"{column} = {table}.{column} + excluded.{column}" for column in columns)
+        return f"ON CONFLICT ({key}) DO UPDATE SET {changes}"
+
     def or_update(self, key: str, *columns: str) -> str:
         """Return the end of an INSERT that sets these columns if there is a row with the same `key` already."""
         changes = ", ".join(f"{column} = excluded.{column}" for column in columns)

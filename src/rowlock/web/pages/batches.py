@@ -7,6 +7,7 @@ from starlette.responses import Response
 from rowlock.features.batches import sql as batch_store
 from rowlock.store.db import in_snapshot
 from rowlock.web.page import Page
+from rowlock.web.pages.jobs import job_rows
 from rowlock.web.pages.parameters import PAGE, whole_number
 
 
@@ -17,5 +18,7 @@ def batches(page: Page) -> Response:
 
 
 def batch(page: Page) -> Response:
-    """Show one batch, and how its records have ended."""
-    return page.draw("batch.html", batch=page.db.run(in_snapshot(batch_store.get), int(page.path["id"])))
+    """Show one batch, with its counts and its newest members."""
+    found = page.db.run(in_snapshot(batch_store.get), int(page.path["id"]))
+    members = page.views.jobs.list(batch=found.id, limit=PAGE, database=page.database)
+    return page.draw("batch.html", batch=found, rows=job_rows(page, members.items))

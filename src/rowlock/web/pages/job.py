@@ -10,7 +10,8 @@ from starlette.responses import Response
 
 from rowlock.features.batches import sql as batch_store
 from rowlock.model.settlement import State
-from rowlock.store.admin.records import JobRecord
+from rowlock.store.admin.records import JobRecord, phase_of
+from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.web.page import Page
 from rowlock.web.pages.actions import ACTIONS
@@ -60,6 +61,7 @@ def job(page: Page) -> Response:
     return page.draw(
         "job.html",
         record=record,
+        phase=phase_of(record, page.db.run(database_now)),
         said=said,
         more=more,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),

@@ -1,46 +1,108 @@
-"""The list of jobs."""
+"""The list of jobs, with its search and filters."""
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
+from typing import NamedTuple
 
 from starlette.responses import Response
 
-from rowlock.admin.filters import checked_filter
+from rowlock.admin.filters import checked_after, checked_filter
 from rowlock.model.settlement import Phase, State
-from rowlock.store.admin.records import below_newest, list_
-from rowlock.store.db import in_snapshot
-from rowlock.web.page import FAILED, Page
+from rowlock.store.admin import records
+from rowlock.store.admin.records import Filter, JobRecord
+from rowlock.store.admin.scan import count_matches, scan
+from rowlock.store.admin.text_search import id_of
+from rowlock.store.db import database_now
+from rowlock.web.page import Page
 from rowlock.web.pages.actions import ACTIONS
 from rowlock.web.pages.parameters import PAGE, job_filter, whole_number
 from rowlock.web.redaction import visible_record
+from rowlock.web.words import STATES, number, short_arguments
 
-SEARCHED = 100_000
-"""How many of the newest jobs a filter scans. The filter columns have no index."""
+SEARCH_S = 2.0
+"""The time limit of a text search, and of "Keep searching". Counting for the tabs gets half as much again."""
+FILTER_S = 0.02
+"""The time limit of other filters, whose pages refresh themselves."""
+
+
+class JobRow(NamedTuple):
+    """A job in a list, as far as the user may see it."""
+
+    record: JobRecord
+    state: State | Phase
+    arguments: str
+
+
+def job_rows(page: Page, found: Sequence[JobRecord]) -> list[JobRow]:
+    """Return the rows that `job_table.html` shows."""
+    now = page.db.run(database_now)
+    payloads = page.db.run(records.payload_prefixes, [each.id for each in found]) if page.access.payloads else {}
+    return [
+        JobRow(
+            visible_record(page.access, each), records.phase_of(each, now), short_arguments(payloads.get(each.id, b""))
+        )
+        for each in found
+    ]
 
 
 def jobs(page: Page) -> Response:
-    """List records. The filters are in the URL, so that a link shows the same to others."""
-    filter, after, db = job_filter(page), whole_number(page.asked("after")), page.db
-    wanted, floor = checked_filter(**filter), 0
-    if filter.keys() - {"state"} and wanted.state in {None, State.SUCCEEDED} and not page.asked("all"):
-        floor = db.run(below_newest, SEARCHED)
-    found = db.run(in_snapshot(list_), wanted, limit=PAGE, after=after, above=floor)
-    counts: dict[str, tuple[int, bool]] = dict.fromkeys((*State, *Phase), (0, False))
-    for each in page.views.jobs.counts(database=page.database):
-        count, estimated = counts[each.state]
-        counts[each.state] = (count + each.count, estimated or each.estimated)
-        for phase in Phase:
-            counts[phase] = (counts[phase][0] + getattr(each, phase), False)
-    page.failed = sum(counts[state][0] for state in FAILED)
+    """List jobs. The filters are in the URL, so that a link shows the same to others."""
+    filter, after = job_filter(page), checked_after(whole_number(page.asked("after")))
+    wanted = checked_filter(**filter)
+    live = not (wanted.search or page.asked("deep"))
+    timeout_s = FILTER_S if live else SEARCH_S
+    found = page.db.run(scan, wanted, limit=PAGE, after=after, timeout_s=timeout_s)
+    rows = job_rows(page, found.items)
+    # The search may not get as far as the job that has this id.
+    id = id_of(filter.get("search") or "")
     return page.draw(
         "jobs.html",
-        found=replace(found, items=[visible_record(page.access, each) for each in found.items]),
-        searched=SEARCHED if floor and not found.next else None,
-        counts=counts,
-        filter=filter,
-        actions=ACTIONS.get(wanted.state or State.SUCCEEDED, ()),
+        rows=rows,
+        next=found.next,
+        searched_to=found.searched_to,
+        with_id=[] if id is None else job_rows(page, page.db.run(records.listed, [id])),
+        counts=_tab_counts(page, wanted, rows, timeout_s / 2, all_listed=after is None and found.next is None),
+        filter={name: value for name, value in filter.items() if name != "search_payloads"},
+        live=live,
+        actions=ACTIONS.get(wanted.state, ()) if wanted.state else (),
         names=sorted({job.name for job in page.views.program.declared_jobs.values()}),
-        now=datetime.now(UTC),
     )
+
+
+def _tab_counts(
+    page: Page, wanted: Filter, rows: list[JobRow], timeout_s: float, *, all_listed: bool
+) -> dict[str, str]:
+    """Return the number of matches for each tab that can have any. A lower bound ends with "+"."""
+    if replace(wanted, state=None, phase=None, queue=None) == Filter():
+        return _queue_counts(page, wanted.queue)
+    listed = Counter[str](row.state for row in rows)
+    if all_listed and wanted.state is None:
+        return {state: number(count) for state, count in listed.items()}
+    counts: dict[str, str] = {}
+    for state, matches in page.db.run(count_matches, wanted, timeout_s).items():
+        count = max(matches.jobs, listed[state])
+        if not matches.complete and not (all_listed and state == (wanted.phase or wanted.state)):
+            counts[state] = f"{number(count)}+"
+        elif count:
+            counts[state] = number(count)
+    return counts
+
+
+def _queue_counts(page: Page, queue: str | None) -> dict[str, str]:
+    totals, estimated = Counter[str](), set[str]()
+    for each in page.views.jobs.counts(database=page.database):
+        if queue in {None, each.queue}:
+            totals.update(
+                {
+                    each.state: each.count,
+                    Phase.DUE: each.due,
+                    Phase.RETRYING: each.retrying,
+                    Phase.SCHEDULED: each.scheduled,
+                }
+            )
+            if each.estimated:
+                estimated.add(each.state)
+    return {state: number(totals[state], state in estimated) for state in STATES if totals[state]}

@@ -10,7 +10,8 @@ from rowlock.web.pages.parameters import whole_number
 
 def limits(page: Page) -> Response:
     """List the limits."""
-    return page.draw("limits.html", limits=page.views.limits.list(database=page.database))
+    per = {name: limit.per.text for name, limit in page.views.program.declared_limits.items() if limit.per}
+    return page.draw("limits.html", limits=page.views.limits.list(database=page.database), per=per)
 
 
 def change_limit(page: Page) -> Response:

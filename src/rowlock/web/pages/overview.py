@@ -8,7 +8,7 @@ from starlette.responses import Response
 
 from rowlock.features.schedules.inspection import changed
 from rowlock.store.history import history
-from rowlock.web.chart import bars
+from rowlock.web.chart import throughput
 from rowlock.web.page import Page
 from rowlock.web.pages.failures import failure_groups
 from rowlock.web.pages.queues import queue_rows
@@ -27,8 +27,7 @@ def overview(page: Page) -> Response:
     workers = sum(worker.is_alive for worker in page.views.workers.list(database=page.database))
     return page.draw(
         "overview.html",
-        quarters=quarters,
-        bars=bars(quarters),
+        chart=throughput(quarters),
         queues=queues,
         due=sum(queue.due for queue in queues),
         later=sum(queue.later for queue in queues),

@@ -20,6 +20,12 @@ document.addEventListener("change", (event) => {
   }
 });
 
+document.addEventListener("keydown", (event) => {
+  if (event.key !== "/" || event.ctrlKey || event.metaKey || event.target.closest("input, select")) return;
+  event.preventDefault();
+  document.querySelector("#search input")?.select();
+});
+
 // Empty filters stay out of the address.
 document.addEventListener("submit", (event) => {
   if (event.target.id !== "filters") return;

@@ -118,7 +118,7 @@ class Attempt:
         self.record = record
         self.id = record.id
         self.token = record.token
-        self.series = owner.resources.tally.of(owner.db.tenant).series(record.queue, record.job)
+        self.series = owner.resources.tally.series(record.queue, record.job, owner.db.name)
         self.lease_s = record.lease_ms / 1000
         # `claimed_at` is when the claim was sent, so the lease lasts at least until `renewed_at + lease_s`.
         self.renewed_at = claimed_at

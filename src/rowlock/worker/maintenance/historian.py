@@ -1,17 +1,16 @@
-"""Store the counts of succeeded and failed attempts, for the dashboard's chart."""
+"""Store the counts and durations of attempts, for the dashboard's charts."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Container
+import operator
 from typing import TYPE_CHECKING
 
-from rowlock.store.history import Place, add
+from rowlock.store.history import Counters, add
 from rowlock.worker.background_service import Service
 
 if TYPE_CHECKING:
     from rowlock.store.database import Database
-    from rowlock.worker.monitoring.metrics import Tally
+    from rowlock.worker.monitoring.metrics import Series, Tally
     from rowlock.worker.monitoring.outage import ServiceHealth
 
 PAUSE_S = 60.0
@@ -22,22 +21,27 @@ FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
 class Historian(Service):
     """A service that writes attempt counts once a minute, if they have changed."""
 
-    def __init__(self, db: Database, health: ServiceHealth, tally: Tally, jobs: Container[str]) -> None:
+    def __init__(self, db: Database, health: ServiceHealth, tally: Tally) -> None:
         super().__init__(db, health)
         self._tally = tally
-        self._jobs = jobs
-        self._written = (0, 0)
-        self._place: Place | None = None
+        self._written: dict[tuple[str, str], Counters] = {}
 
     async def work(self) -> float:
-        """Add the attempts that finished since the last write."""
-        ended = Counter[str]()
-        for series in self._tally.every():
-            if series.labels["job_name"] in self._jobs:
-                ended.update(series.settled)
-        now = sum(ended[each] for each in SUCCEEDED), sum(ended[each] for each in FAILED)
+        """Add the attempts that started or finished since the last write."""
+        now = {names: _counters(series) for names, series in self._tally.of_database(self.db.name).items()}
         before, self._written = self._written, now  # update first, so that a failed write can't count attempts twice
-        if now != before:
-            new = now[0] - before[0], now[1] - before[1]
-            self._place = await self.ask(self.db.arun(add, *new, self._place))
+        changes = {names: Counters(*map(operator.sub, now[names], before.get(names, Counters()))) for names in now}
+        if new := {names: change for names, change in changes.items() if any(change)}:
+            await self.ask(self.db.arun(add, new))
         return PAUSE_S
+
+
+def _counters(series: Series) -> Counters:
+    return Counters(
+        succeeded=sum(series.settled[outcome] for outcome in SUCCEEDED),
+        failed=sum(series.settled[outcome] for outcome in FAILED),
+        runs=sum(series.seconds.counts),
+        run_us=round(series.seconds.sum * 1e6),
+        claims=series.claimed,
+        wait_us=round(series.latency.sum * 1e6),
+    )

@@ -105,7 +105,7 @@ class Events:
         it had no attempts left, and otherwise the reason why it was cancelled.
         """
         for record in records:
-            series = tally.series(record.queue, record.job)
+            series = tally.series(record.queue, record.job, database)
 
             def emit(name: str, outcome: str | None, record: Rescued = record) -> None:
                 if self.wanted(name):

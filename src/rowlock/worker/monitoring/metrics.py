@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
@@ -150,31 +150,27 @@ class Tally:
     """The counts of one worker. Its event loop writes them without a lock, and any thread can read them."""
 
     def __init__(self) -> None:
-        self._series: dict[tuple[str, str], Series] = {}
-        self._tenants: dict[str, Tally] = {}
+        self._series: defaultdict[str, dict[tuple[str, str], Series]] = defaultdict(dict)
 
-    def of(self, tenant: str | None) -> Tally:
-        """Return the separate counts of a listed schema, or these for None."""
-        if tenant is None:
-            return self
-        return self._tenants.get(tenant) or self._tenants.setdefault(tenant, Tally())
-
-    def series(self, queue: str, job: str) -> Series:
-        """Return the counts of a job in a queue."""
-        found = self._series.get((queue, job))
+    def series(self, queue: str, job: str, database: str = "") -> Series:
+        """Return the counts of a job in a queue. A worker keeps those of each database apart, for its history."""
+        known = self._series[database]
+        found = known.get((queue, job))
         if found is None:
-            pair = (queue, job) if len(self._series) < MAX_SERIES else OTHERS
-            found = self._series.setdefault(pair, Series(*pair))
+            pair = (queue, job) if len(known) < MAX_SERIES else OTHERS
+            found = known.setdefault(pair, Series(*pair))
         return found
+
+    def of_database(self, database: str) -> dict[tuple[str, str], Series]:
+        """Return one database's series, by queue and job."""
+        return self._series[database].copy()
 
     def every(self) -> list[Series]:
         """Return all series that exist at this moment."""
-        return list(self._series.copy().values())
+        return [series for database in self._series.copy() for series in self.of_database(database).values()]
 
     def add(self, other: Tally) -> None:
-        """Add the counts of another tally, and of its listed schemas."""
-        for tenant in other._tenants.copy().values():
-            self.add(tenant)
+        """Add the counts of another tally."""
         for series in other.every():
             self.series(*series.labels.values()).add(series)
 

@@ -41,6 +41,10 @@ class MariaDB(MySQL):
         super().__init__()
         self.enqueue = MariaDBEnqueue(self)
 
+    def or_increment(self, table: str, key: str, *columns: str) -> str:
+        changes = ", ".join(f"{column} = {table}.{column} + VALUES({column})" for column in columns)
+        return f"ON DUPLICATE KEY UPDATE {changes}"
+
     def or_update(self, key: str, *columns: str) -> str:
         # MariaDB has no row alias, and MySQL has deprecated VALUES().
         return f"ON DUPLICATE KEY UPDATE {', '.join(f'{column} = VALUES({column})' for column in columns)}"

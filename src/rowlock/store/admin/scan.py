@@ -1,0 +1,120 @@
+"""List and count jobs within a time limit, for filters that no index supports.
+
+Both read a bounded number of jobs per statement, and check the time between statements. They take no snapshot.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from time import monotonic
+from typing import TYPE_CHECKING, NamedTuple
+
+from sqlalchemy import Text, and_, case, column, func, select, text, true
+from sqlalchemy.engine import Connection
+
+from rowlock.model.settlement import Phase, State
+from rowlock.store import schema
+from rowlock.store.admin.by_state import newest
+from rowlock.store.admin.counts import table_of
+from rowlock.store.admin.records import MAX_ID, Filter, JobRecord, Page, conditions, in_phase, list_
+from rowlock.store.db import database_now
+from rowlock.store.dialects.base import fetch
+
+if TYPE_CHECKING:
+    from rowlock.store.db import SqlContext
+
+FILTER_WINDOW = 30_000
+"""How many ids one statement reads for a filter without text search."""
+FILTER_SAMPLE = 2_500
+"""How many jobs of each state are always read to count the matches of such a filter."""
+SEARCH_WINDOW = 200
+"""How many jobs the first statement of a text search reads. It is small, because payloads can be large."""
+MAX_SEARCH_WINDOW = 10_000
+_STATEMENT_S = 0.1
+_GROWTH = 4
+
+
+class Matches(NamedTuple):
+    """A number of matching jobs. Unless it is `complete`, there can be more."""
+
+    jobs: int
+    complete: bool
+
+
+def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after: int | None, timeout_s: float) -> Page:
+    """Return a page as `list_` does, but stop at the time limit. Every call reads at least one window of jobs."""
+    indexed_state = None if filter.state is State.SUCCEEDED else filter.state
+    if filter.search is None and (indexed_state or filter.batch is not None or filter == Filter(filter.state)):
+        return list_(conn, db, filter, limit=limit, after=after)
+    c, deadline = schema.job.c, monotonic() + timeout_s
+    before, size = MAX_ID if after is None else after, SEARCH_WINDOW if filter.search else FILTER_WINDOW
+    items: list[JobRecord] = []
+    while True:
+        floor = _window_floor(conn, db, indexed_state, before, size)
+        started = monotonic()
+        page = list_(conn, db, filter, limit=limit - len(items), after=before, above=floor)
+        items += page.items
+        if page.next is not None or not floor:
+            return Page(items, page.next)
+        before = floor + 1
+        if len(items) == limit:
+            return Page(items, before)
+        if monotonic() >= deadline:
+            reached = conn.scalar(select(c.created_at).where(c.id >= before).order_by(c.id).limit(1))
+            return Page(items, before, searched_to=reached or database_now(conn, db))
+        if filter.search is not None:
+            fast = monotonic() - started < _STATEMENT_S
+            size = min(size * 2, MAX_SEARCH_WINDOW) if fast else max(size // 2, SEARCH_WINDOW)
+
+
+def _window_floor(conn: Connection, db: SqlContext, state: State | None, before: int, size: int) -> int:
+    """Return the id of the newest job that the next window leaves out, or 0 if the window reaches the oldest job."""
+    if state is not None:
+        ids = newest(conn, db, state, [], before=before, limit=size + 1)
+        return ids[-1] if len(ids) > size else 0
+    id = schema.job.c.id
+    highest = select(id).order_by(id.desc()).limit(1)
+    top = conn.scalar(highest.where(id < before)) or 0
+    return conn.scalar(highest.where(id <= top - size)) or 0
+
+
+def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: float) -> dict[str, Matches]:
+    """Count the matches in each state and phase, whatever state the filter has.
+
+    States with many jobs are counted again with a larger sample, for as long as that fits in the time limit.
+    """
+    deadline, now = monotonic() + timeout_s, database_now(conn, db)
+    state = column("state", Text)
+    phases = [((state == State.PENDING.value) & in_phase(each, now), each.value) for each in Phase]
+    matches = and_(true(), *conditions(conn, db, replace(filter, state=None, phase=None, batch=None)))
+    jobs = select(case((matches, case(*phases, else_=state))).label("matched"))
+    sources = _sources(db, filter.batch)
+    found: dict[str, Matches] = {}
+    size = SEARCH_WINDOW if filter.search else FILTER_SAMPLE
+    while sources:
+        started = monotonic()
+        for names, source in list(sources.items()):
+            sample = jobs.select_from(text(f"{source} LIMIT {size}")).subquery()
+            rows = fetch(conn, select(sample.c.matched, func.count().label("jobs")).group_by(sample.c.matched))
+            counts = {row.matched: row.jobs for row in rows}
+            complete = sum(counts.values()) < size
+            found |= {name: Matches(counts.get(name, 0), complete) for name in names}
+            if complete:
+                del sources[names]
+        if monotonic() + (monotonic() - started) * _GROWTH >= deadline:
+            break
+        size *= _GROWTH
+    return found
+
+
+def _sources(db: SqlContext, batch: int | None) -> dict[tuple[str, ...], str]:
+    """Return the index ranges to sample, as SQL that follows FROM, keyed by the states and phases of their jobs."""
+    ended = [state for state in State if state not in {State.PENDING, State.RUNNING}]
+    if batch is not None:
+        members = f"rowlock_batch_job JOIN rowlock_job ON id = job_id WHERE batch = {batch:d}"
+        return {(*Phase, State.RUNNING, *ended): members}
+    return {
+        tuple(Phase): table_of(db, State.PENDING),
+        (State.RUNNING,): table_of(db, State.RUNNING),
+        **{(state,): f"{table_of(db, state)} ORDER BY created_at DESC, id DESC" for state in ended},
+    }

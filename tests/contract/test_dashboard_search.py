@@ -1,0 +1,142 @@
+"""Finding jobs in the dashboard: the search box, its time limit, the tabs' counts, and links to lists (D5)."""
+
+from __future__ import annotations
+
+import html
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from rowlock import App, BatchEnded, JobGroup
+from rowlock.store.admin import scan
+from rowlock.store.admin.limits import declare
+from rowlock.store.workers import write_alive
+from support.jobtable import JobTable
+from support.visitor import EVE, Visitor, by_name
+
+
+@pytest.fixture
+def app(jobs: JobGroup, app_factory: Callable[..., App]) -> App:
+    @jobs.job(max_attempts=3, timeout=30, name="shop.invoice")
+    def invoice(order: int, note: str = "") -> None: ...
+
+    @jobs.job(max_attempts=3, timeout=30, name="shop.summary")
+    def summary(_ended: BatchEnded) -> None: ...
+
+    return app_factory(jobs)
+
+
+@pytest.fixture
+def ada(app: App) -> Visitor:
+    return Visitor(app.dashboard(authorize=by_name))
+
+
+@pytest.fixture
+def no_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every scan stops after three jobs."""
+    for name in ("FILTER_WINDOW", "FILTER_SAMPLE", "SEARCH_WINDOW"):
+        monkeypatch.setattr(scan, name, 3)
+    for name in ("SEARCH_S", "FILTER_S"):
+        monkeypatch.setattr(f"rowlock.web.pages.jobs.{name}", 0)
+
+
+def listed(visitor: Visitor, path: str) -> list[int]:
+    return sorted(map(int, re.findall(r'id="record-(\d+)"', visitor.get(path).text)))
+
+
+def link(visitor: Visitor, path: str, text: str) -> str:
+    [address] = re.findall(rf'href="([^"]*)"[^>]*>{re.escape(text)}</a>', visitor.get(path).text)
+    return html.unescape(address)
+
+
+def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> None:  # contract: D5, D3
+    invoice = app.declared_jobs["shop.invoice"]
+    id, _ = invoice.enqueue(4750, "Müller").id, invoice.enqueue(4751)
+    assert listed(ada, "/jobs?search=Order+4750") == [id]
+    assert 'order=4750, note="Müller"' in ada.text("/jobs")
+    eve = Visitor(app.dashboard(authorize=by_name), EVE)
+    assert "4750" not in eve.text("/jobs?search=invoice")
+    assert len(listed(eve, "/jobs?search=invoice")) == 2
+    for path in ("/jobs?search={}", "/jobs?search={}&search_payloads=True&state=dead"):
+        assert eve.text(path.format(4750)).replace("4750", "9999") == eve.text(path.format(9999))
+    assert eve.get("/jobs?lock=a").status_code == 403
+
+
+@pytest.mark.usefixtures("no_time")
+def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> None:  # contract: O1
+    for n in range(40):
+        table.add(job="hit" if n % 11 < 4 else "miss", state=("pending", "dead", "succeeded")[n % 3])
+    filters: list[Any] = [{"search": "HIT", "state": each} for each in (None, "due", "dead", "succeeded")]
+    for filter in (*filters, {"job": "hit"}):
+        for timeout, limit in ((0, 2), (0, 50), (600, 3)):
+            pages = [app.jobs.list(timeout=timeout, limit=limit, **filter)]
+            while pages[-1].next:
+                pages.append(app.jobs.list(timeout=timeout, limit=limit, after=pages[-1].next, **filter))
+            assert [each for page in pages for each in page.items] == app.jobs.list(**filter).items
+            assert any(page.searched_to for page in pages) == (timeout == 0)
+
+
+@pytest.mark.rest
+@pytest.mark.usefixtures("no_time")
+def test_a_search_says_how_far_it_got(ada: Visitor, table: JobTable) -> None:  # contract: D5
+    old = table.add(key="order:7")
+    newer = table.add(3, created_at=table.now() - timedelta(hours=5))
+    for path in ("/jobs?search=order", "/jobs?key=order:7"):
+        assert f"It got back to job {newer[0]}, enqueued 5 h ago" in ada.text(path)
+        assert re.search(r"Due [01]\+ .* No job matches so far", ada.text(path))
+        more = link(ada, path, "Keep searching")
+        assert listed(ada, more) == old
+        assert "time limit" not in ada.text(more)
+    assert link(ada, f"/jobs?search={old[0]}", f"a {old[0]}") == f"/jobs/{old[0]}"
+
+
+@pytest.mark.rest
+def test_tab_counts_follow_the_filter(ada: Visitor, table: JobTable) -> None:  # contract: D5
+    later = table.now() + timedelta(hours=1)
+    for name in ("hit", "miss"):
+        table.add(60, job=name, queue=name)
+        table.add(2, job=name, queue=name, run_at=later, attempt=1)
+        table.add(3, job=name, queue=name, run_at=later)
+        table.dead(4, job=name, queue=name)
+    for query in ("job=hit", "queue=hit", "search=HIT", "search=hit&state=retrying", "job=hit&since=1d&state=running"):
+        assert "Due 60 Retrying 2 Scheduled 3 Running Succeeded Dead 4 Blocked" in ada.text(f"/jobs?{query}")
+
+
+@pytest.mark.rest
+def test_batches_and_workers_link_to_their_jobs(
+    app: App, ada: Visitor, table: JobTable, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: D1
+    with app.batch(then=app.declared_jobs["shop.summary"]) as batch:
+        members = [each.id for each in app.declared_jobs["shop.invoice"].enqueue_many(range(5), batch=batch)]
+    for id in members[:2]:
+        table.change(id, state="dead")
+    table.dead()
+    assert listed(ada, f"/batches/{batch.id}") == members
+    for path in ("/batches", f"/batches/{batch.id}"):
+        assert listed(ada, link(ada, path, "2")) == members[:2]
+    assert "Due 3 Retrying Scheduled Running Succeeded Dead 2" in ada.text(link(ada, "/batches", "2"))
+    assert "open 3 0 2 0 0" in ada.text("/batches")
+    monkeypatch.setattr("rowlock.features.batches.sql.LIST_COUNTED", 2)
+    assert "open 1+ 0+ 2+" in ada.text("/batches")
+    assert "rowlock-batch" not in ada.text(f"/jobs/{members[-1]}").lower()
+    [held], _ = table.running(claimed_by="web-1:7"), table.running(claimed_by="web-2:7")
+    table.db.run(write_alive, "web-1:7", "1.0", {"default": 3})
+    assert listed(ada, link(ada, "/workers", "web-1:7")) == [held.id]
+
+
+@pytest.mark.rest
+def test_lists_survive_any_payload(ada: Visitor, table: JobTable) -> None:  # contract: D5
+    for payload in ("", "[" * 3_000, '{"a":"\\ud800"}', "7", '{"a":"' + "ü" * 400_000 + 'end"}'):
+        [id] = table.add(payload=payload)
+    assert len(ada.text("/jobs")) < 2_000
+    assert listed(ada, "/jobs?search=ÜEND") == [id]
+
+
+@pytest.mark.rest
+def test_a_limit_shows_its_per_template(app: App, ada: Visitor, table: JobTable) -> None:  # contract: D1
+    app.limit("partner", concurrency=2, per="{customer}")
+    table.db.run(declare, app.declared_limits.values())
+    assert "partner per {customer}" in ada.text("/limits")
