@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import statistics
 import time
+from collections.abc import Generator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 
 import sqlalchemy as sa
@@ -15,12 +17,15 @@ from bench.claims import HISTORY
 from bench.places import Place, settle_down
 from rowlock import Access
 from rowlock.store import schema
-from rowlock.store.history import QUARTER, quarter_of
+from rowlock.store.db import SqlContext
+from rowlock.store.history import IDS_PER_QUARTER, Counters, add
 
-WORKERS = 100
-"""How many of them have written a day of history."""
+JOBS = 100
+"""The number of job names that had attempts in every quarter of an hour of the last week."""
+BATCHES = 60
+MEMBERS = 2_000
 AGO = {
-    "postgresql": "clock_timestamp() - ({s}) * interval '1 second'",
+    "postgresql": "now() - CAST({s} AS float) * interval '1 second'",
     "mariadb": "UTC_TIMESTAMP(6) - INTERVAL ({s}) SECOND",
     "sqlite": "strftime('%Y-%m-%d %H:%M:%f000', 'now', -({s}) || ' seconds')",
 }
@@ -32,24 +37,27 @@ PATHS = (
     "/failures", "/queues", "/schedules", "/limits", "/workers", "/audit",
     "/batches", "/change?action=replay&state=dead&error=shop.Error3",
     "/change?action=replay&state=dead",
+    "/jobs?state=due", "/jobs?state=retrying", "/jobs?state=scheduled", "/jobs?state=due&job=shop.nothing",
+    "/jobs?lock=customer:7", "/jobs?since=1m", "/jobs?worker=host:3", "/jobs?worker=host:3&state=running",
+    "/batches/1", "/jobs?batch=1", "/jobs?batch=1&state=dead",
+    "/charts", "/charts?job=shop.job7", "/charts?queue=queue2", "/charts?period=7d", "/charts?job=shop.job7&period=7d",
+    "/jobs?search=order+4750",
 )  # fmt: skip
 
 
-def measure(place: Place, records: int, times: int = 15) -> dict[str, float]:
+def measure(place: Place, records: int, times: int = 7) -> dict[str, float]:
     """Median milliseconds of each page, with `records` records of all states."""
     app, _ = program.application(place.url)
     app.migrate()
     fill(place, records)
-    now = quarter_of(datetime.now(UTC))
-    day = [{"at": now - QUARTER * (n % 96), "succeeded": 7_000, "failed": n % 90} for n in range(96 * WORKERS)]
-    app.databases["default"].run(lambda conn, _db: conn.execute(schema.history.insert(), day))
+    app.databases["default"].run(fill_history_and_batches, records)
     settle_down(place)
     browser = TestClient(app.dashboard(authorize=lambda _request: Access("ada", act=True, payloads=True)))
     [newest] = re.findall(r'id="record-(\d+)"', browser.get("/jobs").text)[:1]
     took: dict[str, float] = {}
     for path in (*PATHS, f"/jobs/{newest}"):
         found: list[float] = []
-        for _ in range(times):
+        for _ in range(1 if "search=" in path else times):
             begun = time.perf_counter()
             assert browser.get(path).status_code == 200, path
             found.append((time.perf_counter() - begun) * 1_000)
@@ -74,12 +82,14 @@ def fill(place: Place, records: int) -> None:
     columns = {
         "job": text("shop.job", "i % 20"),
         "fingerprint": "'f'",
-        "payload": "'{}'",
+        "payload": f"""REPLACE('{{"order":N}}', 'N', {text("", "i")})""",
+        "claimed_by": f"CASE WHEN i % 50 <> 1 THEN {text('host:', 'i % 8')} END",
+        "lock_name": f"CASE WHEN i % 10 = 7 THEN {text('customer:', 'i % 10000')} END",
         "queue": text("queue", "i % 5"),
         "state": state,
         "max_attempts": "5",
         "timeout_ms": "30000",
-        "attempt": "CASE WHEN i % 50 = 1 THEN 0 ELSE 1 END",
+        "attempt": "CASE WHEN i % 50 = 1 AND i % 1000 <> 1 THEN 0 ELSE 1 END",
         "run_at": f"CASE WHEN i % 100 = 1 THEN {later} ELSE {ago} END",
         "created_at": ago,
         "finished_at": f"CASE WHEN i % 50 = 1 OR i % 25000 = 3 THEN NULL ELSE {ago} END",
@@ -93,8 +103,48 @@ def fill(place: Place, records: int) -> None:
     if kind == "mariadb":
         rows = f"(SELECT seq AS i FROM {rows}) AS g"
     engine = place.engine()
-    with engine.connect() as conn:
+    with engine.connect() as conn, _bulk_load(conn, kind):
         names = ", ".join(conn.dialect.identifier_preparer.quote(name) for name in columns)
         statement = f"INSERT INTO rowlock_job ({names}) SELECT {', '.join(columns.values())} FROM {rows}"
         conn.execute(sa.text(statement.replace(":", "\\:")))
     engine.dispose()
+
+
+@contextmanager
+def _bulk_load(conn: sa.Connection, kind: str) -> Generator[None]:
+    """Build the job table's indexes after the block has filled it, and not row by row."""
+    if kind == "mariadb":  # InnoDB does that for an empty table
+        conn.exec_driver_sql("SET unique_checks = 0, foreign_key_checks = 0")
+        yield
+        return
+    query = "SELECT name, sql FROM sqlite_master WHERE type = 'index' AND tbl_name = 'rowlock_job' AND sql IS NOT NULL"
+    if kind == "postgresql":
+        conn.exec_driver_sql("ALTER TABLE rowlock_job SET UNLOGGED")  # pages only read
+        conn.exec_driver_sql("SET maintenance_work_mem = '512MB'")
+        query = "SELECT indexname, indexdef FROM pg_indexes WHERE tablename = 'rowlock_job' AND indexname !~ 'pkey'"
+    indexes = conn.exec_driver_sql(query).all()
+    for name, _ in indexes:
+        conn.exec_driver_sql(f"DROP INDEX {name}")
+    yield
+    for _, definition in indexes:
+        conn.exec_driver_sql(definition)
+
+
+def fill_history_and_batches(conn: sa.Connection, db: SqlContext, records: int) -> None:
+    """Write a week of history, and open batches that are spread over all jobs."""
+    kind, sums = db.dialect.name, ", ".join(Counters._fields)
+    counters = Counters(70, 1, 71, 900_000, 71, 50_000)
+    add(conn, db, {(f"queue{n % 5}", f"shop.job{n}"): counters for n in range(min(JOBS, records // 1_000 + 1))})
+    i = "CAST(seq AS SIGNED)" if kind == "mariadb" else "i"
+    conn.exec_driver_sql(
+        f"INSERT INTO rowlock_history (id, at, queue, job, {sums})"
+        f" SELECT id - {i} * {IDS_PER_QUARTER}, {db.dialect.plus_ms('at', f'(-900000 * {i})')}, queue, job, {sums}"
+        f" FROM rowlock_history, {HISTORY[kind].format(n=7 * 96 - 1)} ORDER BY 1"
+    )
+    batch = {"job": "shop.job1", "request": "{}", "created_at": datetime.now(UTC)}
+    conn.execute(schema.batch.insert(), [batch] * BATCHES)
+    step = max(records // BATCHES, 1)
+    conn.exec_driver_sql(
+        f"INSERT INTO rowlock_batch_job (batch, job_id) SELECT id, (id - 1) * {step} + {i}"
+        f" FROM rowlock_batch, {HISTORY[kind].format(n=min(MEMBERS, step))}"
+    )

@@ -18,6 +18,7 @@ from rowlock.model.limits import read_limit
 from rowlock.store import schema
 from rowlock.store.admin import failures
 from rowlock.store.admin.limits import declare
+from rowlock.store.history import Counters, add
 from rowlock.store.workers import write_alive
 from rowlock.web.dashboard import dashboard
 from rowlock.web.guards import TokenGuard
@@ -192,6 +193,7 @@ def test_hostile_strings_are_escaped(ada: Visitor, shop: App, table: JobTable) -
         conn.execute(schema.limit.insert().values(name=HOSTILE, concurrency=1))
     table.db.run(write_alive, HOSTILE, HOSTILE[:60], {HOSTILE: 1})
     shop.queues.pause(HOSTILE[:100], by=HOSTILE)
+    table.db.run(add, {(HOSTILE, HOSTILE): Counters(1)})
     for path in (*PAGES, f"/jobs/{dead}", f"/jobs/{dead}?show=arguments", f"/change?action=replay&job={HOSTILE}"):
         text = ada.get(path).text
         assert "<script>alert" not in text, path
@@ -237,7 +239,7 @@ def test_an_app_can_redirect_to_its_own_login(shop: App) -> None:  # contract: D
 def test_readers_change_nothing_and_see_no_input(shop: App, eve: Visitor, table: JobTable) -> None:  # contract: D3
     [dead] = letters(shop, table)
     page = eve.get(f"/jobs/{dead}").text
-    assert "<form" not in page
+    assert 'method="post"' not in page
     assert "not for you to see" in page
     refused = [
         eve.get(f"/jobs/{dead}?show=arguments"),

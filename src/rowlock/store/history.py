@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 QUARTER = timedelta(minutes=15)
-_IDS_PER_QUARTER = 2**38
+IDS_PER_QUARTER = 2**38
 _ROWS_PER_INSERT = 100
 
 
@@ -78,14 +78,14 @@ def _first_id(quarter: datetime) -> int:
 
     So the upsert needs no second unique index, whose gap locks deadlock on MySQL, and a period is one range of ids.
     """
-    return int(quarter.timestamp() // QUARTER.total_seconds()) * _IDS_PER_QUARTER
+    return int(quarter.timestamp() // QUARTER.total_seconds()) * IDS_PER_QUARTER
 
 
 def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters], at: datetime | None = None) -> None:
     """Add counters, keyed by queue and job, to the bucket of the time `at`. The default is now."""
     at = quarter_of(at or database_now(conn, db))
     # All workers lock the rows in the order of their ids.
-    rows = sorted({_first_id(at) + int.from_bytes(digest(*names)) % _IDS_PER_QUARTER: names for names in new}.items())
+    rows = sorted({_first_id(at) + int.from_bytes(digest(*names)) % IDS_PER_QUARTER: names for names in new}.items())
     insert = f"INSERT INTO rowlock_history (id, at, queue, job, {', '.join(Counters._fields)})"
     upsert = db.dialect.or_increment("rowlock_history", "id", *Counters._fields)
     for start in range(0, len(rows), _ROWS_PER_INSERT):
@@ -115,7 +115,7 @@ def totals(
     c = schema.history.c
     sums = _sums(_last_quarters(conn, db, quarters), queue, job)
     # Grouping by the hash is much faster than by the long names.
-    groups = sums.add_columns(func.max(c.id).label("id")).group_by(c.id % _IDS_PER_QUARTER).subquery()
+    groups = sums.add_columns(func.max(c.id).label("id")).group_by(c.id % IDS_PER_QUARTER).subquery()
     named = select(groups, c.queue, c.job).join(schema.history, c.id == groups.c.id)
     return sorted(Totals(row.queue, row.job, _counters(row)) for row in fetch(conn, named))
 
