@@ -20,7 +20,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from support import own, ready, servers
+from support import citus, own, ready, servers
 from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
@@ -41,6 +41,28 @@ _told: dict[str, str] = {}
 
 
 # --- databases -----------------------------------------------------------------------------------------------
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--citus",
+        choices=("cluster", "statements"),
+        help=f"run PostgreSQL's tests on the cluster in ${citus.VARIABLE}, or with its statements on plain PostgreSQL",
+    )
+
+
+@pytest.fixture(scope="session", autouse=True)
+def citus_mode(pytestconfig: pytest.Config) -> Iterator[str | None]:
+    """Apply `--citus`, and yield its value."""
+    mode = pytestconfig.getoption("citus")
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        if mode == "statements":
+            citus.imitate(monkeypatch)
+        elif mode == "cluster":
+            if not (url := os.environ.get(citus.VARIABLE)):
+                pytest.exit(f"set {citus.VARIABLE} to the coordinator of a Citus cluster with two nodes", 1)
+            _servers["postgresql"] = servers.Server(sa.make_url(url), "a Citus cluster", local=False, is_citus=True)
+        yield mode
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 import sqlalchemy as sa
 from sqlalchemy.engine import URL
 
-from support import busy
+from support import busy, citus
 from support.servers import Server
 from support.urls import async_url, plain, sync_url
 
@@ -136,6 +136,30 @@ class PostgreSQL(Database):
         self.server.emptied.append(name)
 
 
+class Citus(PostgreSQL):
+    @classmethod
+    def make(cls, server: Server) -> Citus:
+        if server.emptied:
+            return cls(server.url.set(database=server.emptied.pop()), server)
+        return cls(citus.create_database(server.url, new_name()), server)
+
+    def sessions(self) -> list[str]:
+        return [each for each in super().sessions() if "citus_internal" not in each]
+
+    def waiting(self) -> int:
+        query = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+        return sum(len(citus.run(node, query)) for node in citus.nodes(self.parsed))
+
+    def clear(self) -> None:
+        self.server.run(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
+            " WHERE datname = :name AND backend_type = 'client backend'",
+            name=self.parsed.database,
+        )
+        citus.reset(self.parsed)
+        self.server.emptied.append(str(self.parsed.database))
+
+
 class MariaDB(Database):
     dialect = "mariadb"
     server: Server
@@ -183,4 +207,6 @@ class MySQL(MariaDB):
 
 def make_database(server: Server, dialect: str) -> Database:
     """Create an empty database on this server. `clear()` releases it."""
+    if server.is_citus:
+        return Citus.make(server)
     return {"postgresql": PostgreSQL, "mariadb": MariaDB, "mysql": MySQL}[dialect].make(server)

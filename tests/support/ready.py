@@ -14,7 +14,7 @@ from contextlib import closing
 
 import sqlalchemy as sa
 
-from support.databases import Database, SQLite
+from support.databases import Citus, Database, SQLite
 
 ANY_TABLE = {
     "postgresql": "SELECT 1 FROM pg_tables WHERE schemaname NOT IN ('pg_catalog', 'information_schema') LIMIT 1",
@@ -91,4 +91,5 @@ def _noted(database: Database, migration: Callable[[], object]) -> list[str]:
         rows = conn.exec_driver_sql("SELECT name, value FROM rowlock_meta WHERE name <> 'installation'").all()
     values = ", ".join(f"('{name}', '{value}')" for name, value in rows)
     fill = f"INSERT INTO rowlock_meta (name, value) VALUES {values}"
-    return [*made, fill] if database.dialect in {"mariadb", "mysql"} else ["; ".join([*made, fill])]
+    in_one_message = database.dialect == "postgresql" and not isinstance(database, Citus)
+    return ["; ".join([*made, fill])] if in_one_message else [*made, fill]

@@ -13,7 +13,7 @@ from pathlib import Path
 import sqlalchemy as sa
 from sqlalchemy.engine import URL, make_url
 
-from support import own
+from support import citus, own
 from support.urls import plain, sync_url
 
 NAMED = {
@@ -35,6 +35,7 @@ class Server:
     url: URL
     origin: str
     local: bool
+    is_citus: bool = False
     engine: sa.Engine = field(init=False)
     emptied: list[str] = field(default_factory=list)  # PostgreSQL databases for the next test
     tables: list[str] = field(default_factory=list)  # cached DDL; see support/ready.py
@@ -56,6 +57,8 @@ class Server:
             return list(result) if result.returns_rows else []
 
     def close(self) -> None:
+        while self.emptied and self.is_citus:
+            citus.drop_database(self.url, self.emptied.pop())
         while self.emptied:
             self.run(f"DROP DATABASE IF EXISTS {self.emptied.pop()} WITH (FORCE)")
         self.engine.dispose()

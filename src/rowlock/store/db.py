@@ -144,6 +144,7 @@ class SqlContext:
             conn.exec_driver_sql(self.dialect.begin)
         conn.info["rowlock_transaction"] = True
         try:
+            self.dialect.connector.after_begin(conn, self, own=True)
             yield
             conn.exec_driver_sql("COMMIT")
         except asyncio.CancelledError:

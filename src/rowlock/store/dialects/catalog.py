@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, ClassVar
 
 from sqlalchemy.engine import URL, Connection
@@ -25,6 +26,10 @@ class CatalogHooks(ABC):
     def test_schema(self, url: URL, schema: str | None) -> str | None:
         """Return the schema that stands in for the configured one in the test database at `url`."""
         return schema if self.has_schemas else None
+
+    def misplaced(self, conn: Connection, db: DialectContext, tables: Sequence[str], *, own: bool) -> str | None:
+        """Return why a cluster can't lock the rows of one of these tables, or None. They may be Rowlock's `own`."""
+        return None
 
     @abstractmethod
     def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:

@@ -62,6 +62,9 @@ class ConnectorHooks(ABC):
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         """Configure a handler's session, with only the settings that settling its job needs."""
 
+    def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:  # noqa: B027 - optional hook
+        """Prepare a transaction that may lock rows. It is Rowlock's `own`, or one that a handler can get."""
+
     def handler_lock_file(self, db: DialectContext) -> Path | None:
         """Return the lock file that serializes handlers' transactions on SQLite. None on other databases."""
         return None

@@ -44,6 +44,8 @@ class EnqueueHooks(ABC):
         """Return whether each statement on a caller's connection is a transaction of its own."""
         return driver_autocommits(conn)
 
+    lock_timeout_needs_transaction: ClassVar[bool] = False
+    """Whether Rowlock's lock timeout applies only between BEGIN and COMMIT."""
     checks_keys_on_own_connection: ClassVar[bool] = False
     """Whether to look up keys on Rowlock's own connection, because the caller's snapshot may hide committed jobs."""
 

@@ -111,7 +111,8 @@ class Insertion:
 
     def write_alone(self, conn: Connection) -> None:
         """Write on Rowlock's own connection. Can be called again after a conflict."""
-        if len(self._rows) == 1 and not self.windowed:  # one statement is atomic without BEGIN and COMMIT
+        needs_timeout = self.has_keys and self._db.dialect.enqueue.lock_timeout_needs_transaction
+        if len(self._rows) == 1 and not (self.windowed or needs_timeout):  # one statement is atomic without BEGIN
             self._write(conn)
             return
         self._begin()

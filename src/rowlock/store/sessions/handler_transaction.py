@@ -131,6 +131,7 @@ class HandlerTransaction:
         self._raw = self.sync.connection.driver_connection
         self._prepare_session()
         initial = self._initial = self.sync.info[INITIAL_STATE]
+        self.db.dialect.connector.after_begin(self.sync, self.db, own=False)
         if self.db.tenant is not None:
             initial.use_schema(self.sync, self.db.dialect.quoted(self.db.tenant))
         self.sync.exec_driver_sql(f"SAVEPOINT {self._mark}")

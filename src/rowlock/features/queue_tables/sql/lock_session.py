@@ -320,6 +320,7 @@ class LockSession(HandlerTransaction):
         """Make store functions in the block join the open transaction, instead of committing their own."""
         self.sync.info[JOINED] = True
         try:
+            self.db.dialect.connector.after_begin(self.sync, self.db, own=False)
             yield
         finally:
             if not self.sync.closed and not self.sync.invalidated:

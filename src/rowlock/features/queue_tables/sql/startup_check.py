@@ -43,6 +43,9 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
     tables = [queue.table] if dead is None or dead.table is None else [queue.table, dead.table]
     for table in tables:
         refuse_missing(conn, db, queue, table)
+    name = ".".join(map(db.dialect.quoted, filter(None, [conn.schema_for_object(queue.table), queue.table.name])))
+    if why := db.dialect.catalog.misplaced(conn, db, [name], own=False):
+        raise StartRefused(f"subscription {queue.name!r}: {why}")
     if dead is not None and dead.table is not None:
         _refuse_narrow(conn, queue, dead.table)
     for what, act in _acts(conn, db, queue):

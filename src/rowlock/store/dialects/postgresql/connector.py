@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy.engine import Connection
@@ -11,14 +12,14 @@ from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.postgresql import connecting
-from rowlock.store.dialects.postgresql.session import set_in_session, startup_parameters
+from rowlock.store.dialects.postgresql.session import returns_row, set_in_session, startup_parameters
 from rowlock.store.dialects.session_state import PostgreSQLSessionState, SessionState
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
 
-def _own_settings(wait_ms: int, *, local: bool) -> str:
+def _own_settings(wait_ms: int, overrides: Mapping[str, str], *, local: bool) -> str:
     # Force generic plans, because planning these statements costs more than running them. Disable bitmap scans, which
     # read the whole index range despite a LIMIT. Disable sequential scans, which the planner picks when a table has
     # outgrown its statistics.
@@ -30,11 +31,12 @@ def _own_settings(wait_ms: int, *, local: bool) -> str:
         "enable_seqscan": "off",
         "jit": "off",
         "lock_timeout": f"{wait_ms}ms",
+        **overrides,
     }
     return "SELECT " + ", ".join(f"set_config('{name}', '{value}', {local})" for name, value in values.items())
 
 
-def _of_handlers(*, local: bool) -> str:
+def _of_handlers(overrides: Mapping[str, str], *, local: bool) -> str:
     """Return the statement that configures a session that runs handlers or holds claims."""
     # The session is idle while a handler runs. Raise the idle timeouts, or the server would end it and release its
     # locks. The TCP keepalives detect a dead worker host after 25 s instead of the default two hours.
@@ -43,6 +45,7 @@ def _of_handlers(*, local: bool) -> str:
     )
     settings |= {"timezone": "UTC", "tcp_keepalives_idle": "10", "tcp_keepalives_interval": "5"}
     settings["tcp_keepalives_count"] = "3"
+    settings |= overrides
     changes = (  # older servers lack some of these settings
         f"CASE WHEN current_setting('{name}', true) IS NOT NULL THEN set_config('{name}', '{value}', {local}) END"
         for name, value in settings.items()
@@ -50,10 +53,24 @@ def _of_handlers(*, local: bool) -> str:
     return f"SELECT {', '.join(changes)}"
 
 
+def _has_citus(connection: Any) -> bool:
+    """Return whether the database has the Citus extension. Raises `UnsupportedDatabase` on one of its worker nodes."""
+    if not returns_row(connection, "SELECT 1 FROM pg_extension WHERE extname = 'citus'"):
+        return False
+    if returns_row(connection, "SELECT 1 FROM pg_dist_local_group WHERE groupid > 0"):
+        raise UnsupportedDatabase(
+            "this server is a worker node of a Citus cluster. Advisory locks and notifications don't reach the other "
+            "nodes, so locks and limits wouldn't hold; connect to the coordinator"
+        )
+    return True
+
+
 class PostgreSQLConnector(DialectPart, ConnectorHooks):
     """`dialect.connector` for PostgreSQL."""
 
     drivers: ClassVar[tuple[str, ...]] = ("psycopg", "psycopg2", "asyncpg")
+    session_overrides: ClassVar[Mapping[str, str]] = {}
+    """Settings that a server with an extension needs in all of Rowlock's sessions."""
 
     def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, is_async=is_async, pooler=db.pooler)
@@ -69,10 +86,10 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
             raise UnsupportedDatabase(
                 f"this PostgreSQL is {said.version}; Rowlock needs 13 or newer: upgrade the server"
             )
-        return self.dialect.name
+        return "citus" if _has_citus(connection) else "postgresql"
 
     def on_connect(self, connection: Any, db: DialectContext) -> None:
-        set_in_session(connection, db, _own_settings(db.wait_ms, local=False))
+        set_in_session(connection, db, _own_settings(db.wait_ms, self.session_overrides, local=False))
 
     has_transaction_poolers: ClassVar[bool] = True
 
@@ -80,16 +97,19 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
         set_in_session(connection, db, "SELECT 1")
 
     def begin_pooled(self, conn: Connection, wait_ms: int) -> None:
-        statements = ["BEGIN ISOLATION LEVEL READ COMMITTED", _own_settings(wait_ms, local=True)]
+        statements = [
+            "BEGIN ISOLATION LEVEL READ COMMITTED",
+            _own_settings(wait_ms, self.session_overrides, local=True),
+        ]
         # One round trip where possible. asyncpg takes one statement at a time.
         for statement in statements if conn.dialect.driver == "asyncpg" else ["; ".join(statements)]:
             conn.exec_driver_sql(statement)
 
     session_state: ClassVar[type[SessionState]] = PostgreSQLSessionState
-    handler_session: ClassVar[str | None] = _of_handlers(local=True)
+    handler_session: ClassVar[str | None] = _of_handlers({}, local=True)
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
-        set_in_session(connection, db, _of_handlers(local=False))
+        set_in_session(connection, db, _of_handlers(self.session_overrides, local=False))
 
     def driver_autocommits(self, raw: Any) -> bool:
         return getattr(raw, "autocommit", False) is True

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
 
@@ -42,13 +42,15 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         due = {row.queue for row in rows if notifies and (row.exact or not (row.run_at or row.delay_ms))}
         autocommit = self.dialect.connector.driver_autocommits(conn.connection.dbapi_connection)
         with db.notify_throttle.inserting(due, autocommit=autocommit) as queues:
-            columns = ["token", "id"]
             if queues:
-                statement += sql.AND_NOTIFY
-                columns.append("count")
                 params |= {"notify": sql.array_text(queues), "channel": channel_of(db)}
-            made = fetch(conn, sql.cached_text(statement, *columns), params)
+                made = self._insert_and_notify(conn, statement, params)
+            else:
+                made = fetch(conn, sql.cached_text(statement, "token", "id"), params)
         return [Inserted(row.token, row.id) for row in made]
+
+    def _insert_and_notify(self, conn: Connection, statement: str, params: dict[str, Any]) -> list[Any]:
+        return fetch(conn, sql.cached_text(statement + sql.AND_NOTIFY, "token", "id", "count"), params)
 
     def find_active(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
         rows = fetch(conn, sql.cached_text(sql.FIND_ACTIVE), {"jobs": list(jobs), "keys": list(keys)})

@@ -7,7 +7,7 @@ import random
 import re
 import struct
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -18,7 +18,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy
 from rowlock.store.dialects.claim_queries import LEASE_MS, NOT_PAUSED, pending, runnable
-from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, READY, UNPARK, Row, error_number
+from rowlock.store.types import IS_CANCELLED, IS_SUSPECT, LIMITED, PARAMETERS, READY, UNPARK, Records, Row, error_number
 
 _TYPES = {"instant": "timestamptz"}
 MAX_RESERVED = 1_000
@@ -27,6 +27,8 @@ MAX_RESERVED = 1_000
 Larger calls rely on the unique index, because the server's shared lock table holds only a few thousand locks.
 """
 OUT_OF_MEMORY = "53200"
+Ending = Callable[[str, str], str]
+"""A replacement for `_start`, which builds the end of a claim statement."""
 
 
 # The partial index `rowlock_job_due` serves only statements that repeat its condition, `state = 'pending'`, word for
@@ -37,7 +39,7 @@ OUT_OF_MEMORY = "53200"
 
 
 @lru_cache(maxsize=16)
-def claim(now: str, suspects: int | None) -> str:
+def claim(now: str, suspects: int | None, end: Ending | None = None) -> str:
     """Claim due jobs in claim order, and at most `suspects` whose last attempt never ended (None: any number).
 
     `level` is the first job of each priority, best first. It is evaluated only as far as the LIMIT needs, so no other
@@ -64,18 +66,18 @@ locked AS MATERIALIZED (
         AND t.run_at BETWEEN l.run_at AND {now} AND {runnable(now, skip_suspects=suspects == 0)}
       ORDER BY t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED) due
    LIMIT :limit)
-{_start(chosen, now)}"""
+{(end or _start)(chosen, now)}"""
 
 
 @lru_cache(maxsize=4)
-def take(now: str) -> str:
+def take(now: str, end: Ending | None = None) -> str:
     """Claim the given jobs that are still due."""
     return f"""
 WITH locked AS MATERIALIZED (
   SELECT t.id, {IS_SUSPECT} AS suspect FROM rowlock_job t
    WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'pending' AND t.run_at <= {now} AND {runnable(now)}
    ORDER BY t.priority, t.run_at, t.id LIMIT :limit FOR UPDATE SKIP LOCKED)
-{_start("SELECT id FROM locked", now)}"""
+{(end or _start)("SELECT id FROM locked", now)}"""
 
 
 def _start(ids: str, now: str) -> str:
@@ -126,8 +128,32 @@ def type_of(name: str) -> str:
     return _TYPES.get(PARAMETERS[name], PARAMETERS[name])
 
 
-def parameters_of(assignments: str) -> list[str]:
-    return [name for name in PARAMETERS if f"{{{name}}}" in assignments]
+def values_of(assignments: str, records: Records) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Return the parameters of a fenced update, and the names of those that are arrays because their values differ."""
+    params: dict[str, Any] = {"ids": [each["id"] for each in records], "tokens": [each["token"] for each in records]}
+    varying: list[str] = []
+    for name in (name for name in PARAMETERS if f"{{{name}}}" in assignments):
+        values = [record[name] for record in records]
+        same = all(value == values[0] for value in values)
+        params[name] = values[0] if same else values
+        if not same:
+            varying.append(name)
+    return params, tuple(varying)
+
+
+def set_clause(assignments: str, now: str, varying: tuple[str, ...]) -> str:
+    """Replace the names in braces by `now`, and by the parameters of `values_of`."""
+
+    def value(match: re.Match[str]) -> str:
+        name = match[1]
+        if name == "now":
+            return now
+        kind = type_of(name)
+        if name in varying:
+            return f"(CAST(:{name} AS {kind}[]))[array_position(CAST(:ids AS bigint[]), t.id)]"
+        return f"CAST(:{name} AS {kind})"
+
+    return re.sub(r"\{(\w+)\}", value, assignments)
 
 
 @lru_cache(maxsize=256)
@@ -138,17 +164,7 @@ def fenced_update(assignments: str, now: str, varying: tuple[str, ...], wait: bo
     condition it could be evaluated first, which would revive a lease that expired during the lock wait. The expiry
     comes from the locked row, because the statement's snapshot may predate the wait.
     """
-
-    def value(match: re.Match[str]) -> str:
-        name = match[1]
-        if name == "now":
-            return "(SELECT now FROM clock)"
-        kind = type_of(name)
-        if name in varying:
-            return f"(CAST(:{name} AS {kind}[]))[array_position(CAST(:ids AS bigint[]), t.id)]"
-        return f"CAST(:{name} AS {kind})"
-
-    changes = re.sub(r"\{(\w+)\}", value, assignments)
+    changes = set_clause(assignments, "(SELECT now FROM clock)", varying)
     return f"""
 WITH pair AS MATERIALIZED (
   SELECT p.id, p.token FROM unnest(CAST(:ids AS bigint[]), CAST(:tokens AS text[])) AS p(id, token)),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,13 +37,7 @@ def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
     raw = getattr(connection, "driver_connection", connection)
     if not db.pooler:
         statement = f"{settings} WHERE pg_backend_pid() = {startup_parameters(connection).session}"
-        if hasattr(raw, "get_server_pid"):  # asyncpg would leave a prepared statement in the session
-            db.note_pooler(detected=connection.run_async(partial(_execute, statement)) == "SELECT 0")
-        else:
-            cursor = connection.cursor()
-            cursor.execute(statement)
-            db.note_pooler(detected=cursor.fetchone() is None)
-            cursor.close()
+        db.note_pooler(detected=not returns_row(connection, statement))
     if db.pooler and hasattr(raw, "prepare_threshold"):
         raw.prepare_threshold = None  # disable prepared statements, because the pooler switches sessions
     elif db.pooler and hasattr(raw, "get_server_pid"):
@@ -51,6 +46,15 @@ def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
         raw._stmt_cache_enabled = False  # noqa: SLF001
         connection._prepared_statement_cache = None  # noqa: SLF001
         connection._prepared_statement_name_func = lambda: ""  # noqa: SLF001
+
+
+def returns_row(connection: Any, statement: str) -> bool:
+    """Run a SELECT on a DBAPI connection, and return whether it has a row. It leaves no prepared statement behind."""
+    if hasattr(getattr(connection, "driver_connection", connection), "get_server_pid"):
+        return connection.run_async(partial(_execute, statement)) != "SELECT 0"
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(statement)
+        return cursor.fetchone() is not None
 
 
 def _execute(statement: str, asyncpg: Any) -> Any:

@@ -11,6 +11,7 @@ from rowlock.store.dialects import DIALECTS
 
 _BY_NAME: dict[str, TableDialect] = {
     "postgresql": PostgreSQLTables(),
+    "citus": PostgreSQLTables(),
     "mysql": MySQLTables(DIALECTS["mysql"], optimizer_hints=True),
     "mariadb": MySQLTables(DIALECTS["mariadb"], optimizer_hints=False),
     "sqlite": SQLiteTables(),

@@ -1,0 +1,1 @@
+"""PostgreSQL with the Citus extension. Only the differences are here."""

@@ -1,0 +1,89 @@
+"""Citus: one statement locks rows and reads the node's clock, and a second changes them with bound values."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from sqlalchemy.engine import Connection
+
+from rowlock.store.dialects.base import fetch
+from rowlock.store.dialects.citus import queries as sql
+from rowlock.store.dialects.citus.parts import CitusCatalog, CitusConnector, CitusEnqueue
+from rowlock.store.dialects.claim_queries import parameters
+from rowlock.store.dialects.postgresql import queries as postgresql
+from rowlock.store.dialects.postgresql.dialect import PostgreSQL
+from rowlock.store.dialects.postgresql.queries import cached_text
+from rowlock.store.types import Candidate, Claimed, Exchange, FencedUpdate, Records, Source
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DialectContext
+
+
+class Citus(PostgreSQL):
+    """A database with the Citus extension. A schema can be distributed at any time, so all get these statements."""
+
+    name: ClassVar[str] = "citus"
+    label: ClassVar[str] = "Citus"
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.connector = CitusConnector(self)
+        self.enqueue = CitusEnqueue(self)
+        self.catalog = CitusCatalog(self)
+
+    def now(self, db: DialectContext) -> str:
+        # Citus refuses a volatile function in an UPDATE. Where a lock wait matters, lock in an earlier statement.
+        return "statement_timestamp()" if db.clock.bound is None else super().now(db)
+
+    def scan_now(self, db: DialectContext) -> str:
+        return self.now(db)
+
+    def plus_ms(self, instant: str, milliseconds: str) -> str:
+        return sql.plus_ms(instant, milliseconds)
+
+    def claim(
+        self,
+        conn: Connection,
+        db: DialectContext,
+        source: Source,
+        limit: int,
+        suspects: int | None,
+        also: FencedUpdate | None,
+    ) -> Exchange:
+        lock = postgresql.claim(self.now(db), suspects, sql.read_locked)
+        with db.transaction(conn):
+            claimed = self._lock_and_start(conn, db, source, lock, {"limit": limit})
+            return Exchange(claimed, self.fenced_update(conn, db, *also) if also else set())
+
+    def take(
+        self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int
+    ) -> list[Claimed]:
+        params = {"ids": [each.id for each in candidates], "limit": limit}
+        return self._lock_and_start(conn, db, source, postgresql.take(self.now(db), sql.read_locked), params)
+
+    def _lock_and_start(
+        self, conn: Connection, db: DialectContext, source: Source, lock: str, params: dict[str, Any]
+    ) -> list[Claimed]:
+        if not (rows := fetch(conn, cached_text(lock), parameters(db, source) | params)):
+            return []
+        locked = {
+            "ids": [row.id for row in rows],
+            "suspects": [row.id for row in rows if row.suspect],
+            "cancelled": [row.id for row in rows if row.cancelled],
+            "locked_at": rows[0].now,
+        }
+        return self._claimed(self._run_claim(conn, db, source, sql.START, locked), source)
+
+    def fenced_update(
+        self, conn: Connection, db: DialectContext, assignments: str, records: Records, *, wait: bool = False
+    ) -> set[int]:
+        lock = cached_text(sql.lock_running(super().now(db), wait=wait))
+        with db.transaction(conn):
+            rows = fetch(conn, lock, {"ids": [record["id"] for record in records]} | db.now_params())
+            valid = {(row.id, row.token) for row in rows}
+            if held := [record for record in records if (record["id"], record["token"]) in valid]:
+                params, varying = postgresql.values_of(assignments, held)
+                update = sql.update_locked(postgresql.set_clause(assignments, sql.LOCKED_AT, varying))
+                conn.execute(cached_text(update), params | {"locked_at": rows[0].now})
+            return {record["id"] for record in held}

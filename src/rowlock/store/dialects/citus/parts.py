@@ -1,0 +1,69 @@
+"""How connections, enqueues and the catalog of Citus differ from those of PostgreSQL."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar
+
+from sqlalchemy.engine import Connection
+
+from rowlock.store.dialects.base import fetch
+from rowlock.store.dialects.citus import queries as sql
+from rowlock.store.dialects.postgresql.catalog import PostgreSQLCatalog
+from rowlock.store.dialects.postgresql.connector import PostgreSQLConnector
+from rowlock.store.dialects.postgresql.enqueue import PostgreSQLEnqueue
+from rowlock.store.dialects.postgresql.queries import cached_text
+
+if TYPE_CHECKING:
+    from rowlock.store.types import DialectContext
+
+
+class CitusConnector(PostgreSQLConnector):
+    """`dialect.connector` for Citus."""
+
+    session_overrides: ClassVar[Mapping[str, str]] = {
+        "plan_cache_mode": "auto",  # Citus can't route some statements without their parameters
+        # Hiding the shards from pg_class makes asyncpg's type lookup take seconds on each new connection.
+        "citus.override_table_visibility": "off",
+    }
+
+    def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:
+        settings = sql.own_settings(db.wait_ms) if own else ""
+        job_table = self.dialect.in_schema(db, "rowlock_job")
+        conn.exec_driver_sql(sql.prevent_move(job_table, is_first=True, settings=settings))
+
+
+class CitusEnqueue(PostgreSQLEnqueue):
+    """`dialect.enqueue` for Citus."""
+
+    lock_timeout_needs_transaction: ClassVar[bool] = True
+
+    def _insert_and_notify(self, conn: Connection, statement: str, params: dict[str, Any]) -> list[Any]:
+        # The INSERT runs on a node, and workers listen on the coordinator.
+        if made := fetch(conn, cached_text(statement, "token", "id"), params):
+            conn.execute(cached_text(sql.NOTIFY), params)
+        return made
+
+    def place(self, conn: Connection, db: DialectContext) -> object:
+        # This is Rowlock's first statement in a caller's transaction, and the following ones may lock rows.
+        conn.exec_driver_sql(sql.prevent_move(self.dialect.in_schema(db, "rowlock_job"), is_first=False))
+        return super().place(conn, db)
+
+
+class CitusCatalog(PostgreSQLCatalog):
+    """`dialect.catalog` for Citus."""
+
+    def misplaced(self, conn: Connection, db: DialectContext, tables: Sequence[str], *, own: bool) -> str | None:
+        rows = fetch(conn, cached_text(sql.PLACEMENTS), {"names": [self.dialect.in_schema(db, "rowlock_job"), *tables]})
+        for row in rows:
+            if row.is_spread:
+                return (
+                    f"Citus keeps table {row.name} on several nodes, where its rows can't be locked; undo that with "
+                    f"undistribute_table, and distribute its whole schema with citus_schema_distribute"
+                )
+            if row.colocation != rows[0].colocation and (own or row.colocation):
+                return (
+                    f"Citus can move table {row.name} apart from {rows[0].name}, and row locks would be lost; keep "
+                    f"both in one distributed schema, or on the coordinator"
+                )
+        return None

@@ -1,0 +1,96 @@
+"""SQL builders for Citus. `contributing/sql.md` says which forms it refuses."""
+
+from __future__ import annotations
+
+from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S
+from rowlock.store.dialects.claim_queries import LEASE_MS
+from rowlock.store.types import IS_CANCELLED, UNPARK
+
+LOCKED_AT = "CAST(:locked_at AS timestamptz)"
+"""The time that the locking statement has read, as a parameter of the changing one."""
+
+
+def plus_ms(instant: str, milliseconds: str) -> str:
+    """Add to a time with immutable functions only. `timestamptz + interval` depends on the session's time zone."""
+    return f"timezone('UTC', timezone('UTC', {instant}) + {milliseconds} * interval '1 millisecond')"
+
+
+def read_locked(ids: str, now: str) -> str:
+    """Build the end of a claim statement that returns the locked jobs instead of changing them."""
+    return f"SELECT t.id, t.suspect, {IS_CANCELLED} AS cancelled, {now} AS now FROM locked t WHERE t.id IN ({ids})"
+
+
+START = f"""
+UPDATE rowlock_job AS t
+   SET state = 'running', attempt = t.attempt + 1, token = CAST(:nonce AS text) || to_hex(t.id),
+       claimed_by = :claimed_by, claimed_at = {LOCKED_AT},
+       {UNPARK},
+       lease_expires_at = {plus_ms(LOCKED_AT, LEASE_MS)}
+ WHERE t.id = ANY(CAST(:ids AS bigint[]))
+RETURNING t.id, t.job, t.fingerprint, t.payload, t.key, t.priority, t.run_at, t.attempt, t.max_attempts, t.timeout_ms,
+          t.headers, t.token, date_part('epoch', t.claimed_at - t.run_at) AS waited,
+          t.id = ANY(CAST(:suspects AS bigint[])) AS suspect, t.id = ANY(CAST(:cancelled AS bigint[])) AS cancelled"""
+"""Mark locked jobs as running."""
+
+
+def lock_running(now: str, *, wait: bool) -> str:
+    """Lock running jobs, and return those with an unexpired lease. The aggregate reads the clock after all locks."""
+    return f"""
+WITH held AS MATERIALIZED (
+  SELECT t.id, t.token, t.lease_expires_at FROM rowlock_job t
+   WHERE t.id = ANY(CAST(:ids AS bigint[])) AND (t.state || '') = 'running'
+   ORDER BY t.id FOR UPDATE{"" if wait else " SKIP LOCKED"}),
+clock AS MATERIALIZED (SELECT {now} AS now, count(*) AS locked FROM held)
+SELECT h.id, h.token, c.now FROM held h CROSS JOIN clock c WHERE h.lease_expires_at > c.now"""
+
+
+def update_locked(changes: str) -> str:
+    """Change jobs that this transaction has locked."""
+    return f"UPDATE rowlock_job AS t SET {changes} WHERE t.id = ANY(CAST(:ids AS bigint[]))"
+
+
+def own_settings(wait_ms: int) -> str:
+    """Return PL/pgSQL that configures a transaction of Rowlock's own. A session's settings don't reach the nodes."""
+    return f"""
+SET LOCAL idle_in_transaction_session_timeout = '{LIMIT_LOCK_IDLE_S}s';
+SET LOCAL citus.propagate_set_commands = 'local';
+SET LOCAL lock_timeout = '{wait_ms}ms';
+SET LOCAL enable_bitmapscan = off;
+SET LOCAL enable_seqscan = off;
+SET LOCAL jit = off;"""
+
+
+FIRST_SHARD = """
+SELECT s.shardid, pg_has_role(c.relowner, 'USAGE') FROM pg_dist_partition own
+  JOIN pg_dist_partition p ON p.colocationid = own.colocationid
+  JOIN pg_dist_shard s ON s.logicalrelid = p.logicalrelid JOIN pg_class c ON c.oid = p.logicalrelid
+ WHERE own.logicalrelid = jobs AND own.colocationid > 0 ORDER BY s.shardid LIMIT 1"""
+"""Find the first shard of the schema of the table `jobs`, and whether this user owns it."""
+
+
+def prevent_move(job_table: str, *, is_first: bool, settings: str = "") -> str:
+    """Keep the schema of `job_table` on its node until the transaction ends.
+
+    A move waits for transactions that have written, but not for FOR UPDATE: such a lock would stay behind on the old
+    node. So this takes the lock of a write. A move locks the shards by id. A transaction that `is_first` locks the
+    first shard (5 is ShareLock), and then can't deadlock with the move. Citus allows that only to its owner.
+    """
+    return f"""
+DO $rowlock$ DECLARE jobs regclass = to_regclass('{job_table}'); shard bigint; is_owner boolean; BEGIN {settings}
+{FIRST_SHARD} INTO shard, is_owner;
+IF is_owner AND {is_first} THEN
+  PERFORM lock_shard_metadata(5, ARRAY[shard]);
+ELSIF shard > 0 AND has_table_privilege(jobs, 'UPDATE') AND current_setting('transaction_read_only') = 'off' THEN
+  UPDATE {job_table} SET token = token WHERE id = 0;
+END IF;
+END $rowlock$"""
+
+
+PLACEMENTS = """
+SELECT t.name, coalesce(p.colocationid, 0) AS colocation, p.partmethod <> 'n' OR p.repmodel = 't' AS is_spread
+  FROM unnest(CAST(:names AS text[])) WITH ORDINALITY AS t(name, n)
+  LEFT JOIN pg_dist_partition p ON p.logicalrelid = to_regclass(t.name)
+ WHERE to_regclass(t.name) IS NOT NULL ORDER BY t.n"""
+"""Find where tables are. Those on the coordinator have the colocation 0. Sharded and reference tables are spread."""
+
+NOTIFY = "SELECT count(pg_notify(:channel, name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name"
