@@ -1,0 +1,55 @@
+"""A Citus cluster whose schemas move between its nodes."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from random import Random
+
+import sqlalchemy as sa
+
+from chaos.faults import Fault
+from chaos.targets import Target
+from support import citus, own
+
+TENANTS = ("tenant_a", "tenant_b")
+TRIES = 5
+
+
+class Citus(Target):
+    """A new database on the cluster in $ROWLOCK_TEST_CITUS_URL, with jobs in three distributed schemas."""
+
+    settings = {"schema": citus.SCHEMA, "schemas": TENANTS}
+    pause = 6.0
+
+    def start(self, cleanup: ExitStack, logs: Path) -> sa.URL:
+        if not (given := os.environ.get(citus.VARIABLE)):
+            raise own.CannotStart(f"set {citus.VARIABLE} to the coordinator of a Citus cluster with two nodes")
+        url, name = sa.make_url(given), f"rowlock_chaos_{secrets.token_hex(4)}"
+        cleanup.callback(citus.drop_database, url, name)
+        self._url = citus.create_database(url, name)
+        return self._url
+
+    def faults(self) -> dict[str, Fault]:
+        return {
+            "schema-move-blocking": partial(self._move, "block_writes"),
+            "schema-move-online": partial(self._move, "force_logical"),
+        }
+
+    def omissions(self) -> list[str]:
+        return ["No database crashes and no full disk: the cluster is yours."]
+
+    def _move(self, mode: str, random: Random) -> str | None:
+        schema = random.choice((citus.SCHEMA, *TENANTS))
+        for _ in range(TRIES):
+            try:
+                node = citus.move(self._url, schema, mode)
+            except sa.exc.OperationalError as error:  # a transaction can lock tables in another order than the move
+                if "deadlock" not in str(error):
+                    raise
+            else:
+                return f"{schema} moved to {node.host}:{node.port}"
+        return None
