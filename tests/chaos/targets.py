@@ -27,6 +27,7 @@ TARGETS = {
     "postgresql": "chaos.targets:PostgreSQL",
     "mariadb": "chaos.targets:MariaDB",
     "mysql": "chaos.targets:MySQL",
+    "citus": "chaos.citus:Citus",
 }
 """The values of `--target`, and their classes, which take no arguments."""
 CONNECTIONS = 70

@@ -42,6 +42,8 @@ class Service(ABC):
 
     longest_backoff_s = LONGEST_PAUSE_S
     """The longest pause after a database failure."""
+    max_idle_pause_s = 30.0
+    """In one of many idle schemas, pauses are extended up to this length."""
 
     def __init__(self, db: Database, health: ServiceHealth) -> None:
         self.db = db
@@ -85,6 +87,8 @@ class Service(ABC):
                 self._woken = False
                 try:
                     pause_s = await self.work()
+                    if self._limiter is not None:
+                        pause_s = self._limiter.pause(pause_s, self.max_idle_pause_s)
                 except Exception as error:
                     # A new connection can need a thread: to resolve a host name, or for SQLite.
                     if not isinstance(error, DATABASE_FAILURES) and shortage_of(error) is None:

@@ -88,15 +88,15 @@ class DatabaseWorker:
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
             self._serve_jobs(app, queues)
+        if (limiter := group.limiters.get(db.name)) is not None:
+            for service in (*self._serving, *self._pollers, *self.producers):
+                service.limit_queries(limiter)
         for consumer, sizes in consumers.items():
             services = consumer.services(sizes, resources, self._handling, self._health)
             self.producers += services.producers
             self._pollers += services.maintenance
             self._feature_services += services.maintenance
             self.kept += services.renewal
-        if (limiter := group.limiters.get(db.name)) is not None:
-            for service in (*self._serving, *self._pollers, *self.producers):
-                service.limit_queries(limiter)
 
     def _serve_jobs(self, app: AppView, queues: Mapping[str, int]) -> None:
         db, resources, registry, health, settings = (

@@ -1,14 +1,18 @@
-"""Limit the connections that the polls and the maintenance of many schemas use at once."""
+"""Limit the connections and the time that the polls and the maintenance of many schemas use."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from time import monotonic
 
 MAX_QUERIES = 2
-STALL_S = 0.25
+STALL_S = 1.0
 """A query that takes longer is probably blocked, and no longer counts against the limit of the healthy schemas."""
+IDLE_AFTER_S = 10.0
+"""A schema is idle when this worker hasn't started one of its jobs for this long."""
 
 Preparation = Callable[[], Awaitable[None]]
 
@@ -41,14 +45,27 @@ class QueryLimiter:
     """Runs the background queries of one schema, one at a time.
 
     `prepare` is the schema's startup, if that has failed. It is retried before each query until it succeeds.
+    While the schema is idle, its services pause `idle_factor` times as long.
     """
 
-    def __init__(self, limits: QueryLimits, prepare: Preparation | None = None) -> None:
+    def __init__(self, limits: QueryLimits, prepare: Preparation | None = None, idle_factor: float = 1) -> None:
+        self._idle_factor = idle_factor
+        self._idle_at = float("-inf")
         self._limits = limits
         self._prepare = prepare
         self._lock = asyncio.Lock()
         self.is_failing = prepare is not None
         """Whether the schema's last query has failed."""
+
+    def note_activity(self) -> None:
+        """Record that the schema has work."""
+        self._idle_at = monotonic() + IDLE_AFTER_S
+
+    def pause(self, seconds: float, max_s: float) -> float:
+        """Return a service's pause, extended up to `max_s` if the schema is idle."""
+        if monotonic() < self._idle_at:
+            return seconds
+        return max(seconds, min(seconds * self._idle_factor, max_s) * random.uniform(0.8, 1))  # noqa: S311 - jitter
 
     @asynccontextmanager
     async def permit(self) -> AsyncGenerator[None]:

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from rowlock.worker.registry import JobRegistry
     from rowlock.worker.resources import WorkerResources
 
-POLLS_PER_INTERVAL = 5
-"""How many idle schemas a queue polls in each `job.poll_ms`. With more schemas, each is polled less often."""
+IDLE_BUDGET = 5
+"""All idle schemas together cost about as much as this many. With more schemas, each is polled less often."""
 
 
 class SchemaGroup:
@@ -45,7 +45,10 @@ class SchemaGroup:
         self.processes = ProcessPool(resources, [*app._imports, *modules]) if modules and app._imports else None
         self.pools = {queue: SlotPool(size) for queue, size in queues.items() if tenants}
         limits = QueryLimits()
-        self.limiters = {name: QueryLimiter(limits, prepare) for name, prepare in tenants.items()}
+        self._idle_factor = max(1, len(tenants) / IDLE_BUDGET)
+        self.limiters = {name: QueryLimiter(limits, prepare, self._idle_factor) for name, prepare in tenants.items()}
+        if tenants:
+            self.limiters[db.name] = QueryLimiter(limits)
         self.wakes: dict[Database, Wake] = {}
         """The callbacks of the listener."""
 
@@ -61,4 +64,4 @@ class SchemaGroup:
 
     def idle_poll_s(self, db: Database) -> float:
         """Return the poll interval of a schema that hasn't had jobs for a while."""
-        return self._poll_s * (1 if db is self._db else max(1, len(self.limiters) / POLLS_PER_INTERVAL))
+        return self._poll_s * (1 if db is self._db else self._idle_factor)

@@ -50,6 +50,8 @@ class Producer(Service):
     finishes.
     """
 
+    max_idle_pause_s = 0.0  # `poll_s` allows for idle schemas already, and a pause can end when a job is due
+
     def __init__(
         self, slots: Slots, claimer: Claimer, health: ServiceHealth, *, poll_s: float, excludes: bool = False
     ) -> None:
@@ -100,6 +102,8 @@ class Producer(Service):
         self._expects_work = more or self._called
         if started:
             self._worked_at = monotonic()
+            if self._limiter is not None:
+                self._limiter.note_activity()
         if more:
             await slots.let_short_handlers_end(started)
             return 0.0

@@ -56,6 +56,7 @@ class Announcer(Service):
         self._unknown_ms = unknown_ms
         self._pause_s = max(poll_s, min(ANNOUNCE_S, unknown_ms / 3_000))
         self._announce_s = self._pause_s if unknown_ms else ANNOUNCE_S
+        self.max_idle_pause_s = min(self.max_idle_pause_s, self._announce_s)
         self._announced_at = float("-inf")
         self._began_at = monotonic()
         self._listed = False

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 class Canceller(Service):
     """A service that polls for cancel requests while jobs are running, including during a shutdown."""
 
+    max_idle_pause_s = 0.0  # without running jobs, it sends no query
+
     def __init__(self, db: Database, health: ServiceHealth, held: dict[str, Attempt], *, poll_s: float) -> None:
         super().__init__(db, health)
         self._held = held
