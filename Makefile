@@ -2,6 +2,7 @@
 #   make test       most tests on SQLite, and the core tests on the servers, too; under three minutes
 #   make test-all   everything on every database, and real workers that are killed
 #   make test-mysql   everything but the slowest on MySQL
+#   make test-citus   the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
 #   make test-matrix  the oldest and newest Python, PostgreSQL, MySQL and dependencies; needs micromamba
 #   WORKERS=4       how many processes share the tests, a file each; 0 is one, for a debugger
 #   make check      formatting, lint, types, layers       make fmt        formats the code
@@ -51,6 +52,13 @@ test-lowest: $(STAMP)
 
 test-mysql: $(STAMP)
 	CI=true $(PYTEST) -m "mysql and not slow" $(ARGS)
+
+.PHONY: test-citus test-citus-statements
+test-citus: $(STAMP)
+	$(PYTEST) --citus=cluster -m "core and postgresql" tests/contract tests/races $(ARGS)
+
+test-citus-statements: $(STAMP)
+	$(PYTEST) --citus=statements -m "core and postgresql" tests/contract tests/races $(ARGS)
 
 test-matrix: $(STAMP)
 	LEGS="$(LEGS)" WORKERS=$(WORKERS) .ci/matrix $(ARGS)

@@ -80,6 +80,7 @@ nav:
       - Test your jobs: testing.md
       - Deploy: deployment.md
       - Schemas, tenants and copies: schemas.md
+      - Scale out on Citus: citus.md
       - Log and get alerted: monitoring.md
       - Sentry: sentry.md
       - Use a table that you already have: queue-tables.md

@@ -12,7 +12,7 @@ MAX_QUERIES = 2
 STALL_S = 1.0
 """A query that takes longer is probably blocked, and no longer counts against the limit of the healthy schemas."""
 IDLE_AFTER_S = 10.0
-"""A schema is idle when this worker hasn't started one of its jobs for this long."""
+"""A schema is idle when this worker hasn't seen a job in it for this long."""
 
 Preparation = Callable[[], Awaitable[None]]
 

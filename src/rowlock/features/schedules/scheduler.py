@@ -42,6 +42,8 @@ class Scheduler(Service):
     An idle pass reads one index entry, however many schedules there are.
     """
 
+    max_idle_pause_s = 5.0  # jobs wait for this service
+
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("scheduler"))
         self._context = context

@@ -101,9 +101,7 @@ class Producer(Service):
         more = started > 0 and not self.claimer.drained
         self._expects_work = more or self._called
         if started:
-            self._worked_at = monotonic()
-            if self._limiter is not None:
-                self._limiter.note_activity()
+            self._note_work()
         if more:
             await slots.let_short_handlers_end(started)
             return 0.0
@@ -127,8 +125,13 @@ class Producer(Service):
 
         The new job may not be committed yet, and further jobs may arrive without a notification.
         """
-        self._worked_at = monotonic()
+        self._note_work()
         self.call()
+
+    def _note_work(self) -> None:
+        self._worked_at = monotonic()
+        if self._limiter is not None:
+            self._limiter.note_activity()
 
     def on_capacity(self) -> None:
         """Resume claiming after a slot was freed or settlements were written."""
