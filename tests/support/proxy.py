@@ -70,6 +70,7 @@ class Proxy:
         self._target = make_url(target)
         self._mode: Mode = "pass"
         self._seconds = 0.0
+        self._skip = 0
         self._armed: tuple[re.Pattern[bytes], str, bool] | None = None
         self._links: set[_Link] = set()
         self._server: asyncio.Server | None = None
@@ -100,20 +101,25 @@ class Proxy:
         """Set the mode for new and open connections. `seconds` is the delay per chunk in mode `delay`."""
         self._do(lambda: self._set(mode, seconds))
 
-    def after(self, pattern: bytes, then: Literal["blackhole", "reset"] = "blackhole", *, commit: bool = False) -> None:
+    def after(
+        self, pattern: bytes, then: Literal["blackhole", "reset"] = "blackhole", *, commit: bool = False, skip: int = 0
+    ) -> None:
         """Cut the one connection that next sends `pattern`, once the server has answered to it; the answer is lost.
 
+        The first `skip` matches pass.
         With `commit`, the lost answer is the one to that connection's next COMMIT instead.
         A COMMIT is told from the AUTOCOMMIT that PyMySQL sends when it connects.
 
         Only what is sent as text can be found: BEGIN, COMMIT, ROLLBACK, and statements that are not prepared.
         """
         self.cut.clear()
+        self._skip = skip
         self._armed = (re.compile(rb"(?<!AUTO)" + re.escape(pattern)), then, commit)
 
-    def disarm(self) -> None:
-        """Undo an `after` that hasn't triggered."""
-        self._armed = None
+    def disarm(self) -> bool:
+        """Undo an `after` that hasn't triggered. Return whether there was one."""
+        armed, self._armed = self._armed, None
+        return armed is not None
 
     def _do(self, action: Callable[[], Awaitable[T]]) -> T:
         async def run() -> T:
@@ -178,6 +184,8 @@ class Proxy:
     async def _up(self, link: _Link, reader: asyncio.StreamReader) -> None:
         async for data in self._chunks(reader):
             if (armed := self._armed) and armed[0].search(data):
+                self._skip -= 1
+            if armed and self._skip < 0:
                 (_, then, commit), self._armed = armed, None
                 link.cut, link.cut_at_commit = (None, then) if commit else (then, None)
             if link.cut_at_commit and b"COMMIT" in data:

@@ -14,13 +14,14 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import Engine
 from sqlalchemy.engine import Connection
+from sqlalchemy.exc import PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
 from rowlock.model.settings.url import masked
 from rowlock.store import engines
 from rowlock.store.db import SqlContext
-from rowlock.store.driver_errors import is_outage, translated
+from rowlock.store.driver_errors import is_outage, translated, unavailable
 from rowlock.store.engines import PoolerFound
 from rowlock.store.feature import StoreFeature
 from rowlock.store.loop_engine import LoopEngine
@@ -216,6 +217,9 @@ class Database(SqlContext):
         except asyncio.CancelledError:
             raise  # the caller closes the connection, without waiting for an answer
         except Exception as error:
+            if isinstance(error, PendingRollbackError) and conn.invalidated:
+                # A statement followed the loss of the connection, for example to release a lock.
+                raise unavailable(self, error.__context__ or error) from error
             if is_outage(self, error):
                 conn.invalidate()
                 if self.dialect.errors.is_read_only(error):
