@@ -31,5 +31,5 @@ if __name__ == "__main__":
     faulthandler.register(signal.SIGUSR1)
     os.environ["CHAOS_WORKER"] = str(os.getpid())  # handler processes inherit it
     threading.Thread(target=follow_skew, args=[Path(os.environ["CHAOS_SKEW"])], daemon=True).start()
-    sys.argv = ["rowlock", "run", "chaos.workload:from_environment()", *sys.argv[1:]]
+    sys.argv = ["rowlock", "--debug", "run", "chaos.workload:from_environment()", *sys.argv[1:]]
     main()

@@ -1,0 +1,74 @@
+"""`make chaos` catches a broken Rowlock, and leaves somebody's server as it was."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+from chaos import checker
+from chaos.history import History
+from mutants.apply import ROOT, mutate
+from mutants.catalogue import MUTANTS
+from support.own import OwnServer
+
+pytestmark = pytest.mark.timeout(1200)
+
+
+@contextmanager
+def chaos(output: Path, *arguments: str, tree: Path = ROOT) -> Iterator[subprocess.Popen[str]]:
+    environment = os.environ | {"PYTHONPATH": f"{tree / 'src'}:{ROOT / 'tests'}", "ROWLOCK_CHAOS_URL": ""}
+    command = [sys.executable, "-m", "chaos", f"--output={output}", *arguments]
+    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as run:
+        try:
+            yield run
+        finally:
+            run.terminate()
+
+
+# contract: L1
+@pytest.mark.databases("postgresql", reason="L1: the checker is the same for all, and this fault needs a network")
+def test_a_rowlock_without_its_fence_is_caught(own_server: OwnServer, dialect: str, tmp_path: Path) -> None:
+    [mutant] = [each for each in MUTANTS if each.name == "renew, settle: id only" and dialect in each.databases]
+    shutil.copytree(ROOT / "src", tmp_path / "src")
+    with mutate(tmp_path, mutant):
+        for seed in range(1, 7):  # a delay must hit a settlement, which also depends on timing
+            output = tmp_path / str(seed)
+            with chaos(output, f"--seed={seed}", "--only=network-delay", f"--faults={6 * seed}", tree=tmp_path) as run:
+                print(run.communicate()[0])
+            if any(checker.fencing(History.load(output))):
+                assert run.returncode == 1
+                return
+    pytest.fail("no run noticed that settlements check neither the token nor the lease")
+
+
+@pytest.mark.databases("postgresql", "mariadb", reason="K2: the two kinds of server")
+def test_an_interrupted_run_leaves_a_given_server_unchanged(own_database, dialect: str, tmp_path: Path) -> None:
+    engine = sa.create_engine(own_database.sync_url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
+    databases = sa.text("SELECT datname FROM pg_database" if dialect == "postgresql" else "SHOW DATABASES")
+    with engine.connect() as connection:  # this session must survive
+        before = set(connection.scalars(databases))
+        with chaos(tmp_path / "out", f"--url={own_database.url}", "--duration=10m", "--rate=400") as run:
+            assert any(re.search(r"[1-9]\d* faults", line) for line in run.stdout)
+            assert len(set(connection.scalars(databases)) - before) == 1
+            run.terminate()
+            assert "Interrupted" in run.stdout.read()
+            assert run.wait() == 130
+        assert set(connection.scalars(databases)) == before
+        assert sa.inspect(connection).get_table_names() == []
+
+
+def test_an_unreachable_server_is_reported_without_its_password(tmp_path: Path) -> None:
+    with chaos(tmp_path, "--url=postgres://ann:hunter2@127.0.0.1:1/shop") as run:
+        printed = run.communicate()[0]
+    assert run.returncode == 2
+    assert "can't create a database for the run on 127.0.0.1" in printed
+    assert "hunter2" not in printed
