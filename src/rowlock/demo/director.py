@@ -16,8 +16,17 @@ OWN = Path(__file__).parent / "articles"
 """The articles that ship with the package."""
 FEWEST = 3
 """The demo needs three articles: one that fails, one whose worker is killed, and one with an embargo."""
-LEFTOVERS = {"newsroom.db", "newsroom.db-wal", "newsroom.db-shm", "worker-a.log", "worker-b.log", "pages"}
-LEFTOVERS |= {"demo-shop.db", "demo-shop.db-wal", "demo-shop.db-shm"}
+LEFTOVERS = {
+    "newsroom.db",
+    "newsroom.db-wal",
+    "newsroom.db-shm",
+    "worker-a.log",
+    "worker-b.log",
+    "pages",
+    "demo-shop.db",
+    "demo-shop.db-wal",
+    "demo-shop.db-shm",
+}
 
 
 def show(inputs: Sequence[Path], output: Path | None, *, keep: bool = False) -> int:

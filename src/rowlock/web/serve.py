@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import logging
+import signal
 import socket
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -51,7 +52,7 @@ def serve(program: AppView) -> None:
             f"web.host {host!r}, web.port {port}: can't listen there ({error.strerror or error}); free the port, or "
             f"set another one in the settings"
         ) from error
-    with closing(listening), suppress(KeyboardInterrupt):
+    with closing(listening):
         shown = f"[{host}]" if ":" in host else host
         guard = TokenGuard() if password is None else None
         query = f"?token={guard.token}" if guard else ""
@@ -70,9 +71,12 @@ def serve(program: AppView) -> None:
             log_level=logging.WARNING,
             access_log=False,
         )
+        server = uvicorn.Server(config)
+        for number in (signal.SIGINT, signal.SIGTERM):  # before "ready", so that an immediate signal stops it cleanly
+            signal.signal(number, server.handle_exit)
         sys.stderr.write(f"ready: http://{shown}:{listening.getsockname()[1]}{prefix}/{query}\n")
         sys.stderr.flush()
-        uvicorn.Server(config).run(sockets=[listening])
+        server.run(sockets=[listening])
 
 
 def _with_prefix(app: ASGIApp, prefix: str) -> ASGIApp:
