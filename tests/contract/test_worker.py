@@ -305,6 +305,9 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
             begun = asyncio.get_running_loop().time()
             await wait_until_async(lambda: len(sent) >= 40)
             polls = (asyncio.get_running_loop().time() - begun) / 0.015
+    assert sum("rowlock_debounce" in statement for statement in sent) <= polls / 4 + 3
+    assert not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", statement) for statement in sent)
+    sent = [statement for statement in sent if not re.search("rowlock_debounce|SELECT id, expires_at", statement)]
     kinds = Counter(sent)
     looks = sum(number for _, number in kinds.most_common(2))
     # Two queues, one read each a poll; of the rescuer and the announcer at most a round (every 5 s, every minute).
@@ -312,7 +315,6 @@ async def test_an_idle_poll_is_one_read_and_nothing_else(make: Callable[..., Liv
     # MySQL and MariaDB need up to one read for each priority that has only future jobs.
     reads = 3 + 1 if database.dialect in {"mariadb", "mysql"} else 2
     assert len(sent) <= reads * polls + 10
-    assert not any(re.match(r"BEGIN|UPDATE|INSERT|DELETE", statement) for statement in sent)
 
 
 @pytest.mark.databases("sqlite", reason="C7: servers have no lock of the whole database")

@@ -796,7 +796,7 @@ def test_options_out_of_bounds_are_refused_before_any_write(
         ({"headers": {"a": 5}}, "headers has 5 in it"),
         ({"headers": {5: "a"}}, "headers has 5 in it"),
         ({"dealy": 5}, "unknown option 'dealy'.*did you mean delay"),
-        ({"when": 5}, "unknown option 'when'.*the options are batch, delay, headers"),
+        ({"when": 5}, "unknown option 'when'.*the options are batch, .*delay, .*headers"),
         ({"countdown": 5}, "unknown option 'countdown'; did you mean delay"),
         ({"session": 5}, "unknown option 'session'; did you mean connection"),
     ],

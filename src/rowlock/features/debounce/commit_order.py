@@ -6,6 +6,7 @@ last commit, and so must the job. A lock on the key would ensure that, but would
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -19,7 +20,10 @@ from rowlock.store.connection_events import listen
 from rowlock.store.db import SqlContext
 from rowlock.store.qualify import qualifying
 
-_markers: WeakKeyDictionary[Connection, dict[SqlContext, list[dict[str, Any]]]] = WeakKeyDictionary()
+MAX_MARKERS = 10_000
+"""Max markers per commit. This bounds the memory of a connection that only ever commits through its driver."""
+
+_markers: WeakKeyDictionary[Connection, dict[SqlContext, deque[dict[str, Any]]]] = WeakKeyDictionary()
 
 
 def mark_at_commit(conn: Connection, db: SqlContext, calls: Sequence[Mapping[str, Any]]) -> None:
@@ -29,7 +33,7 @@ def mark_at_commit(conn: Connection, db: SqlContext, calls: Sequence[Mapping[str
         listen(conn, "commit", _before_commit)
         listen(conn, "rollback", _forget)
     marker = {"status": Status.COMMIT.value, "request": None, "job_id": None}
-    _markers[conn].setdefault(db, []).extend({**call, **marker} for call in calls)
+    _markers[conn].setdefault(db, deque(maxlen=MAX_MARKERS)).extend({**call, **marker} for call in calls)
 
 
 def _forget(conn: Connection) -> None:
@@ -41,7 +45,7 @@ def _before_commit(conn: Connection) -> None:
     _forget(conn)
     for db, rows in markers.items():
         try:
-            _append(conn, db, rows)
+            _append(conn, db, list(rows))
         except DBAPIError as error:
             if not db.dialect.errors.is_failed_transaction(error):
                 raise
