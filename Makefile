@@ -55,7 +55,7 @@ test-mysql: $(STAMP)
 
 .PHONY: test-citus test-citus-statements
 test-citus: $(STAMP)
-	$(PYTEST) --citus=cluster -m "core and postgresql" tests/contract tests/races $(ARGS)
+	$(PYTEST) --citus=cluster -m "core and postgresql and not slow" $(ARGS)
 
 test-citus-statements: $(STAMP)
 	$(PYTEST) --citus=statements -m "core and postgresql" tests/contract tests/races $(ARGS)

@@ -33,6 +33,19 @@ class Citus(Target):
         self._url = citus.create_database(url, name)
         return self._url
 
+    def after_migration(self) -> None:
+        """Let the checker see one installation: ids are unique, and bare table names lead to views of all schemas."""
+        for number, tenant in enumerate(TENANTS, start=1):
+            citus.run(self._url, f"SELECT setval('{tenant}.rowlock_job_id_seq', {number * 10**9})")
+        for row in citus.run(self._url, f"SELECT tablename FROM pg_tables WHERE schemaname = '{TENANTS[0]}'"):
+            parts = (f"SELECT * FROM {schema}.{row.tablename}" for schema in (citus.SCHEMA, *TENANTS))
+            citus.run(self._url, f"CREATE VIEW public.{row.tablename} AS {' UNION ALL '.join(parts)}")
+        citus.run(
+            self._url,
+            "SET citus.enable_ddl_propagation = off",
+            f"ALTER DATABASE {self._url.database} SET search_path = public, {citus.SCHEMA}",
+        )
+
     def faults(self) -> dict[str, Fault]:
         return {
             "schema-move-blocking": partial(self._move, "block_writes"),

@@ -51,7 +51,15 @@ class Producer:
                     self._app.close()
                     self._engine.dispose()
                     return
-                self._send(kind, items)
+                with self._app.in_schema(self._schema(items[0].name)):
+                    self._send(kind, items)
+
+    def _schema(self, job: str) -> str | None:
+        """Choose among the target's schemas. Jobs that share a key, a lock or a limit always get the same."""
+        group = job.partition(".")[0]
+        is_independent = group in {"plain", "result", "transactional"}
+        schemas = self._app.schemas
+        return (self._random if is_independent else Random(group)).choice([None, *schemas]) if schemas else None
 
     def _requests(self, cycle: int) -> Iterator[tuple[str, list[Item]]]:
         """Yield one request of each kind."""

@@ -65,6 +65,8 @@ class Run:
         with closing(workload.create_app(self._config)) as app:
             app.migrate()
         workload.metadata.create_all(self._engine)
+        target.after_migration()
+        self._engine.dispose()  # new sessions get the target's settings
 
         self._network = Network(url, cleanup, proxied=target.proxied)
         scratch = Path(cleanup.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))

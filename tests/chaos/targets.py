@@ -54,6 +54,9 @@ class Target:
         """
         raise NotImplementedError
 
+    def after_migration(self) -> None:
+        """Finish the setup, now that all tables exist."""
+
     def faults(self) -> dict[str, Fault]:
         """Return this target's faults by name. They run one at a time, and return when the database works again."""
         return {}

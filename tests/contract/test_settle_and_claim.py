@@ -35,7 +35,7 @@ def test_one_commit_claims_and_settles_only_what_is_held(database: Database, due
             claimed, settled = jobs.db.run(settle_and_claim, jobs.source(), 2, 1, [success(*pair) for pair in pairs])
         assert ([record.id for record in claimed], settled) == (pending[:2], {held.id})
         assert jobs.states()[:4] == ["succeeded", "running", "running", "running"]
-        assert (len(sent) if database.dialect == "postgresql" else sent.count("COMMIT")) == 1
+        assert (len(sent) if jobs.db.dialect.name == "postgresql" else sent.count("COMMIT")) == 1
 
 
 def backlog(live: Live, number: int, handler: Callable[[int], object] = lambda _: None) -> list[int]:

@@ -8,7 +8,7 @@ import time
 import pytest
 import sqlalchemy as sa
 
-from support.databases import Database
+from support.databases import Citus, Database, MySQL
 from support.proxy import Proxy
 from support.story import Table, complaints, logged, wait_logged
 from support.waiting import wait_until
@@ -45,7 +45,7 @@ def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
     with Proxy(database.parsed) as proxy:
         worker = kit.start(url=proxy.url)
         kit.wait_for("middle", 3)
-        if database.dialect == "mysql":  # a settlement is a transaction there, and sends no token
+        if isinstance(database, MySQL | Citus):  # a settlement is a transaction there, and sends no token
             proxy.after(b"SET state = 'succeeded'", then, commit=True)
         else:  # the next statement with this token settles: it is not renewed for a third of its lease
             proxy.after(table.one("succeeds").token.encode(), then)
@@ -83,7 +83,8 @@ def test_a_claim_whose_response_is_lost_costs_an_attempt_and_no_record(
         worker = kit.start(url=proxy.url).ready()
         wait_until(kit.module.app.workers.list)  # the worker has said its name
         claimed_by = f"{socket.gethostname()}:{worker.pid}".encode()
-        proxy.after(claimed_by, then, commit=database.dialect != "postgresql")  # there a claim is one statement
+        is_one_statement = database.dialect == "postgresql" and not isinstance(database, Citus)
+        proxy.after(claimed_by, then, commit=not is_one_statement)
         work.enqueue_many([None] * 3)
         proxy.cut.wait()
         assert table.states() == {"running": 3}  # by a claim that nobody knows of

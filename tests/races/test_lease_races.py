@@ -135,7 +135,7 @@ def test_no_plan_lets_the_clock_be_read_before_the_lock(
     with Blocker(database) as blocker:
         wait = ShortWait(jobs, blocker, renewing)
         if ends == "was renewed":
-            renewed = "UPDATE rowlock_job SET lease_expires_at = lease_expires_at + interval '1 minute' WHERE id = :id"
+            renewed = "UPDATE rowlock_job SET lease_expires_at = now() + interval '1 minute' WHERE id = :id"
             blocker.execute(renewed, id=wait.hold.id)
         wait.outlast()
         blocker.commit()

@@ -84,6 +84,6 @@ class Citus(PostgreSQL):
             valid = {(row.id, row.token) for row in rows}
             if held := [record for record in records if (record["id"], record["token"]) in valid]:
                 params, varying = postgresql.values_of(assignments, held)
-                update = sql.update_locked(postgresql.set_clause(assignments, sql.LOCKED_AT, varying))
+                update = sql.update_locked(assignments, varying)
                 conn.execute(cached_text(update), params | {"locked_at": rows[0].now})
             return {record["id"] for record in held}

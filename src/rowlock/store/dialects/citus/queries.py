@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from rowlock.store.dialects.base import LIMIT_LOCK_IDLE_S
 from rowlock.store.dialects.claim_queries import LEASE_MS
+from rowlock.store.dialects.postgresql.queries import set_clause
 from rowlock.store.types import IS_CANCELLED, UNPARK
 
 LOCKED_AT = "CAST(:locked_at AS timestamptz)"
@@ -44,8 +45,11 @@ clock AS MATERIALIZED (SELECT {now} AS now, count(*) AS locked FROM held)
 SELECT h.id, h.token, c.now FROM held h CROSS JOIN clock c WHERE h.lease_expires_at > c.now"""
 
 
-def update_locked(changes: str) -> str:
+def update_locked(assignments: str, varying: tuple[str, ...]) -> str:
     """Change jobs that this transaction has locked."""
+    for name in varying:  # keep the COALESCE: Citus 14.0 crashes the server on a bare `SET column = array[index]`
+        assignments = assignments.replace(f"{{{name}}}", f"COALESCE({{{name}}}, NULL)")
+    changes = set_clause(assignments, LOCKED_AT, varying)
     return f"UPDATE rowlock_job AS t SET {changes} WHERE t.id = ANY(CAST(:ids AS bigint[]))"
 
 

@@ -1,0 +1,111 @@
+"""What only a real Citus cluster can show. `make test-citus` runs these."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, QueueTable, RowLock
+from rowlock.errors import EnqueueBusy, StartRefused, UnsupportedDatabase
+from support import citus
+from support.databases import Database
+from support.jobtable import JobTable
+from support.urls import plain
+from support.waiting import BOUND, wait_until
+
+pytestmark = [pytest.mark.core, pytest.mark.rest, pytest.mark.databases("postgresql", reason="V5: Citus extends it")]
+CLUSTER = pytest.mark.skipif("config.getoption('citus') != 'cluster'", reason="needs Citus: make test-citus")
+
+
+# contract: V5
+def test_citus_is_detected(table: JobTable, citus_mode: str | None) -> None:
+    table.add()
+    assert table.db.dialect.label == ("Citus" if citus_mode else "PostgreSQL")
+
+
+# contract: V5
+@CLUSTER
+@pytest.mark.parametrize("owner", ["rowlock", "caller"])
+def test_a_move_waits_for_a_transaction_that_has_only_locked_rows(
+    table: JobTable, database: Database, owner: str
+) -> None:
+    [id_], db = table.add(), table.db
+    with ThreadPoolExecutor() as pool, db.engine().connect() as own, db.begin() as callers:  # noqa: SIM117
+        with db.transaction(own) if owner == "rowlock" else callers.begin_nested():
+            conn = own if owner == "rowlock" else callers
+            if owner == "caller":
+                db.dialect.enqueue.place(conn, db)
+            conn.exec_driver_sql("SELECT id FROM rowlock_job FOR UPDATE")
+            moved = pool.submit(citus.move, database.parsed, citus.SCHEMA)
+            wait_until(lambda: moved.done() or citus.run(database.parsed, WAITS_FOR_SHARD))
+            assert not moved.done()
+    moved.result(BOUND)
+    assert [record.id for record in table.claim()] == [id_]
+
+
+WAITS_FOR_SHARD = (
+    "SELECT 1 FROM pg_stat_activity WHERE query LIKE 'SELECT citus_schema_move%' AND wait_event = 'advisory'"
+)
+
+
+# contract: V5
+@CLUSTER
+def test_the_lock_timeout_reaches_the_node(app: App, engine: sa.Engine) -> None:
+    keyed = app.declared_jobs["ping"].using(key="k")
+    with engine.connect() as conn:
+        keyed.using(conn).enqueue()
+        with pytest.raises(EnqueueBusy):
+            keyed.enqueue()
+
+
+# contract: V5
+@CLUSTER
+def test_a_worker_node_is_refused(app_factory: Callable[..., App], database: Database) -> None:
+    with pytest.raises(UnsupportedDatabase, match="connect to the coordinator"):
+        app_factory(url=plain(citus.nodes(database.parsed)[1]))
+
+
+# contract: V5
+@CLUSTER
+def test_own_tables_on_several_nodes_are_refused(app: App, database: Database) -> None:
+    citus.run(
+        database.parsed,
+        f"SELECT citus_schema_undistribute('{citus.SCHEMA}')",
+        "SELECT create_distributed_table('rowlock_cancel', 'id', shard_count := 2)",
+    )
+    with pytest.raises(UnsupportedDatabase, match="rowlock_cancel on several nodes"), app.worker_thread():
+        pass
+
+
+# contract: V5
+@CLUSTER
+@pytest.mark.parametrize(
+    ("distribute", "message"),
+    [
+        ("create_distributed_table('other.mail', 'id', shard_count := 2)", "on several nodes"),
+        ("create_reference_table('other.mail')", "on several nodes"),
+        ("citus_schema_distribute('other')", "apart from"),
+    ],
+)
+def test_a_queue_table_that_cannot_be_locked_is_refused(
+    app: App, database: Database, distribute: str, message: str
+) -> None:
+    citus.run(
+        database.parsed,
+        "SET citus.enable_schema_based_sharding = off",
+        "CREATE SCHEMA other",
+        "CREATE TABLE other.mail (id int PRIMARY KEY, body text)",
+        f"SELECT {distribute}",
+    )
+    mail = sa.Table(
+        "mail", sa.MetaData("other"), sa.Column("id", sa.Integer, primary_key=True), sa.Column("body", sa.Text)
+    )
+
+    @app.subscribe(QueueTable(mail, id="id", payload="body", claim=RowLock()), timeout=30)
+    def send(body: str) -> None: ...
+
+    with pytest.raises(StartRefused, match=message), app.worker_thread():
+        pass

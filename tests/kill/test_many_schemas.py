@@ -1,0 +1,42 @@
+"""Real workers for a list of schemas."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from support.kill import KillKit
+
+SOURCE = """
+@jobs.job(name="then", max_attempts=3, timeout=30)
+def then(ctx: Context) -> None:
+    note(f"then in {ctx.schema}", ctx)
+
+@jobs.job(name="work", max_attempts=3, timeout=60, executor="process")
+def work(ctx: Context) -> None:
+    hold("middle", ctx)
+    then.enqueue()
+"""
+LIST_SCHEMAS = """
+settings["database"]["default"]["schemas"] = ["a", "b"]
+jobs.app = None
+app = App(settings=settings, include=[jobs])
+"""
+
+
+# contract: V3, V4
+@pytest.mark.databases("postgresql", reason="V4: the worker's logic is the same on each server")
+def test_a_killed_job_runs_again_in_its_schema(kill_kit: Callable[..., KillKit]) -> None:
+    kit = kill_kit(SOURCE, after=LIST_SCHEMAS, job={"lease_ms": 3000})
+    first = kit.start("--schema", "b").ready()
+    for schema in "ab":
+        kit.module.work.using(schema=schema).enqueue()
+    kit.wait_for("middle")
+    first.kill()
+    assert kit.module.app.jobs.get(1, database="a").attempt == 0
+    kit.release("middle")
+    kit.start()
+    for schema in "ab":
+        kit.wait_for(f"then in {schema}")
+    assert kit.module.app.jobs.get(1, database="b").attempt == 2
