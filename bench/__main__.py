@@ -22,7 +22,6 @@ from bench.results import Results, read
 
 NOT_ON_MYSQL = ("drain", "enqueue", "claims", "sweep", "tables", "pages")
 """These parts have hand-written SQL for the other three databases only."""
-SCHEDULES = 1_000
 KINDS = ("postgresql", "sqlite", "mariadb", "mysql")
 LOOPS = ("asyncio", "uvloop")
 SLOTS = (10, 100, 256)
@@ -242,12 +241,11 @@ def _claims(here: Place, options: argparse.Namespace, results: Results) -> None:
         results.add(here.kind, "claims", {"what": name}, row, text)
 
 
-def _schedules(here: Place, _options: argparse.Namespace, results: Results) -> None:
-    if results.has(here.kind, "schedules", {"what": "idle"}):
-        return
-    cost = schedules.measure(here, SCHEDULES)
-    text = f"idle   {cost['ms']:.2f} ms a pass over {SCHEDULES:,} schedules, {cost['statements']:g} statements"
-    results.add(here.kind, "schedules", {"what": "idle"}, {"schedules": SCHEDULES, **cost}, text)
+def _schedules(here: Place, options: argparse.Namespace, results: Results) -> None:
+    if not results.has(here.kind, "schedules", {}):
+        cost = schedules.measure(here, options.many, options.many / 1_000, options.rounds)
+        text = "   ".join(f"{figure} {value:,.{0 if value >= 100 else 2}f}" for figure, value in cost.items())
+        results.add(here.kind, "schedules", {}, cost, text)
 
 
 def _sweep(here: Place, options: argparse.Namespace, results: Results) -> None:

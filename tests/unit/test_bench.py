@@ -98,7 +98,7 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
         *(("limits", {"limits": name, "slots": 100}) for name in ("limit", "locks")),
         *(("enqueue", {"what": name}) for name in ("sync", "async", "keyed", "many")),
         *(("claims", {"what": name}) for name in ("enqueue", "claim", "look")),
-        ("schedules", {"what": "idle"}),
+        ("schedules", {}),
         ("sweep", {"backlog": 1000}),
         *(("tables", {"form": form, "batch": batch}) for form in ("lease", "advisory") for batch in (1, 16)),
         *(("processes", {"what": what}) for what in ("slots", "cores")),

@@ -1,0 +1,61 @@
+"""The dashboard's list of schedules, and the page of one (T8, T12, D1, D2)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from rowlock import App, Dead, Every
+from rowlock.web.pages import schedules
+from support.visitor import ADA, EVE, Visitor, by_name
+from support.waiting import wait_until
+
+pytestmark = pytest.mark.rest
+
+
+@pytest.fixture
+def shop(app: App) -> App:
+    @app.job(name="digest", max_attempts=1, timeout=30)
+    def digest(address: str) -> Dead:
+        return Dead(address)
+
+    for n in range(3):
+        app.schedules.put(f"user/{n}", digest.prepare("ann@example.org"), Every("366d"))
+    return app
+
+
+def test_paging_search_and_delete(shop: App, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: T8 D2
+    monkeypatch.setattr(schedules, "PAGE_SIZE", 2)
+    ada = Visitor(shop.dashboard(authorize=by_name), ADA)
+
+    def shown(query: str) -> list[int]:
+        return [n for n in range(3) if f"user/{n}" in ada.text(f"/schedules{query}")]
+
+    assert "/schedules?after=user%2F1" in ada.get("/schedules").text
+    assert [shown(""), shown("?after=user%2F1"), shown("?q=R/1"), shown("?q=ann")] == [[0, 1], [2], [1], []]
+    assert "Delete this schedule?" in ada.text("/schedule?name=user/0&delete=1")
+    assert "is deleted" in ada.told(ada.post("/schedules", action="delete", name="user/0"))
+    assert ada.get("/schedule?name=user/0").status_code == 404
+
+
+def test_last_runs_are_shown_and_arguments_need_permission(shop: App) -> None:
+    # contract: T8 D1 Z3
+    ids = [shop.schedules.run("user/1") for _ in range(11)]
+    with shop.worker_thread():
+        wait_until(lambda: shop.schedules.get("user/1").last_state == "dead")
+    ada, eve = (Visitor(shop.dashboard(authorize=by_name), name) for name in (ADA, EVE))
+    for path in ("/schedules", "/schedule?name=user/1"):
+        assert "ann@example.org" in ada.text(path)
+        assert "ann@example.org" not in eve.get(path).text
+        assert '<span class="tag dead">dead' in eve.get(path).text
+    page = eve.get("/schedule?name=user/1").text
+    assert [id for id in ids if f'"/jobs/{id}"' in page] == ids[1:]
+
+
+def test_broken_schedules_are_reported(shop: App, app_factory: Callable[..., App]) -> None:
+    # contract: T12
+    said = Visitor(app_factory().dashboard(authorize=by_name), EVE).text("/schedules")
+    assert "and 2 others" in said
+    assert "has no job" in said
