@@ -244,7 +244,7 @@ schedule = Table(
     Column("backlog", Text, nullable=False),  # runs that were due when the times were changed
     Column("updated_at", Instant, nullable=False),
     Column("last_run_at", Instant),
-    Column("last_id", BigInteger, info={"outlives_job": True}),
+    Column("max_job_id", BigInteger, info={"outlives_job": True}),  # an upper bound of the last run's id
     Column("recent_ids", String(255), nullable=False, server_default=text("''")),  # newest first
     Column("paused_at", Instant),
     Column("problem", String(32), nullable=False, server_default=text("''")),  # why it is suspended

@@ -103,7 +103,7 @@ def create(conn: Connection, db: Database, definition: Definition, start: dateti
         return
     if aliases:
         row = sql.furthest(aliases)
-        inherited = ("backlog", "last_run_at", "last_id", "recent_ids", "paused_at")
+        inherited = ("backlog", "last_run_at", "recent_ids", "paused_at")
         _fill(conn, db, definition, row.cursor_at, **{name: getattr(row, name) for name in inherited})
     else:
         _fill(conn, db, definition, start or database_now(conn, db))

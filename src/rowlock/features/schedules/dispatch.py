@@ -31,7 +31,7 @@ from rowlock.store.db import database_now
 from rowlock.store.jobs.insert import Insertion
 from rowlock.worker import fault_points
 
-BATCH_SIZE = 500
+BATCH_SIZE = 1_000
 MAX_JOBS = 2_000
 """A transaction takes no further schedule once it has this many jobs."""
 GRACE = timedelta(seconds=30)

@@ -365,7 +365,7 @@ class Schedules:
             insertion = Insertion(db, call.job, [call.request])
             insertion.join(conn)
             [job] = insertion.results()
-            last = {"last_run_at": now, "last_id": job.id, "recent_ids": row.recent_with([job.id])}
+            last = {"last_run_at": now, "max_job_id": job.id, "recent_ids": row.recent_with([job.id])}
             sql.update(conn, [each.id for each in rows], last)
             audit.note(conn, db, audit.Action.RUN, detail={"schedule": name}, by=by)
             return call, job

@@ -73,6 +73,7 @@ class Scheduler(Service):
         if next_at is None or self._context.resources.draining:
             return self._poll_s
         if next_at > now:
+            self._position = None
             return min((next_at - now).total_seconds() + _JUST_AFTER_S, self._poll_s)
         # Jitter keeps a worker that can't run a schedule from always locking it just before the one that can.
         return 0.0 if await self._dispatch(now) else random.uniform(BUSY_PAUSE_S / 2, BUSY_PAUSE_S)  # noqa: S311 - jitter

@@ -54,7 +54,6 @@ class Row(msgspec.Struct, gc=False):
     next_at: datetime | None
     backlog: str
     last_run_at: datetime | None
-    last_id: int | None
     recent_ids: str
     paused_at: datetime | None
     problem: str
@@ -63,6 +62,11 @@ class Row(msgspec.Struct, gc=False):
     def declared(self) -> bool:
         """Whether the schedule comes from code. Its call is then in the code, too."""
         return bool(self.fingerprint)
+
+    @property
+    def last_id(self) -> int | None:
+        """The job id of the last run. The job may have been deleted since."""
+        return int(self.recent_ids.partition(" ")[0]) if self.recent_ids else None
 
     @property
     def backlog_times(self) -> list[datetime]:
@@ -258,12 +262,12 @@ def advance(conn: Connection, db: SqlContext, advances: Iterable[Advance]) -> No
         for chunk in _chunks(group):
             # Ids are written as literals, because thousands of parameters take longer than the statement itself.
             ids = [f"'{bytes.fromhex(each.id).hex()}'" for each in chunk]
-            changes = "cursor_at = :cursor_at, next_at = :next_at, updated_at = :cursor_at, backlog = ''"
+            changes = "cursor_at = :cursor_at, next_at = :next_at, backlog = ''"
             if last_run_at is not None:
-                runs = [(id, each.recent_ids.split()) for id, each in zip(ids, chunk, strict=True)]
-                last = " ".join([f"WHEN {id} THEN {int(jobs[0])}" for id, jobs in runs])
-                recent = " ".join([f"WHEN {id} THEN '{' '.join(filter(str.isdigit, jobs))}'" for id, jobs in runs])
-                changes += f", last_run_at = :run_at, last_id = CASE id {last} END, recent_ids = CASE id {recent} END"
+                runs = [[*filter(str.isdigit, each.recent_ids.split())] for each in chunk]
+                cases = " ".join([f"WHEN {id} THEN '{' '.join(jobs)}'" for id, jobs in zip(ids, runs, strict=True)])
+                newest = max(int(jobs[0]) for jobs in runs)
+                changes += f", last_run_at = :run_at, max_job_id = {newest}, recent_ids = CASE id {cases} END"
             hint = db.dialect.index_hints.by_id if db.dialect.row_locks else ""
             conn.execute(
                 text(f"UPDATE rowlock_schedule {hint} SET {changes} WHERE id IN ({','.join(ids)})"),
