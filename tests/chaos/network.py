@@ -75,7 +75,7 @@ def _partition(proxy: Proxy, random: Random) -> bool:
 
 def _delay(proxy: Proxy, random: Random) -> bool:
     """Hold statements back, so that some arrive after their lease has expired."""
-    proxy.mode("delay", random.uniform(0.5, 5))
+    proxy.mode("delay", random.choice([0.5, 2.8, 4.5, 5]))
     time.sleep(1)
     proxy.mode("pass")
     return True

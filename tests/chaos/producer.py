@@ -77,6 +77,10 @@ class Producer:
         yield "jobs", [self._item("plain.0", {"delay": random.uniform(0, 2), "priority": 1})]
         for _ in range(2):
             yield "jobs", [self._item("keyed", {"key": f"key-{n}"}, seconds=0.2) for n in random.sample(range(5), 2)]
+        # With this priority, the job overtakes the backlog, so that later enqueues also meet it while it runs.
+        debounce = {"key": f"{self.name}-{cycle}", "debounce": 0.3, "debounce_max": 1, "priority": 1}
+        for _ in range(4):
+            yield "jobs", [self._item("debounced", debounce, seconds=0.7)]
         yield "rows", [self._item(name, account=random.randrange(2)) for name in self._config.queue_tables * 3]
         child = self._item("result.async")
         members = [*self._timed(["result.async"], 3, 0.3), self._item("transactional.parent", child=child.id)]

@@ -35,6 +35,7 @@ def backlog(connection: sa.Connection) -> int:
     """Count the jobs, batches and rows that haven't ended, without those of schedules."""
     sources = [
         f"rowlock_job WHERE {_ACTIVE} AND job NOT LIKE 'schedule.%'",
+        "rowlock_debounce",
         "rowlock_batch WHERE ended_at IS NULL",
         *(f"{name} WHERE processed_at IS NULL" for name in QUEUE_TABLES),
     ]

@@ -22,7 +22,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 
 from chaos.effects import EffectsLog
-from rowlock import AdvisoryLock, App, BatchEnded, Context, Dead, Lease, QueueTable, RowLock
+from rowlock import AdvisoryLock, App, BatchEnded, Context, Dead, Every, Lease, QueueTable, RowLock
 
 LEASE = 3.0
 PLAIN_JOBS = 120
@@ -34,6 +34,9 @@ LIMITS = {
 }
 SCHEDULES = {
     "schedule.cron": {"period": 60, "catch_up": "all", "overlap": "allow"},
+    "schedule.all": {"period": 2, "catch_up": "all", "overlap": "allow"},
+    "schedule.latest": {"period": 2, "catch_up": "latest", "overlap": "allow"},
+    "schedule.skip": {"period": 2, "catch_up": "all", "overlap": "skip"},
 }
 QUEUE_TABLES = {
     "chaos_lease": {"form": "lease", "transactional": True},
@@ -167,7 +170,7 @@ def callback(ctx: Context, ended: BatchEnded, item: str) -> None:
 
 async def tick(ctx: Context) -> None:
     with _execution(ctx, None, run_at=ctx.run_at.timestamp()):
-        await asyncio.sleep(1.3 if SCHEDULES[ctx.job]["overlap"] == "skip" else 0)
+        await asyncio.sleep(2.2 if SCHEDULES[ctx.job]["overlap"] == "skip" else 0)
 
 
 def old_signature(ctx: Context, item: str) -> None:
@@ -217,7 +220,7 @@ def create_app(config: Config) -> App:
         app.limit(name, **limit)
         declare(f"limit.{name}", awork, limit=name, queue="limited")
     for name, schedule in SCHEDULES.items():
-        when = "* * * * *"
+        when = "* * * * *" if name == "schedule.cron" else Every(schedule["period"])
         declare(name, tick, schedule=when, catch_up=schedule["catch_up"], overlap=schedule["overlap"])
 
     lease = config.transaction_lease

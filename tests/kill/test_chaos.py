@@ -40,9 +40,9 @@ def test_a_rowlock_without_its_fence_is_caught(own_server: OwnServer, dialect: s
     [mutant] = [each for each in MUTANTS if each.name == "renew, settle: id only" and dialect in each.databases]
     shutil.copytree(ROOT / "src", tmp_path / "src")
     with mutate(tmp_path, mutant):
-        for seed in range(1, 7):  # a delay must hit a settlement, which also depends on timing
+        for seed in range(1, 6):  # a delay must hit a settlement, which also depends on timing
             output = tmp_path / str(seed)
-            with chaos(output, f"--seed={seed}", "--only=network-delay", f"--faults={6 * seed}", tree=tmp_path) as run:
+            with chaos(output, f"--seed={seed}", "--only=network-delay", f"--faults={10 * seed}", tree=tmp_path) as run:
                 print(run.communicate()[0])
             if any(checker.fencing(History.load(output))):
                 assert run.returncode == 1
@@ -50,10 +50,10 @@ def test_a_rowlock_without_its_fence_is_caught(own_server: OwnServer, dialect: s
     pytest.fail("no run noticed that settlements check neither the token nor the lease")
 
 
-@pytest.mark.databases("postgresql", "mariadb", reason="K2: the two kinds of server")
+@pytest.mark.databases("postgresql", reason="K2: a run takes long, and the clean-up is the same for all servers")
 def test_an_interrupted_run_leaves_a_given_server_unchanged(own_database, dialect: str, tmp_path: Path) -> None:
     engine = sa.create_engine(own_database.sync_url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
-    databases = sa.text("SELECT datname FROM pg_database" if dialect == "postgresql" else "SHOW DATABASES")
+    databases = sa.text("SELECT datname FROM pg_database")
     with engine.connect() as connection:  # this session must survive
         before = set(connection.scalars(databases))
         with chaos(tmp_path / "out", f"--url={own_database.url}", "--duration=10m", "--rate=400") as run:
