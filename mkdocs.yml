@@ -100,4 +100,5 @@ nav:
       - Types and exceptions: api-types.md
       - Test kit and integrations: api-extras.md
   - Performance: performance.md
+  - Chaos testing: chaos.md
   - Design: design.md

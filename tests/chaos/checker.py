@@ -278,7 +278,7 @@ def summary(history: History, verdicts: list[Verdict]) -> str:
     lines = []
     for verdict in verdicts:
         status = "FAILED" if verdict.violations else "ok" if verdict.checks else "unused"
-        lines.append(f"{status:<6} {verdict.checks:>8,}  {verdict.title}")
+        lines.append(f"{status:<6} {verdict.checks:>8,}  {verdict.rule}: {verdict.title}")
         lines += [f"{'':17}- {violation}" for violation in verdict.violations[:5]]
     setup, violations = history.setup, sum(len(verdict.violations) for verdict in verdicts)
     counts = f"{len(history.jobs):,} jobs, {len(history.events['fault']):,} faults, {violations:,} violations"

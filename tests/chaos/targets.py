@@ -7,7 +7,7 @@ import sqlite3
 import tempfile
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -153,10 +153,18 @@ class _OwnServer(_OnRamDisk):
         return {"database-crash": self._crash, **super().faults()}
 
     def _crash(self, random: Random) -> str:
-        self._server.kill()
+        self._server.crash()
         time.sleep(random.uniform(0, 1.5))
-        self._server.start()
+        self._restart()
         return "SIGKILL, then crash recovery"
+
+    def _restart(self) -> None:
+        for _ in range(10):  # a process that is still exiting can hold the port or the shared memory
+            with suppress(own.CannotStart):
+                self._server.start()
+                return
+            time.sleep(1)
+        self._server.start()
 
     def _fill(self, random: Random) -> str:
         detail = super()._fill(random)

@@ -16,6 +16,7 @@ import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -82,6 +83,15 @@ class OwnServer:
     def kill(self) -> None:
         """SIGKILL: sessions break, the server recovers at its next start."""
         self._end(signal.SIGKILL)
+
+    def crash(self) -> None:
+        """SIGKILL to all of the server's processes, so that none can finish its statement."""
+        assert self.process
+        self.process.send_signal(signal.SIGSTOP)  # it must not fork meanwhile
+        for pid in self._pids()[1:]:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.kill()
 
     def restart(self) -> None:
         self.stop()
