@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from rowlock import App
-from rowlock.features.schedules import changes
+from rowlock.features.schedules import changes, sql
 from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.schedule import schedule_of
 from rowlock.store.database import Database as Store
@@ -217,3 +217,17 @@ def test_an_edit_during_a_pass_repeats_no_run(table: JobTable, database: Databas
     table.clock.move(minutes=3)
     dispatch(table.db, tick)
     assert minutes(table) == [1, 2, 3, 4, 6]
+
+
+# contract: T6, L2
+def test_a_scheduler_that_stalls_before_its_lock_enqueues_the_latest_run(table: JobTable, monkeypatch) -> None:
+    tick, lock_due = job(catch_up="latest"), sql.lock_due
+    begun(table, tick)
+
+    def stall(*arguments: Any) -> Any:
+        table.clock.move(minutes=2)
+        return lock_due(*arguments)
+
+    monkeypatch.setattr(sql, "lock_due", stall)
+    dispatch(table.db, tick)
+    assert rows(table.db)["tick"].last_run_at == NOON + 5 * MINUTE

@@ -95,6 +95,8 @@ class Dispatcher:
         with db.transaction(conn):
             now = database_now(conn, db)
             rows = sql.lock(conn, [only], skip_locked=True) if only else sql.lock_due(conn, now, after, BATCH_SIZE)
+            if rows:  # if this process stalled before the lock, newer runs are due
+                now = database_now(conn, db)
             payload_schemas.load(conn, db, {row.signature for row in rows})
             due, unresolved, last = self._plan(conn, db, [row for row in rows if row.name not in exclude], now)
             last = last or (rows[-1] if len(rows) == BATCH_SIZE else None)
