@@ -67,6 +67,7 @@ nav:
       - FastAPI: fastapi.md
       - Middleware: middleware.md
       - See what your jobs do: dashboard.md
+      - Find out what is wrong: status.md
       - Find out why a job failed: failures.md
       - Retry, time out, give up: retries.md
       - Get a result: results.md

@@ -23,6 +23,7 @@ from rowlock.admin.limits import Limits
 from rowlock.admin.queues import Queues
 from rowlock.admin.records import StoredJobs
 from rowlock.admin.schema_failures import SchemaFailures
+from rowlock.admin.status import MAX_WAIT, Status, astatus, status
 from rowlock.admin.workers import Workers
 from rowlock.connections import Async, Binding, Sync, async_connection, refuse_thread_pool, sync_connection
 from rowlock.databases import Databases, configured, current_schema, of_call
@@ -657,6 +658,26 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         from rowlock.web.dashboard import dashboard
 
         return dashboard(self, authorize)
+
+    def status(self, *, database: str | None = None, max_wait: Duration = MAX_WAIT) -> Status:
+        """Return what is wrong and what to do about it, as `rowlock status` and the dashboard's overview show it.
+
+        Args:
+            database: The name of a configured database. By default, all are checked.
+            max_wait: How long a due job may wait before that is a problem: a timedelta, seconds, or "5m" (the default).
+
+        Returns:
+            The `problems`, whether any `needs_attention`, and job counts. An unreachable database is a problem, too.
+
+        Raises:
+            ArgumentError: `max_wait` isn't a duration, or is negative.
+            DeclarationError: No database has this name.
+        """
+        return status(self, database, max_wait)
+
+    async def astatus(self, *, database: str | None = None, max_wait: Duration = MAX_WAIT) -> Status:
+        """`status` for async code, with the same arguments, result and errors."""
+        return await astatus(self, database, max_wait)
 
     def health(self) -> HealthReport:
         """Return the state of this application's workers in this process, and of their background loops.

@@ -5,6 +5,7 @@ from rowlock.admin.filters import ActionOptions, ChangeOptions, JobFilter
 from rowlock.admin.limits import LimitInfo, Limits
 from rowlock.admin.queues import QueueInfo, Queues
 from rowlock.admin.records import StoredJobs
+from rowlock.admin.status import DatabaseStatus, Status
 from rowlock.admin.workers import Workers
 from rowlock.declare.group import JobOptions
 from rowlock.features.batches.operations import Batches
@@ -19,6 +20,7 @@ from rowlock.features.schedules.schedule import ScheduleOptions
 from rowlock.model.enqueue_options import EnqueueOptions
 from rowlock.model.job import ConfiguredJob
 from rowlock.model.job_options import DeclareOptions
+from rowlock.model.problems import Problem, ProblemKind
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import ErrorCategory
 from rowlock.store.admin.audit import Action, AuditEntry, AuditPage
@@ -46,6 +48,7 @@ __all__ = [
     "ChangeOptions",
     "ConfiguredJob",
     "Count",
+    "DatabaseStatus",
     "DeclareOptions",
     "EnqueueOptions",
     "ErrorCategory",
@@ -61,6 +64,8 @@ __all__ = [
     "LoopReport",
     "Metric",
     "Page",
+    "Problem",
+    "ProblemKind",
     "Progress",
     "QueueInfo",
     "Queues",
@@ -72,6 +77,7 @@ __all__ = [
     "ScheduleOptions",
     "ScheduleState",
     "Schedules",
+    "Status",
     "StoredJobs",
     "SubscribeOptions",
     "Subscription",

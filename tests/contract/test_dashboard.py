@@ -67,9 +67,9 @@ def letters(shop: App, table: JobTable, number: int = 1, **columns: Any) -> list
 
 def test_every_page_opens_without_a_record(ada: Visitor) -> None:  # contract: D1
     said = {path: ada.text(path) for path in PAGES}
-    assert "All is quiet" in said["/"]
+    assert "Nothing needs you yet" in said["/"]
     assert "There are no jobs yet" in said["/jobs"]
-    assert "No job is dead or blocked" in said["/failures"]
+    assert "No job is retrying, dead or blocked" in said["/failures"]
     assert "At 02:30 (UTC)" in said["/schedules"]
 
 
@@ -80,11 +80,11 @@ def test_the_overview_shows_what_needs_attention(shop: App, ada: Visitor, table:
     table.running()
     table.db.run(write_alive, "host:7", "1.0", {"default": 3})
     said = ada.text("/")
-    assert "2 jobs are dead or blocked" in said
+    assert "2 jobs are dead: post (Refused)" in said
     assert "Due 3 the oldest for 5 min" in said
     assert "Running 1" in said
-    assert "Later 4" in said
-    assert re.search(r"post Refused .* 2 Look Replay all…", said)
+    assert "Retrying 0 and 4 scheduled" in said
+    assert re.search(r"post dead Refused .* 2 Look Replay all…", said)
 
 
 def test_the_overview_has_a_history(jobs: JobGroup, shop: App, ada: Visitor) -> None:  # contract: D1
@@ -446,7 +446,7 @@ def test_selected_jobs_change_and_skipped_ones_give_a_reason(shop: App, ada: Vis
     taken, free, other = letters(shop, table, 3)
     table.change(taken, key="one")
     shop.declared_jobs["post"].using(key="one").enqueue("b")
-    assert "Replay 2 jobs?" in ada.text(f"/change?action=replay&id={taken}&id={free}")
+    assert "Left out: 1 job" in ada.text(f"/change?action=replay&id={taken}&id={free}")
     said = ada.told(ada.post("/change", action="replay", id=[taken, free]))
     assert "1 job replayed. 1 job stayed, because newer ones have taken their keys." in said
     assert table.states([taken, free, other]) == ["dead", "pending", "dead"]
@@ -464,7 +464,7 @@ def test_nothing_changes_without_a_selection(shop: App, ada: Visitor, table: Job
 def test_queues_and_schedules(shop: App, ada: Visitor) -> None:  # contract: D2, O5, T9
     assert "Queue default is paused" in ada.told(ada.post("/queues", action="pause", name="default"))
     assert [queue.name for queue in shop.queues.list() if queue.paused_at] == ["default"]
-    assert "1 queue paused" in ada.text("/")
+    assert "Queue 'default' is paused" in ada.text("/")
     assert "Queue default goes on" in ada.told(ada.post("/queues", action="resume", name="default"))
     assert "This extra job runs as soon" in ada.told(ada.post("/schedules", action="run", name="nightly"))
     assert "nightly is paused" in ada.told(ada.post("/schedules", action="pause", name="nightly"))
@@ -485,11 +485,11 @@ def test_limits(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:
 
 def test_the_overview_warns_when_no_worker_runs(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D1, H7
     table.add(run_at=table.now() - timedelta(minutes=1))
-    assert "No worker is running, and 1 job waits" in ada.text("/")
+    assert "No worker is running, and 1 job is due" in ada.text("/")
     assert "No worker is running." in ada.text("/workers")
     table.db.run(write_alive, "host:7", "1.0", {"reports": 3})
     table.running(claimed_by="host:7", job="export")
-    assert "No worker" not in ada.text("/")
+    assert "No worker serves queue 'default'" in ada.text("/")
     assert "host:7 export 1 reports 3 1.0" in ada.text("/workers")
 
 
@@ -501,7 +501,7 @@ def test_a_changed_schedule_is_accepted(shop: App, ada: Visitor, app_factory: Ca
     later.job(max_attempts=1, timeout=30, name="nightly", schedule="0 4 * * *")(nothing)
     changed = app_factory(later)
     ada = Visitor(changed.dashboard(authorize=by_name))
-    assert "No worker can start before you accept a changed schedule" in ada.text("/")
+    assert "Schedule 'nightly' has changed, so no worker can start" in ada.text("/")
     assert "nightly follows its new times" in ada.told(ada.post("/schedules", action="accept", name="nightly"))
     assert changed.schedules.list()[0].state == "ok"
 

@@ -29,6 +29,7 @@ PUBLIC = {
         Settings Snooze State StopReason Ttl current_context
     """,
     "rowlock.types": """
+        DatabaseStatus Problem ProblemKind Status
         Action ActionOptions Audit AuditEntry AuditPage BatchStatus Batches Bucket BulkResult ChangeOptions
         ConfiguredJob Count DeclareOptions EnqueueOptions ErrorCategory Explanation FailedAttempt Failure Finding
         HealthReport JobFilter JobOptions LimitInfo Limits LoopReport Metric Page Progress QueueInfo Queues Reason
@@ -40,6 +41,7 @@ PUBLIC = {
         EnqueuedJob Failure KitError KitValueError TestApp assert_idempotent context fault
     """,
     "App": """
+        astatus status
         aclose actor aenqueue_many amigrate audit batch batches before_enqueue bind close dashboard databases declare
         declared_jobs declared_limits declared_queues enqueue enqueue_many findings health include job jobs lifecycle
         lifespan limit limits metrics middleware migrate on on_failure queue queues retention retention_floor

@@ -70,7 +70,7 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         page.get_by_label("Your name").fill("ann")
         page.get_by_label("Password").fill(PASSWORD)
         page.get_by_role("button", name="Log in").click()
-        assert page.get_by_role("heading", level=1).inner_text() == "3 jobs are dead or blocked"
+        assert page.get_by_role("heading", level=1).inner_text() == "1 problem needs you"
 
         # One of them: read its error, look at its input, run it again, and see it succeed without a reload.
         page.get_by_role("link", name="Jobs").click()

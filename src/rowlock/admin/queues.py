@@ -16,7 +16,6 @@ from rowlock.model.settlement import State
 from rowlock.store.admin import pause
 from rowlock.store.admin.counts import Count, counts
 from rowlock.store.database import Database
-from rowlock.store.db import in_snapshot
 from rowlock.store.operation import Operation
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables
@@ -33,9 +32,29 @@ class QueueInfo:
     workers: int | None
     """How many attempts one process of this program runs at once. None if this program doesn't serve the queue."""
     counts: tuple[Count, ...]
-    """The queue's number of jobs in each state, as in `jobs.counts()`."""
+    """The queue's number of jobs in each state, as in `jobs.counts()`. Processed table rows aren't counted."""
     table: str | None = None
-    """For a subscription, the name of its queue table. Rows of queue tables aren't counted. None for jobs."""
+    """For a subscription, the name of its queue table. None for jobs."""
+    unreadable: bool = False
+    """Whether the queue table is missing or forbidden, so that there are no counts."""
+
+    @property
+    def pending(self) -> Count:
+        """The count of the pending jobs: due, retrying and scheduled."""
+        return self._count(State.PENDING)
+
+    @property
+    def running(self) -> int:
+        """The number of running jobs."""
+        return self._count(State.RUNNING).count
+
+    @property
+    def dead(self) -> int:
+        """The number of dead jobs, or 0 if they weren't counted."""
+        return self._count(State.DEAD).count
+
+    def _count(self, state: State) -> Count:
+        return next((each for each in self.counts if each.state is state), Count(self.name, state, 0, 0))
 
 
 class Queues:
@@ -91,13 +110,13 @@ class Queues:
             states: The states whose jobs are counted, by default all.
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return pick(self._program.databases, database).run(in_snapshot(self._list), states)
+        return pick(self._program.databases, database).run(self._list, states)
 
     async def alist(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[QueueInfo, ...]:
         """`list` for async code, with the same arguments, result and errors."""
-        return await pick(self._program.databases, database).aread(in_snapshot(self._list), states)
+        return await pick(self._program.databases, database).aread(self._list, states)
 
     def _change(
         self, change: Callable[..., Operation[bool]], name: str, *, by: str | None = None, database: str | None = None
@@ -106,25 +125,32 @@ class Queues:
         return db, change(db, checked_queue(name), by=checked_by(by))
 
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
-        program = self._program
-        jobs = {
-            job.queue for job in program.declared_jobs.values() if job.database == db.declared_name and job.has_handler
-        }
-        consumed = {each.queue for each in consumed_tables(program)}
-        served = jobs | set(program.declared_queues) | (set(program.settings.job.queues) - consumed)
-        paused = pause.paused(conn, db)
-        of_queue: dict[str, tuple[Count, ...]] = {}
-        for count in counts(conn, db, states):
-            of_queue[count.queue] = (*of_queue.get(count.queue, ()), count)
-        found = [
-            QueueInfo(
-                name, paused.get(name), slots_of(program, name) if name in served else None, of_queue.get(name, ())
-            )
-            for name in served | (set(paused) - consumed) | set(of_queue)
-        ]
-        found += [
-            QueueInfo(each.queue, paused.get(each.queue), each.slots, (), each.name)
-            for each in consumed_tables(program)
-            if each.database == db.name
-        ]
+        with db.snapshot(conn):
+            found = job_queues(conn, db, self._program, states)
+        found += table_queues(conn, db, self._program, states)
         return tuple(sorted(found, key=lambda info: (info.name, info.table or "")))
+
+
+def job_queues(conn: Connection, db: Database, program: AppView, states: Collection[State]) -> list[QueueInfo]:
+    """Return the queues that the program serves, that have jobs in these states, or that are paused."""
+    jobs = {job.queue for job in program.declared_jobs.values() if job.database == db.declared_name and job.has_handler}
+    consumed = {each.queue for each in consumed_tables(program)}
+    served = jobs | set(program.declared_queues) | (set(program.settings.job.queues) - consumed)
+    paused = pause.paused(conn, db)
+    of_queue: dict[str, tuple[Count, ...]] = {}
+    for count in counts(conn, db, states):
+        of_queue[count.queue] = (*of_queue.get(count.queue, ()), count)
+    return [
+        QueueInfo(name, paused.get(name), slots_of(program, name) if name in served else None, of_queue.get(name, ()))
+        for name in sorted(served | (set(paused) - consumed) | set(of_queue))
+    ]
+
+
+def table_queues(conn: Connection, db: Database, program: AppView, states: Collection[State]) -> list[QueueInfo]:
+    """Return the program's subscriptions, with their rows in these states."""
+    tables = {each: each.counts(conn, db, states) for each in consumed_tables(program) if each.database == db.name}
+    paused = pause.paused(conn, db) if tables else {}
+    return [
+        QueueInfo(each.queue, paused.get(each.queue), each.slots, tuple(rows or ()), each.name, unreadable=rows is None)
+        for each, rows in tables.items()
+    ]

@@ -177,19 +177,18 @@ class StoredJobs:
         """`counts` for async code, with the same arguments, result and errors."""
         return tuple(await self._database(database).aread(in_snapshot(counts), states))
 
-    def failures(self, *, database: str | None = None) -> tuple[Failure, ...]:
+    def failures(self, *, retrying: bool = False, database: str | None = None) -> tuple[Failure, ...]:
         """Return dead and blocked jobs in groups with the same name and error, the last failure first.
 
-        Of each state, only the newest 10,000 jobs are read.
-
         Args:
+            retrying: Also return groups of the pending jobs that wait for another attempt.
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return tuple(self._database(database).run(in_snapshot(failures)))
+        return tuple(self._database(database).run(in_snapshot(failures), retrying=retrying))
 
-    async def afailures(self, *, database: str | None = None) -> tuple[Failure, ...]:
+    async def afailures(self, *, retrying: bool = False, database: str | None = None) -> tuple[Failure, ...]:
         """`failures` for async code, with the same arguments, result and errors."""
-        return tuple(await self._database(database).aread(in_snapshot(failures)))
+        return tuple(await self._database(database).aread(in_snapshot(failures), retrying=retrying))
 
     def explain(self, id: int, *, error_text: bool = True, database: str | None = None) -> Explanation:
         """Explain why a job isn't running, or how it ended.

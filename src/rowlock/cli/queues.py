@@ -81,12 +81,10 @@ def resume(
 
 
 def _row(queue: QueueInfo) -> tuple[str, ...]:
-    running = sum(count.count for count in queue.counts if count.state == "running")
     return (
         queue.name,
         output.instant(queue.paused_at),
         "" if queue.workers is None else str(queue.workers),
         queue.table or "",
-        # Rows of a user's table have no states to count.
-        *(("", "") if queue.table else (str(sum(count.due for count in queue.counts)), str(running))),
+        *(("?", "?") if queue.unreadable else (str(queue.pending.due), str(queue.running))),
     )

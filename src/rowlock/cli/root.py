@@ -16,6 +16,7 @@ from rowlock.cli.migrate import migrate
 from rowlock.cli.options import unwrapped
 from rowlock.cli.run import run
 from rowlock.cli.settings import settings
+from rowlock.cli.status import status
 from rowlock.cli.web import web
 from rowlock.cli.workers import workers
 from rowlock.features.batches import commands as batches
@@ -43,6 +44,7 @@ $ROWLOCK_APP, or app under \\[tool.rowlock] in the pyproject.toml of the current
 root = _tree(
     _HELP,
     run=run,
+    status=status,
     web=web,
     workers=workers,
     health=health,

@@ -44,7 +44,7 @@ class Problem:
     advice: str
     """What to do, in full sentences."""
     command: tuple[str, ...] = ()
-    """The arguments of the `rowlock` command that is the next step, without the application and the database."""
+    """The arguments of the `rowlock` command that is the next step, without the application."""
     needs_attention: bool = True
     """False for a notice, such as a few retrying jobs."""
     count: int = 0

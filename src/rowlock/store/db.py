@@ -12,6 +12,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import text
 from sqlalchemy.engine import URL, Connection
+from sqlalchemy.exc import DBAPIError
 
 from rowlock.store.dialects import dialect_for
 from rowlock.store.dialects.base import Dialect
@@ -210,6 +211,23 @@ def database_now(conn: Connection, db: SqlContext) -> datetime:
     now = db.dialect.from_db(value)
     assert now is not None
     return now
+
+
+@contextmanager
+def savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
+    """Keep the open transaction usable if a statement of the block fails."""
+    if db.dialect.one_writer:  # SQLite rolls back only the failed statement, and RELEASE may commit
+        yield
+        return
+    conn.exec_driver_sql("SAVEPOINT rowlock_step")
+    try:
+        yield
+    except DBAPIError as error:
+        if not (error.connection_invalidated or db.dialect.errors.is_conflict(error)):
+            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_step")
+            conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_step")
+        raise
+    conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_step")
 
 
 def rollback(conn: Connection) -> None:

@@ -390,7 +390,13 @@ INDEXES = (
         where="state NOT IN ('pending', 'running')",
         mysql="state, created_at, id",
     ),
-    Index(job.name, "letters", "state, id, queue", where="state IN ('dead', 'blocked', 'cancelled')"),
+    # It has all the columns that grouping failures needs.
+    Index(
+        job.name,
+        "letters",
+        "state, id, queue, job, error_category, error_class, finished_at",
+        where="state IN ('dead', 'blocked', 'cancelled')",
+    ),
     Index(attempt.name, "job_id", "job_id, id"),
     Index(result.name, "expires_at", "expires_at"),
     Index(progress.name, "updated_at", "updated_at"),

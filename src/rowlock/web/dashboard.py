@@ -43,7 +43,7 @@ from rowlock.web.pages import (
 )
 from rowlock.worker.application import AppView
 
-FORM_BYTES = 250_000  # enough for the ids of the largest preview
+FORM_BYTES = 1_000_000  # enough for the ids of the largest preview
 _HERE = Path(__file__).parent
 _HEADERS = {
     "Content-Security-Policy": (

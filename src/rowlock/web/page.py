@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cached_property
 from pathlib import PurePath
 from typing import Any
 from urllib.parse import quote, unquote, urlencode
@@ -15,7 +14,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from rowlock.admin.audit import Audit
 from rowlock.admin.limits import Limits
-from rowlock.admin.queues import Queues
+from rowlock.admin.queues import Queues, table_queues
 from rowlock.admin.records import StoredJobs
 from rowlock.admin.workers import Workers
 from rowlock.databases import pick
@@ -77,10 +76,6 @@ class Page:
         if self.asked("chosen") and not found:
             raise HTTPException(400, "Choose the jobs first.")
         return _as_ids(found)
-
-    def previewed_ids(self) -> list[int]:
-        """Return the ids of the jobs that the preview counted. Raises HTTPException."""
-        return _as_ids((self.asked("previewed") or "").split())
 
     # --- addresses ----------------------------------------------------------------------------------------
 
@@ -146,7 +141,8 @@ class Page:
         """The database that the page is about."""
         return pick(self.views.program.databases, self.database)
 
-    @cached_property
+    @property
     def failed(self) -> int:
-        """The number of dead and blocked jobs. A view that has already counted them sets it."""
-        return sum(each.count for each in self.views.jobs.counts(states=FAILED, database=self.database))
+        """The number of dead and blocked jobs and rows, for the menu. A view that knows it passes it as `badge`."""
+        rows = sum(each.dead for each in self.db.run(table_queues, self.views.program, FAILED))
+        return rows + sum(each.count for each in self.views.jobs.counts(states=FAILED, database=self.database))

@@ -33,7 +33,15 @@ OUTCOMES = {
     "interrupted": "was stopped by a shutdown",
     "lost": "its worker died",
 }
-ACTIONS = {"replay": "Replay", "release": "Release", "purge": "Purge", "cancel": "Cancel"}
+ACTIONS = {
+    "replay": "Replay",
+    "release": "Release",
+    "purge": "Purge",
+    "cancel": "Cancel",
+    "run_now": "Run now",
+    "restore": "Restore",
+    "rerun": "Rerun",
+}
 FIELDS = {
     "state": "State",
     "job": "Job",

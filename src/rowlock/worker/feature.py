@@ -11,6 +11,8 @@ from sqlalchemy.engine import Connection
 
 from rowlock.model.job import Job
 from rowlock.model.problems import Problem
+from rowlock.model.settlement import State
+from rowlock.store.admin.counts import Count
 from rowlock.store.database import Database
 from rowlock.store.feature import StoreFeature
 from rowlock.worker.application import AppView
@@ -52,6 +54,8 @@ class ConsumedTable:
     """The concurrency per process."""
     finding: Callable[[str, str], Finding]
     """Creates a finding at the handler's declaration, from a code and a message."""
+    counts: Callable[[Connection, Database, Collection[State]], list[Count] | None]
+    """Counts the rows in these states. Returns None if the table can't be read. Don't call it in a snapshot."""
 
 
 class Feature(StoreFeature):

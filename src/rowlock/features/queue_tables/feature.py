@@ -16,6 +16,7 @@ from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, declar
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.single_process import SingleProcessLock
 from rowlock.features.queue_tables.sql import startup_check
+from rowlock.features.queue_tables.sql.counts import count_rows
 from rowlock.features.queue_tables.sql.local_keys import LocalKeys
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.features.queue_tables.worker import SubscriptionWorker
@@ -48,7 +49,13 @@ class QueueTablesFeature(ConsumerFeature):
         for each in subscriptions_of(app):
             slots = slots_of_subscription(app, each)
             yield ConsumedTable(
-                each.name, each.database, each.table.name, each.table.done, slots, partial(_finding, each)
+                each.name,
+                each.database,
+                each.table.name,
+                each.table.done,
+                slots,
+                partial(_finding, each),
+                partial(count_rows, each),
             )
 
     @override

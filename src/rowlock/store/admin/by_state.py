@@ -32,14 +32,14 @@ def newest(
 ) -> list[int]:
     """Return the greatest `limit` ids below `before` of matching records in this state."""
     if _in_order(db, state):
-        return _ids(conn, _by_index(db, state), [_id < before, *wanted], _id.desc(), limit)
+        return _ids(conn, by_index(db, state), [_id < before, *wanted], _id.desc(), limit)
     top = _end(conn, _id < before, _id.desc())
     if top is None:
         return []
     floor = top - NEAR
     ids = _ids(conn, _by_id(db, state), [_id <= top, _id > floor, *wanted], _id.desc(), limit)
     if len(ids) < limit:
-        ids += _ids(conn, _by_index(db, state), [_sorted <= floor, *wanted], _sorted.desc(), limit - len(ids))
+        ids += _ids(conn, by_index(db, state), [_sorted <= floor, *wanted], _sorted.desc(), limit - len(ids))
     return ids
 
 
@@ -48,14 +48,14 @@ def oldest(
 ) -> list[int]:
     """Return the least `limit` ids above `after` of matching records in this state."""
     if _in_order(db, state):
-        return _ids(conn, _by_index(db, state), [_id > after, *wanted], _id.asc(), limit)
+        return _ids(conn, by_index(db, state), [_id > after, *wanted], _id.asc(), limit)
     bottom = _end(conn, _id > after, _id.asc())
     if bottom is None:
         return []
     ceiling = bottom + NEAR
     ids = _ids(conn, _by_id(db, state), [_id >= bottom, _id < ceiling, *wanted], _id.asc(), limit)
     if len(ids) < limit:
-        ids += _ids(conn, _by_index(db, state), [_sorted >= ceiling, *wanted], _sorted.asc(), limit - len(ids))
+        ids += _ids(conn, by_index(db, state), [_sorted >= ceiling, *wanted], _sorted.asc(), limit - len(ids))
     return ids
 
 
@@ -82,7 +82,7 @@ def _by_id(db: SqlContext, state: State) -> tuple[str, str]:
     return f"rowlock_job {db.dialect.index_hints.by_id}", db.dialect.is_still(state)
 
 
-def _by_index(db: SqlContext, state: State) -> tuple[str, str]:
+def by_index(db: SqlContext, state: State) -> tuple[str, str]:
     """Return the table and condition that use the state's index. A bound parameter would rule out partial indexes."""
     if state is State.SUCCEEDED:
         return _by_id(db, state)

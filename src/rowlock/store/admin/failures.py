@@ -1,4 +1,4 @@
-"""Group dead and blocked jobs by their name and error, to see what has gone wrong and how often."""
+"""Group retrying, dead and blocked jobs by their name and error, to see what has gone wrong and how often."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from sqlalchemy import ColumnClause, column, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.settlement import State
-from rowlock.store.admin.counts import EXACT, table_of
+from rowlock.store.admin.by_state import by_index
+from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import JobRecord, listed
 from rowlock.store.dialects.base import fetch
 from rowlock.store.utc_datetime import Instant
@@ -23,37 +24,37 @@ _GROUP = "job, state, error_category, error_class"
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Dead or blocked jobs of one name that ended with the same error. Times are aware and in UTC."""
+    """Jobs of one name and state that failed with the same error. Times are aware and in UTC."""
 
     job: str
     state: State
+    """Dead, blocked, or pending for retrying jobs."""
     category: str | None
     error: str | None
     """The exception's class, or None if there was no exception."""
     count: int
     first: datetime | None
     last: datetime | None
-    """When the group's first and last job finished."""
+    """When the group's first and last job finished. For retrying jobs, when their last attempt started."""
     latest: JobRecord
     """The newest job of the group."""
 
 
-def failures(conn: Connection, db: SqlContext) -> list[Failure]:
-    """Return the groups, latest failure first. Only the newest 10,000 jobs of each state are read."""
+def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> list[Failure]:
+    """Return the groups, latest failure first. All jobs are counted, so that a flood can't hide an older failure."""
+    sources = {" WHERE ".join(by_index(db, state)): "finished_at" for state in (State.DEAD, State.BLOCKED)}
+    if retrying:
+        sources[f"{table_of(db, State.PENDING)} AND attempt > 0 AND run_at > {db.dialect.scan_now(db)}"] = "claimed_at"
     found: list[Any] = []
-    for state in (State.DEAD, State.BLOCKED):
-        newest = (
-            f"SELECT id, finished_at, {_GROUP} FROM {table_of(db, state)}"
-            f" ORDER BY created_at DESC, id DESC LIMIT {EXACT}"
-        )
+    for source, time in sources.items():
         statement = text(
-            f"SELECT {_GROUP}, COUNT(*) AS records, MIN(finished_at) AS first, MAX(finished_at) AS last, MAX(id) AS id"
-            f" FROM ({newest}) AS newest GROUP BY {_GROUP}"
+            f"SELECT {_GROUP}, COUNT(*) AS records, MIN({time}) AS first, MAX({time}) AS last, MAX(id) AS id"
+            f" FROM {source} GROUP BY {_GROUP}"
         )
         names = (*_GROUP.split(", "), "records", "first", "last", "id")
         times = {"first": Instant, "last": Instant}
         columns: list[ColumnClause[Any]] = [column(name, times.get(name)) for name in names]
-        found += fetch(conn, statement.columns(*columns))
+        found += fetch(conn, statement.columns(*columns), db.now_params())
     records = {record.id: record for record in listed(conn, db, [row.id for row in found])}
     groups = [
         Failure(
@@ -69,4 +70,4 @@ def failures(conn: Connection, db: SqlContext) -> list[Failure]:
         for row in found
         if row.id in records
     ]
-    return sorted(groups, key=lambda group: group.latest.finished_at or group.latest.created_at, reverse=True)
+    return sorted(groups, key=lambda group: group.last or group.latest.created_at, reverse=True)

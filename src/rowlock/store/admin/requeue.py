@@ -6,8 +6,7 @@ are then updated one by one, so that one conflict doesn't fail the others.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -16,7 +15,7 @@ from sqlalchemy.engine import Connection
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from rowlock.model.settlement import State
-from rowlock.store.db import database_now
+from rowlock.store.db import database_now, savepoint
 from rowlock.store.jobs.cancel_requests import cancel_requested, forget
 from rowlock.store.jobs.freed_keys import freed
 from rowlock.store.operation import On, Operation, Step
@@ -130,7 +129,7 @@ class Requeue:
         still = dialect.is_still(State.BLOCKED, State.DEAD, State.CANCELLED)
         statement = _BACK.format(run_at=_RUN_AT, ids=ids, still=still, more=self._more, hint=dialect.index_hints.by_id)
         try:
-            with _savepoint(conn, self._db):
+            with savepoint(conn, self._db):
                 conn.execute(text(statement), {"now": dialect.to_db(database_now(conn, self._db))})
                 # Delete stale cancel requests, or they would cancel the requeued job.
                 forget(conn, self._db, cancel_requested(conn, self._db, [row.id for row in rows]))
@@ -149,19 +148,3 @@ def _by_names(rows: Sequence[Row]) -> dict[tuple[str, ...], list[str]]:
         if key is not None:
             keys.setdefault(names, set()).add(key)
     return {names: sorted(found) for names, found in sorted(keys.items())}
-
-
-@contextmanager
-def _savepoint(conn: Connection, db: SqlContext) -> Generator[None]:
-    if db.dialect.one_writer:  # SQLite rolls back only the failed statement, and RELEASE may commit
-        yield
-        return
-    conn.exec_driver_sql("SAVEPOINT rowlock_revive")
-    try:
-        yield
-    except DBAPIError as error:
-        if not (error.connection_invalidated or db.dialect.errors.is_conflict(error)):
-            conn.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_revive")
-            conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_revive")
-        raise
-    conn.exec_driver_sql("RELEASE SAVEPOINT rowlock_revive")

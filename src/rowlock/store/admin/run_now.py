@@ -15,6 +15,7 @@ from rowlock.store.admin.bulk import Change
 from rowlock.store.admin.requeue import Holders, Requeued, Row
 from rowlock.store.db import database_now
 from rowlock.store.operation import Operation, Step
+from rowlock.store.types import UNPARK
 from rowlock.store.utc_datetime import Instant
 
 
@@ -45,7 +46,7 @@ class RunNow(Change):
         ids, dialect = [row.id for row in rows], self.db.dialect
         if ids and not dry_run:
             statement = (
-                f"UPDATE rowlock_job {dialect.index_hints.by_id} SET run_at = :now"
+                f"UPDATE rowlock_job {dialect.index_hints.by_id} SET run_at = :now, {UNPARK}"
                 f" WHERE id {dialect.in_ids(ids)} AND {dialect.is_still(State.PENDING)}"
             )
             conn.execute(text(statement), {"now": dialect.to_db(self._now)})

@@ -52,7 +52,7 @@ def block_unknown(
     if not found:
         return []
     since = database_now(conn, db) - timedelta(milliseconds=unknown_ms)
-    announced = _announced(conn, since, inclusive=unknown_ms > 0)
+    announced = announced_since(conn, since, inclusive=unknown_ms > 0)
     names = {version.job for version in known} | {version.job for version in announced}
     blocked: list[Rescued] = []
     for version, sample_id in found.items():
@@ -70,7 +70,7 @@ def unknown_versions(
     if not found:
         return found
     since = database_now(conn, db) - timedelta(milliseconds=unknown_ms)
-    return found - _announced(conn, since, inclusive=unknown_ms > 0)
+    return found - announced_since(conn, since, inclusive=unknown_ms > 0)
 
 
 def possibly_unserved(
@@ -81,7 +81,7 @@ def possibly_unserved(
     `own` has the job names that this application runs. Their versions are returned even if another worker knows them,
     because a deploy will replace that worker.
     """
-    running = _announced(conn, database_now(conn, db) - LIVELY, inclusive=True) if unknown else set[JobVersion]()
+    running = announced_since(conn, database_now(conn, db) - LIVELY, inclusive=True) if unknown else set[JobVersion]()
     return {version for version in unknown if version.job in own or version not in running}
 
 
@@ -139,7 +139,8 @@ def runnable_blocked(conn: Connection, db: SqlContext, jobs: Collection[str]) ->
     return [(JobVersion(row.job, row.fingerprint), row.n) for row in rows]
 
 
-def _announced(conn: Connection, since: datetime, *, inclusive: bool) -> set[JobVersion]:
+def announced_since(conn: Connection, since: datetime, *, inclusive: bool) -> set[JobVersion]:
+    """Return the job versions that workers have announced after a time."""
     c = schema.known_job.c
     recent = c.announced_at >= since if inclusive else c.announced_at > since
     return {JobVersion(row.job, row.fingerprint) for row in conn.execute(select(c.job, c.fingerprint).where(recent))}

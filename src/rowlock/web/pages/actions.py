@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from starlette.exceptions import HTTPException
@@ -10,19 +11,22 @@ from starlette.responses import Response
 
 from rowlock.admin.filters import checked_filter
 from rowlock.errors import InvalidState, KeyTaken, NotFound
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Phase, State
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import matching
+from rowlock.web.id_list import MAX_IDS, pack, unpack
 from rowlock.web.page import Page
-from rowlock.web.pages.parameters import job_filter
+from rowlock.web.pages.parameters import job_filter, whole_number
 from rowlock.web.words import job_count
 
 MAX_CHANGED = 10_000
-"""The maximum number of jobs that one click changes."""
+"""The maximum number of jobs that one request changes. A larger purge continues with further requests."""
 TRIED = 1_000
 """Up to this many jobs, a preview uses an exact dry run. For more, that would be too slow."""
 ACTIONS = {
-    State.PENDING: ("cancel",),
+    State.PENDING: ("run_now", "cancel"),
+    State.SUCCEEDED: ("rerun",),
+    State.CANCELLED: ("restore",),
     State.RUNNING: ("cancel",),
     State.DEAD: ("replay", "purge"),
     State.BLOCKED: ("release", "replay", "purge"),
@@ -32,8 +36,16 @@ DONE = {
     "replay": "replayed",
     "release": "will run",
     "purge": "purged",
+    "run_now": "made due",
+    "restore": "restored",
+    "rerun": "enqueued again",
     "cancel": "cancelled, or asked to stop",
 }
+
+
+def actions_for(state: State | None, *, is_due: bool) -> list[str]:
+    """Return the actions to offer for jobs in this state."""
+    return [] if state is None else [each for each in ACTIONS[state] if not (is_due and each == "run_now")]
 
 
 def _action(page: Page) -> str:
@@ -48,31 +60,61 @@ def preview(page: Page) -> Response:
     if not page.access.act:
         raise HTTPException(403, f"{page.access.name} may read the dashboard, but not change anything.")
     action, ids, filter = _action(page), page.asked_ids(), job_filter(page)
-    found = ids
-    if not ids:
-        wanted = checked_filter(**filter)
-        found = [] if wanted.state is None else page.db.run(matching, wanted, wanted.state, MAX_CHANGED + 1)
-        if len(found) <= TRIED:
-            dry: BulkResult = _method(page, action)(
-                dry_run=True, limit=MAX_CHANGED + 1, database=page.database, **filter
-            )
-            found = dry.ids
-    previewed = " ".join(map(str, found[:MAX_CHANGED]))
+    most = MAX_IDS if action == "purge" else MAX_CHANGED
+    wanted, found, conflicts = checked_filter(**filter), list[int](), 0
+    # For these two actions, the state alone doesn't say whether a job can be changed.
+    is_selective = action == "release" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
+    if not ids and wanted.state is not None and action in ACTIONS[wanted.state] and not is_selective:
+        found = page.db.run(matching, wanted, wanted.state, most + 1)
+    if len(found) <= TRIED:
+        method = _method(page, action)
+        dry: BulkResult = method(
+            ids=ids or found or None, dry_run=True, limit=most + 1, database=page.database, **filter
+        )
+        found, conflicts = list(dry.ids), dry.conflicts
     return page.draw(
-        "change.html", action=action, ids=ids, previewed=previewed, filter=filter, count=len(found), most=MAX_CHANGED
+        "change.html",
+        action=action,
+        ids=ids,
+        previewed=pack(found[:most]),
+        filter=filter,
+        count=len(found),
+        conflicts=conflicts,
+        most=most,
     )
+
+
+def _change_previewed(page: Page, action: str, previewed: list[int]) -> Response:
+    """Change the next previewed jobs. If more remain, show the progress, with a form that continues."""
+    filter, ids, rest = job_filter(page), previewed[:MAX_CHANGED], previewed[MAX_CHANGED:]
+    done: BulkResult = _method(page, action)(ids=ids, by=page.by, database=page.database, **filter)
+    changed = (whole_number(page.asked("changed")) or 0) + done.count
+    skipped = (whole_number(page.asked("skipped")) or 0) + len(ids) - done.count - done.conflicts
+    if rest:
+        return page.draw(
+            "change_progress.html",
+            action=action,
+            done=DONE[action],
+            filter=filter,
+            previewed=pack(rest),
+            changed=changed,
+            skipped=skipped,
+            total=changed + skipped + len(rest),
+        )
+    said = _told(action, replace(done, count=changed))
+    if skipped:
+        said += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
+    if len(ids) == done.count == 1 and action != "purge":
+        return page.back(f"/jobs/{(done.new_ids or ids)[0]}", said)
+    return page.back("/jobs", said, **filter)
 
 
 def change(page: Page) -> Response:
     """Apply an action to the selected jobs, or to the previewed jobs that still match the filter."""
     action, ids, filter = _action(page), page.asked_ids(), job_filter(page)
     method = _method(page, action)
-    if previewed := page.previewed_ids():
-        done: BulkResult = method(ids=previewed, by=page.by, database=page.database, **filter)
-        said = _told(action, done)
-        if skipped := len(previewed) - done.count - done.conflicts:
-            said += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
-        return page.back("/jobs", said, **filter)
+    if previewed := page.asked("previewed"):
+        return _change_previewed(page, action, unpack(previewed))
     if not ids:
         raise HTTPException(400, "Choose the jobs first.")
     count = conflicts = unknown = 0

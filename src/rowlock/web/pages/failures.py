@@ -4,16 +4,22 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from rowlock.store.admin.failures import Failure
+from rowlock.admin.queues import table_queues
+from rowlock.model.settlement import State
 from rowlock.web.page import Page
 from rowlock.web.redaction import visible_failure
 
 
-def failure_groups(page: Page) -> list[Failure]:
-    """Return the failure groups, as far as the user may see them."""
-    return [visible_failure(page.access, each) for each in page.views.jobs.failures(database=page.database)]
-
-
 def failures(page: Page) -> Response:
-    """Show dead and blocked records, grouped by job and error."""
-    return page.draw("failures.html", failures=failure_groups(page))
+    """Show retrying, dead and blocked jobs, grouped by job and error, and the failed rows of queue tables."""
+    found = page.views.jobs.failures(retrying=True, database=page.database)
+    groups = [visible_failure(page.access, each) for each in found]
+    ended = [each for each in groups if each.state is not State.PENDING]
+    tables = page.db.run(table_queues, page.views.program, tuple(State))
+    return page.draw(
+        "failures.html",
+        retrying=[each for each in groups if each.state is State.PENDING],
+        ended=ended,
+        tables=[each for each in tables if each.dead or each.pending.retrying or each.unreadable],
+        badge=sum(each.count for each in ended) + sum(each.dead for each in tables),
+    )

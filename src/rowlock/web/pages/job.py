@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
@@ -14,7 +14,7 @@ from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
 from rowlock.web.page import Page
-from rowlock.web.pages.actions import ACTIONS
+from rowlock.web.pages.actions import actions_for
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
 from rowlock.web.words import explained, headers, readable
 
@@ -69,5 +69,5 @@ def job(page: Page) -> Response:
         limit=timedelta(milliseconds=record.timeout_ms),
         headers=headers(record),
         batches=page.db.run(batch_store.of_record, id),
-        actions=ACTIONS.get(record.state, ()),
+        actions=actions_for(record.state, is_due=record.run_at <= datetime.now(UTC)),
     )

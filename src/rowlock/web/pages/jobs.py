@@ -17,7 +17,7 @@ from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
 from rowlock.store.db import database_now
 from rowlock.web.page import Page
-from rowlock.web.pages.actions import ACTIONS
+from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import PAGE, job_filter, whole_number
 from rowlock.web.redaction import visible_record
 from rowlock.web.words import STATES, number, short_arguments
@@ -67,7 +67,7 @@ def jobs(page: Page) -> Response:
         counts=_tab_counts(page, wanted, rows, timeout_s / 2, all_listed=after is None and found.next is None),
         filter={name: value for name, value in filter.items() if name != "search_payloads"},
         live=live,
-        actions=ACTIONS.get(wanted.state, ()) if wanted.state else (),
+        actions=actions_for(wanted.state, is_due=wanted.phase is Phase.DUE),
         names=sorted({job.name for job in page.views.program.declared_jobs.values()}),
     )
 

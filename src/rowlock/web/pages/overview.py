@@ -2,40 +2,50 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
-
 from starlette.responses import Response
 
-from rowlock.features.schedules.inspection import changed
+from rowlock.admin.status import database_status
+from rowlock.model.problems import Problem, ProblemKind
 from rowlock.store.history import history
 from rowlock.web.chart import throughput
 from rowlock.web.page import Page
-from rowlock.web.pages.failures import failure_groups
-from rowlock.web.pages.queues import queue_rows
+from rowlock.web.pages.queues import live_slots
+from rowlock.web.redaction import visible_failure
 
 QUARTERS = 96
 """The number of 15-minute intervals in the overview's chart: one day."""
-DESERTED = timedelta(seconds=10)
-"""The overview warns if jobs are overdue by this much and no worker is alive."""
 
 
 def overview(page: Page) -> Response:
-    """Show the overview: failures first, then the backlog of each queue."""
-    queues = queue_rows(page)
+    """Show the overview: the diagnosis first, then the backlog of each queue."""
+    found = page.db.run(database_status, page.views.program)
     quarters = page.db.run(history, QUARTERS)
-    oldest = min((queue.oldest for queue in queues if queue.oldest), default=None)
-    workers = sum(worker.is_alive for worker in page.views.workers.list(database=page.database))
     return page.draw(
         "overview.html",
         chart=throughput(quarters),
-        queues=queues,
-        due=sum(queue.due for queue in queues),
-        later=sum(queue.later for queue in queues),
-        running=sum(queue.running for queue in queues),
-        oldest=oldest,
-        workers=workers,
-        # A heartbeat can be missing for a moment, so warn only if jobs are overdue, too.
-        deserted=not workers and oldest is not None and datetime.now(UTC) - oldest > DESERTED,
-        failures=failure_groups(page),
-        changed=page.db.run(changed, page.views.program),
+        found=found,
+        problems=[(each, _address(page, each)) for each in found.problems],
+        failures=[visible_failure(page.access, each) for each in found.failures],
+        queues=found.queues,
+        slots=live_slots(page),
+        oldest=min((each.pending.oldest for each in found.queues if each.pending.oldest), default=None),
+        due_rows=sum(each.pending.due for each in found.queues if each.table),
+        badge=found.dead + found.blocked,
     )
+
+
+def _address(page: Page, problem: Problem) -> str:
+    """Return the URL of the page that shows a problem's cause."""
+    match problem.kind:
+        case ProblemKind.NO_WORKERS:
+            return page.url("/workers")
+        case ProblemKind.UNSERVED_QUEUE | ProblemKind.BACKLOG if problem.table is None:
+            return page.url("/jobs", state="due", queue=problem.queue)
+        case ProblemKind.UNKNOWN_JOB | ProblemKind.HELD_LOCK:
+            return page.url(f"/jobs/{problem.job_id}")
+        case ProblemKind.FAILURE_RATE | ProblemKind.RETRYING | ProblemKind.BLOCKED | ProblemKind.DEAD:
+            return page.url("/failures")
+        case ProblemKind.CHANGED_SCHEDULE | ProblemKind.BROKEN_SCHEDULE | ProblemKind.LATE_SCHEDULE:
+            return page.url("/schedules")
+        case _:
+            return page.url("/queues")

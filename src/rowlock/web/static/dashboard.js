@@ -26,6 +26,11 @@ document.addEventListener("keydown", (event) => {
   document.querySelector("#search input")?.select();
 });
 
+// A large purge continues by itself. The browser's Back button doesn't restart one that was stopped.
+if (performance.getEntriesByType("navigation")[0]?.type === "navigate") {
+  setTimeout(() => document.querySelector("#continue form")?.submit(), 100);
+}
+
 // Empty filters stay out of the address.
 document.addEventListener("submit", (event) => {
   if (event.target.id !== "filters") return;

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import Count, counts
+from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.metrics import Metric, Sample
 from rowlock.worker.registry import queues_of
@@ -26,7 +27,7 @@ PATIENCE_S = 3.0
 LOST_S = 60.0
 """A count that runs longer than this is considered hung, and a new one starts."""
 STATES = (State.PENDING, State.RUNNING, State.DEAD, State.BLOCKED)
-KINDS: tuple[str, ...] = ("due", "later", "running", "dead", "blocked")
+KINDS: tuple[str, ...] = ("due", "retrying", "scheduled", "running", "dead", "blocked")
 
 
 class Backlog:
@@ -58,6 +59,10 @@ class Backlog:
     def _count(self) -> None:
         try:
             found = [count for db in self._app.databases.values() for count in db.run(counts, STATES)]
+            for table in consumed_tables(self._app):
+                rows = self._app.databases[table.database].run(table.counts, STATES)
+                if rows is not None:  # an empty table reports 0, and an unreadable one nothing
+                    found += rows or [Count(table.queue, State.PENDING, 0, 0)]
         except Exception as error:  # noqa: BLE001 - the worker's services report outages
             log_failure(error, "the jobs of the queues can't be counted")
         else:
@@ -74,7 +79,8 @@ def metrics_of(found: Collection[Count], queues: Collection[str] = ()) -> list[M
             numbers[each.queue, str(each.state)] += each.count
             continue
         numbers[each.queue, "due"] += each.due
-        numbers[each.queue, "later"] += each.future
+        numbers[each.queue, "retrying"] += each.retrying
+        numbers[each.queue, "scheduled"] += each.scheduled
         if each.oldest is not None:
             ages[each.queue] = max(ages[each.queue], (now - each.oldest).total_seconds())
     records = tuple(Sample({"queue": queue, "state": kind}, count) for (queue, kind), count in numbers.items())

@@ -1,0 +1,247 @@
+"""The rules that decide what is wrong in one database. `docs/status.md` lists them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from datetime import datetime, timedelta
+from difflib import get_close_matches
+from functools import partial
+from operator import attrgetter
+
+from sqlalchemy.engine import Connection
+
+from rowlock.admin.queues import QueueInfo, job_queues, table_queues
+from rowlock.model.durations import about
+from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.settlement import State
+from rowlock.model.validation import counted
+from rowlock.store import history, workers
+from rowlock.store.admin.failures import Failure, failures
+from rowlock.store.admin.stalled import MAX_FOUND, held_locks, unknown_due
+from rowlock.store.database import Database
+from rowlock.store.db import database_now
+from rowlock.store.jobs.known_jobs import MAX_COUNTED
+from rowlock.worker.application import AppView
+
+GRACE = timedelta(seconds=10)
+"""How long jobs may wait for a worker that is restarting, or for a lock, before that is reported."""
+QUARTERS = 2
+"""The failure rate covers the current quarter of an hour and the one before."""
+MIN_FAILURES = 10
+MAX_FAILURE_RATE = 0.2
+
+
+class Diagnosis:
+    """The facts about one database, and the problems that follow from them."""
+
+    def __init__(self, conn: Connection, db: Database, app: AppView, max_wait: timedelta) -> None:
+        self._conn, self._db, self._max_wait = conn, db, max_wait
+        with db.snapshot(conn):
+            self.queues = job_queues(conn, db, app, (State.PENDING, State.RUNNING))
+            self.failures = failures(conn, db, retrying=any(each.pending.retrying for each in self.queues))
+            self.workers = [each for each in workers.list_(conn, db) if each.is_alive]
+            self._totals = history.totals(conn, db, QUARTERS)
+        self.queues += table_queues(conn, db, app, tuple(State))
+        self._now = database_now(conn, db)
+        self._served = {queue for each in self.workers for queue in each.queues}
+
+    def problems(self) -> Iterator[Problem]:
+        """Apply all rules."""
+        yield from self._no_workers()
+        for queue in self.queues:
+            found = [*self._waiting(queue), *(self._table(queue) if queue.table else ())]
+            yield from (replace(each, queue=queue.name, table=queue.table) for each in found)
+        waiting = {each.name for each in self.queues if each.pending.due and not (each.paused_at or each.table)}
+        if served := waiting & self._served:
+            yield from self._unknown_jobs(served)
+            yield from self._held_locks(served)
+        yield from self._failure_rates()
+        yield from self._retrying()
+        yield from self._dead_letters()
+
+    def _older(self, since: datetime | None, limit: timedelta) -> bool:
+        """Return whether `limit` has passed. A queue table without `run_at` has no times, and counts as old."""
+        return since is None or self._now - since > limit
+
+    def _due(self, queue: QueueInfo) -> str:
+        oldest = queue.pending.oldest
+        age = "" if oldest is None else f", the oldest for {about(self._now - oldest)}"
+        return f"{_are(queue.pending.due, 'row' if queue.table else 'job')} due{age}"
+
+    # --- jobs that don't start ----------------------------------------------------------------------------
+
+    def _no_workers(self) -> Iterator[Problem]:
+        if self.workers or not self.queues:
+            return
+        waiting = [each.pending for each in self.queues if each.pending.due and not each.paused_at]
+        due, abandoned = sum(each.due for each in waiting), any(each.running for each in self.queues)
+        if self._db.tenant is not None and not (due or abandoned):  # one notice is enough for all schemas
+            return
+        yield Problem(
+            ProblemKind.NO_WORKERS,
+            "No worker is running" + (f", and {_are(due, 'job')} due" if due else ""),
+            "Start one with `rowlock run`. If one should be running, its log says why it stopped.",
+            needs_attention=abandoned or any(self._older(each.oldest, GRACE) for each in waiting),
+            count=due,
+        )
+
+    def _waiting(self, queue: QueueInfo) -> Iterator[Problem]:
+        name, due, oldest = queue.name, queue.pending.due, queue.pending.oldest
+        command = ("workers",) if queue.table else ("jobs", "list", "--state", "due", "--queue", name)
+        if queue.paused_at is not None:
+            yield Problem(
+                ProblemKind.PAUSED_QUEUE,
+                f"Queue {name!r} is paused" + (f": {self._due(queue)}" if due else ""),
+                "Resume it when the reason is gone. The audit log says who paused it.",
+                ("queues", "resume", name),
+                needs_attention=bool(due) and self._older(oldest or queue.paused_at, self._max_wait),
+                count=due,
+            )
+        elif due and name not in self._served and (self.workers or queue.workers is None):
+            yield Problem(
+                ProblemKind.UNSERVED_QUEUE,
+                f"No worker serves queue {name!r}: {self._due(queue)}",
+                self._how_to_serve(queue),
+                command,
+                needs_attention=queue.workers is None or self._older(oldest, GRACE),
+                count=due,
+            )
+        elif name in self._served and oldest is not None and self._older(oldest, self._max_wait):
+            slots = sum(each.queues.get(name, 0) for each in self.workers)
+            advice = "Add workers or raise the queue's concurrency, and check for slow handlers."
+            if not queue.table and queue.running < slots / 2:
+                advice = f"It uses {queue.running} of {counted(slots, 'slot')}, so check for a lock or a limit."
+            yield Problem(
+                ProblemKind.BACKLOG, f"Queue {name!r} is behind: {self._due(queue)}", advice, command, count=due
+            )
+
+    def _how_to_serve(self, queue: QueueInfo) -> str:
+        if queue.workers is not None:
+            return "Start a worker for it, or add it to a worker's `--queue` options."
+        known = self._served | {each.name for each in self.queues if each.workers}
+        typo = "".join(f"Is it a typo of {name!r}? " for name in get_close_matches(queue.name, known, n=1))
+        return f"{typo}To run these jobs, add `app.queue({queue.name!r})` and restart a worker. Or cancel them."
+
+    def _unknown_jobs(self, queues: set[str]) -> Iterator[Problem]:
+        # Announcements from before the oldest live worker started are those of a replaced deployment.
+        since = max(self._now - workers.LIVELY, min(each.started_at for each in self.workers) - GRACE)
+        for each in unknown_due(self._conn, self._db, self._now, since):
+            if each.queue not in queues:
+                continue
+            what, advice = "name", "Deploy a worker that declares the job. If it was renamed, use `aliases=`."
+            if each.name_is_known:
+                what, advice = "signature", "Add that signature to the job's `accepts=`, or deploy code that has it."
+            yield Problem(
+                ProblemKind.UNKNOWN_JOB,
+                f"No worker knows the {what} of {_capped(each.waiting)} ({each.job})",
+                advice,
+                ("jobs", "explain", str(each.id)),
+                needs_attention=self._older(each.run_at, GRACE),
+                count=each.waiting,
+                job=each.job,
+                job_id=each.id,
+            )
+
+    def _held_locks(self, queues: set[str]) -> Iterator[Problem]:
+        for each in held_locks(self._conn, self._db, queues, self._now, min(GRACE, self._max_wait)):
+            yield Problem(
+                ProblemKind.HELD_LOCK,
+                f"Job {each.id} ({each.job}) has held its lock for {about(each.held)}, with {_capped(each.waiting)} "
+                f"waiting",
+                f"Its timeout is {about(each.timeout)}. If it hangs, cancel it. If that fails, restart its worker.",
+                ("jobs", "show", str(each.id)),
+                needs_attention=each.held > min(each.timeout, self._max_wait),
+                count=each.waiting,
+                job=each.job,
+                job_id=each.id,
+            )
+
+    # --- jobs that fail -----------------------------------------------------------------------------------
+
+    def _attempts(self, job: str | None) -> tuple[int, int]:
+        """Return the numbers of recently failed and succeeded attempts of a job or subscription, or of all."""
+        totals = [each for each in self._totals if job in {None, each.job}]
+        return sum(each.failed for each in totals), sum(each.succeeded for each in totals)
+
+    def _failure_rates(self) -> Iterator[Problem]:
+        tables = {each.name: each for each in self.queues if each.table}
+        unresolved = {each.job for each in self.failures} | {name for name, each in tables.items() if each.counts}
+        failing = [job for job in {each.job for each in self._totals if each.failed} if _is_high(*self._attempts(job))]
+        if not failing and _is_high(*self._attempts(None)):
+            yield self._failure_rate(None, unresolved=bool(unresolved))
+        for job in sorted(failing, key=lambda job: (job in unresolved, self._attempts(job)), reverse=True)[:MAX_FOUND]:
+            found = self._failure_rate(job, unresolved=job in unresolved)
+            yield replace(found, command=(), job=None, queue=job, table=tables[job].table) if job in tables else found
+
+    def _failure_rate(self, job: str | None, *, unresolved: bool) -> Problem:
+        failed, succeeded = self._attempts(job)
+        recovered = succeeded > 0 and not unresolved
+        advice = "Check the last deploy, and the services that it calls. The workers' logs have the tracebacks."
+        return Problem(
+            ProblemKind.FAILURE_RATE,
+            f"{failed:,} of {failed + succeeded:,} recent attempts{f' of {job}' if job else ''} failed",
+            "None of these jobs is retrying or dead now. The workers' logs have the errors." if recovered else advice,
+            ("jobs", "list", *(("--job", job) if job else ())),
+            needs_attention=not recovered,
+            count=failed,
+            job=job,
+        )
+
+    def _retrying(self) -> Iterator[Problem]:
+        if groups := [each for each in self.failures if each.state is State.PENDING]:
+            by_job = Counter[str | None]()
+            for each in groups:
+                by_job.update({each.job: each.count, None: each.count})
+            advice = "Fix the cause. Then `rowlock jobs run-now` skips the rest of the back-off."
+            is_high = any(_is_high(count, self._attempts(job)[1]) for job, count in by_job.items())
+            yield replace(_of_groups(ProblemKind.RETRYING, groups, advice), needs_attention=is_high)
+
+    def _dead_letters(self) -> Iterator[Problem]:
+        if blocked := [each for each in self.failures if each.state is State.BLOCKED]:
+            advice = "Deploy code that can run them, then release them. Or purge them."
+            yield _of_groups(ProblemKind.BLOCKED, blocked, advice)
+        if dead := [each for each in self.failures if each.state is State.DEAD]:
+            yield _of_groups(ProblemKind.DEAD, dead, "Fix the cause, then replay them. Or purge them.")
+
+    def _table(self, queue: QueueInfo) -> Iterator[Problem]:
+        rows, logs = partial(_are, noun="row"), "The workers' logs have the errors. Fix the cause"
+        if queue.unreadable:
+            advice = "Check that it and its dead-letter table exist, and that the database user may read them."
+            yield Problem(ProblemKind.UNREADABLE, f"Queue table {queue.table!r} can't be read", advice)
+        if retrying := queue.pending.retrying:
+            summary = f"{rows(retrying)} retrying in queue table {queue.name!r}"
+            is_high = _is_high(retrying, self._attempts(queue.name)[1])
+            yield Problem(ProblemKind.RETRYING, summary, f"{logs}.", needs_attention=is_high, count=retrying)
+        if queue.dead:
+            summary = f"{rows(queue.dead)} dead in queue table {queue.name!r}"
+            yield Problem(ProblemKind.DEAD, summary, f"{logs}, then reset or delete the rows.", count=queue.dead)
+
+
+def _of_groups(kind: ProblemKind, groups: Sequence[Failure], advice: str) -> Problem:
+    """Summarize the failure groups of one state, and name the largest."""
+    count, largest = sum(each.count for each in groups), max(groups, key=attrgetter("count"))
+    cause = (largest.error or "").rpartition(".")[2] or (largest.category or "").replace("_", " ")
+    share = "" if len(groups) == 1 else f"{largest.count:,} of them "
+    return Problem(
+        kind,
+        f"{_are(count, 'job')} {kind}: {share}{largest.job}{f' ({cause})' if cause else ''}",
+        advice,
+        ("jobs", "list", "--state", kind.value),
+        count=count,
+        job=largest.job,
+        job_id=largest.latest.id,
+    )
+
+
+def _is_high(failed: int, succeeded: int) -> bool:
+    return failed >= MIN_FAILURES and failed / (failed + succeeded) >= MAX_FAILURE_RATE
+
+
+def _are(count: int, noun: str) -> str:
+    return f"{counted(count, noun)} {'is' if count == 1 else 'are'}"
+
+
+def _capped(count: int) -> str:
+    return f"{'at least ' if count >= MAX_COUNTED else ''}{counted(count, 'due job')}"

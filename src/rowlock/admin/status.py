@@ -1,0 +1,142 @@
+"""The diagnosis of all databases: `app.status()`. Its rules are in `diagnosis.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from datetime import timedelta
+
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.admin.diagnosis import Diagnosis
+from rowlock.admin.queues import QueueInfo
+from rowlock.databases import pick
+from rowlock.errors import ArgumentError, DatabaseUnavailable, RowlockError
+from rowlock.model.durations import MAX_DELAY, Duration
+from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.settlement import State
+from rowlock.model.validation import check_span
+from rowlock.store.admin.failures import Failure
+from rowlock.store.database import Database
+from rowlock.worker.application import AppView
+from rowlock.worker.feature import features_of
+from rowlock.worker.monitoring.error_log import brief
+
+MAX_WAIT = timedelta(minutes=5)
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseStatus:
+    """The problems and the job counts of one database. The counts include the rows of queue tables."""
+
+    name: str
+    problems: tuple[Problem, ...]
+    workers: int
+    """The number of live worker processes."""
+    due: int
+    running: int
+    retrying: int
+    scheduled: int
+    dead: int
+    blocked: int
+    queues: tuple[QueueInfo, ...]
+    """The queues, with their pending and running jobs. Queue tables also have their dead rows."""
+    failures: tuple[Failure, ...]
+    """The retrying, dead and blocked jobs, grouped by name and error."""
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """The result of `app.status()`."""
+
+    problems: tuple[Problem, ...]
+    """The problems of all databases. Those that need attention come first."""
+    databases: tuple[DatabaseStatus, ...]
+    """The databases that could be read. The others cause a problem of the kind `unreadable`."""
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether a person should do something."""
+        return any(each.needs_attention for each in self.problems)
+
+
+def status(app: AppView, database: str | None, max_wait: Duration) -> Status:
+    """Diagnose one database, or all. Raises ArgumentError, or DeclarationError for an unknown name."""
+    limit, results = _checked(max_wait), _Results()
+    for db in results.databases_to_read(app, database):
+        try:
+            results.add(db.run(database_status, app, limit))
+        except (RowlockError, DBAPIError) as error:
+            results.add_error(db, error)
+    return results.status()
+
+
+async def astatus(app: AppView, database: str | None, max_wait: Duration) -> Status:
+    """`status` for async code."""
+    limit, results = _checked(max_wait), _Results()
+    for db in results.databases_to_read(app, database):
+        try:
+            results.add(await db.aread(database_status, app, limit))
+        except (RowlockError, DBAPIError) as error:
+            results.add_error(db, error)
+    return results.status()
+
+
+def database_status(conn: Connection, db: Database, app: AppView, max_wait: timedelta = MAX_WAIT) -> DatabaseStatus:
+    """Diagnose one database. This only reads."""
+    diagnosis = Diagnosis(conn, db, app, max_wait)
+    option = ("--database", db.name) if len(app.databases) > 1 else ()
+    problems = [replace(each, command=each.command and each.command + option) for each in diagnosis.problems()]
+    problems += [each for feature in features_of(app) for each in feature.problems(conn, db, app)]
+    queues, failures = diagnosis.queues, diagnosis.failures
+    return DatabaseStatus(
+        db.name,
+        _by_urgency(replace(each, database=db.name) for each in problems),
+        workers=len(diagnosis.workers),
+        due=sum(each.pending.due for each in queues),
+        running=sum(each.running for each in queues),
+        retrying=sum(each.pending.retrying for each in queues),
+        scheduled=sum(each.pending.scheduled for each in queues),
+        dead=sum(each.count for each in failures if each.state is State.DEAD) + sum(each.dead for each in queues),
+        blocked=sum(each.count for each in failures if each.state is State.BLOCKED),
+        queues=tuple(queues),
+        failures=tuple(failures),
+    )
+
+
+def _checked(max_wait: Duration) -> timedelta:
+    return check_span(max_wait, what="max_wait", low=timedelta(0), high=MAX_DELAY, error_class=ArgumentError)
+
+
+class _Results:
+    """The diagnoses and errors of the databases that were read so far."""
+
+    def __init__(self) -> None:
+        self._databases: list[DatabaseStatus] = []
+        self._problems: list[Problem] = []
+        self._unavailable: set[str] = set()
+
+    def databases_to_read(self, app: AppView, name: str | None) -> Iterator[Database]:
+        """Skip the schemas of an unreachable database, because each would wait for the same timeout."""
+        wanted = app.databases.values() if name is None and app.databases else [pick(app.databases, name)]
+        return (db for db in wanted if db.declared_name not in self._unavailable)
+
+    def add(self, found: DatabaseStatus) -> None:
+        self._databases.append(found)
+        self._problems += found.problems
+
+    def add_error(self, db: Database, error: Exception) -> None:
+        if isinstance(error, DatabaseUnavailable):
+            self._unavailable.add(db.name)
+        summary = f"Database {db.name!r} can't be read"
+        advice = f"Check that it is reachable and migrated. The error was: {brief(error)}"
+        self._problems.append(Problem(ProblemKind.UNREADABLE, summary, advice, database=db.name))
+
+    def status(self) -> Status:
+        return Status(_by_urgency(self._problems), tuple(self._databases))
+
+
+def _by_urgency(problems: Iterable[Problem]) -> tuple[Problem, ...]:
+    kinds = list(ProblemKind)
+    return tuple(sorted(problems, key=lambda each: (not each.needs_attention, kinds.index(each.kind), -each.count)))

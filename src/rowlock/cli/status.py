@@ -1,0 +1,67 @@
+"""`rowlock status`."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import closing
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from rowlock.cli import output
+from rowlock.cli.failing import sentences
+from rowlock.cli.lookup import application
+from rowlock.cli.options import Application, DatabaseOption, Json
+
+if TYPE_CHECKING:
+    from rowlock.admin.status import Status
+    from rowlock.model.problems import Problem
+
+COUNTS = ("workers", "due", "running", "retrying", "scheduled", "dead", "blocked")
+MaxWait = Annotated[str, typer.Option(metavar="DURATION", help="How long a due job may wait, such as 30s or 2h.")]
+
+
+@sentences
+def status(
+    app: Application = None, database: DatabaseOption = None, max_wait: MaxWait = "5m", json: Json = False
+) -> None:
+    """Say what is wrong, and what to do about it. The exit code is 1 if something needs a person.
+
+    It checks all databases and queue tables for missing workers, unserved and paused queues, old backlog, hanging
+    lock holders, a high failure rate, retrying, dead and blocked jobs, and late schedules.
+
+    \b
+    Examples:
+      rowlock status newsroom.main:app
+      rowlock status --max-wait 1h --json
+    """
+    with closing(application(app)) as program:
+        found = program.status(database=database, max_wait=max_wait)
+        several = len(program.databases) > 1
+    if json:
+        problems = [asdict(each) | {"command": _command(each, app)} for each in found.problems]
+        databases = [{name: getattr(each, name) for name in ("name", *COUNTS)} for each in found.databases]
+        output.document({"needs_attention": found.needs_attention, "problems": problems, "databases": databases})
+    else:
+        _print(found, app, several=several)
+    if found.needs_attention:
+        raise typer.Exit(1)
+
+
+def _command(problem: Problem, app: str | None) -> str | None:
+    return shlex.join(["rowlock", *problem.command, *([app] if app else [])]) if problem.command else None
+
+
+def _print(found: Status, app: str | None, *, several: bool) -> None:
+    if not found.needs_attention:
+        output.line("Nothing needs attention.\n")
+    for each in found.problems:
+        label, where = "PROBLEM" if each.needs_attention else "notice", f"[{each.database}] " if several else ""
+        output.line(output.readable(f"{label:9}{where}{each.summary}"))
+        output.line(output.readable(f"{'':9}{each.advice}"))
+        if command := _command(each, app):
+            output.line(output.readable(f"{'':9}$ {command}"))
+        output.line("")
+    if rows := [(each.name, *(f"{getattr(each, name):,}" for name in COUNTS)) for each in found.databases]:
+        output.table(("database", *COUNTS), rows)

@@ -1,0 +1,93 @@
+"""Count a subscription's rows as if they were jobs, for the queue list, the diagnosis and the metrics."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import nullcontext
+from datetime import datetime
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import ColumnElement
+from sqlalchemy.engine import Connection
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.sql.table_queue import TableQueue, Timing
+from rowlock.features.queue_tables.sql.time_precision import aware, passed
+from rowlock.model.settlement import State
+from rowlock.store.admin.counts import Count
+from rowlock.store.db import SqlContext, savepoint
+
+
+def count_rows(
+    subscription: Subscription[Any], conn: Connection, db: SqlContext, states: Collection[State]
+) -> list[Count] | None:
+    """Return the numbers of pending, running and dead rows, or None if the table is missing or forbidden."""
+    queue, found = TableQueue(db, subscription, Timing(0, 0)), list[Count]()
+    try:
+        with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
+            if State.PENDING in states or State.RUNNING in states:
+                found += _unfinished(conn, db, queue)
+            if State.DEAD in states:
+                found.append(Count(queue.name, State.DEAD, _dead(conn, queue), 0))
+    except DBAPIError as error:
+        if error.connection_invalidated:
+            raise
+        return None
+    return [each for each in found if each.count and each.state in states]
+
+
+def _unfinished(conn: Connection, db: SqlContext, queue: TableQueue) -> list[Count]:
+    running, future, attempt = _running(db, queue), _future(db, queue.column("run_at")), queue.column("attempt")
+    tried = sa.false() if attempt is None else attempt > queue.description.attempt_from
+    conditions = {"running": running, "future": ~running & future, "retrying": ~running & future & tried}
+    counted = [sa.func.count(sa.case((condition, 1))).label(name) for name, condition in conditions.items()]
+    statement = sa.select(sa.func.count().label("total"), *counted).select_from(queue.table).where(*queue.open)
+    row = conn.execute(statement).one()
+    pending = row.total - row.running
+    oldest = _oldest(conn, queue, ~running & ~future) if pending > row.future else None
+    return [
+        Count(queue.name, State.PENDING, pending, row.future, oldest=oldest, retrying=row.retrying),
+        Count(queue.name, State.RUNNING, row.running, 0),
+    ]
+
+
+def _future(db: SqlContext, column: sa.Column[Any] | None) -> ColumnElement[bool]:
+    return sa.false() if column is None else column.is_not(None) & ~passed(db, column)
+
+
+def _running(db: SqlContext, queue: TableQueue) -> ColumnElement[bool]:
+    """Return the condition for running rows. A row that is only locked looks due to other sessions."""
+    lease, status, words = queue.column("lease"), queue.column("status"), queue.description.status
+    if lease is None and status is not None and words is not None and words.running != words.waiting:
+        return status == words.running
+    return _future(db, lease)
+
+
+def _oldest(conn: Connection, queue: TableQueue, due: ColumnElement[bool]) -> datetime | None:
+    if (run_at := queue.column("run_at")) is None:
+        return None
+    try:
+        return aware(conn.execute(sa.select(sa.func.min(run_at)).where(*queue.open, due)).scalar())
+    except (TypeError, ValueError):  # SQLite can store a value that isn't a timestamp
+        return None
+
+
+def _dead(conn: Connection, queue: TableQueue) -> int:
+    subscription, words = queue.subscription, queue.description.status
+    letters, group, status = subscription.dead_letter, queue.column("group"), queue.column("status")
+    statement = sa.select(sa.func.count())
+    if letters is not None and letters.table is not None:
+        statement = statement.select_from(letters.table)
+        if group is not None and subscription.group is not None:
+            statement = statement.where(sa.column(group.name, group.type) == subscription.group)
+    elif letters is not None and group is not None:
+        statement = statement.where(group == letters.group)
+        if queue.description.done is not None:  # another subscription may have processed them
+            statement = statement.where(~queue.description.done)
+    elif status is not None and words is not None and words.dead != words.done:
+        statement = statement.where(*queue.mine, status == words.dead)
+    else:
+        return 0
+    return conn.execute(statement).scalar_one()

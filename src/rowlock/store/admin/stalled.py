@@ -1,0 +1,98 @@
+"""Find due jobs that can't start although their queue is served: behind a lock, or with an unknown version."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, NamedTuple
+
+from sqlalchemy import select, text
+from sqlalchemy.engine import Connection
+
+from rowlock.model.settlement import State
+from rowlock.store import schema
+from rowlock.store.admin.counts import table_of
+from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.known_jobs import MAX_COUNTED, announced_since
+from rowlock.store.types import LIMITED
+
+if TYPE_CHECKING:
+    from rowlock.store.db import SqlContext
+
+MAX_FOUND = 5
+"""The maximum number of locks or versions that are returned."""
+
+
+class HeldLock(NamedTuple):
+    """A running job, and the number of due jobs that need its lock."""
+
+    id: int
+    job: str
+    held: timedelta
+    timeout: timedelta
+    waiting: int
+
+
+class UnknownVersion(NamedTuple):
+    """The oldest due job of a version that no worker declares, and the number of such jobs."""
+
+    id: int
+    job: str
+    queue: str
+    run_at: datetime | None
+    waiting: int
+    name_is_known: bool
+
+
+def held_locks(
+    conn: Connection, db: SqlContext, queues: Collection[str], now: datetime, at_least: timedelta
+) -> list[HeldLock]:
+    """Return the locks that were held for `at_least` and that jobs of `queues` wait for, the longest held first."""
+    statement = text(
+        f"SELECT id, job, lock_name, claimed_at, timeout_ms FROM {table_of(db, State.RUNNING)}"
+        " AND lock_name IS NOT NULL AND claimed_at <= :before ORDER BY claimed_at, id"
+    )
+    holders = fetch(conn, statement, {"before": db.dialect.to_db(now - at_least)})
+    if not holders:
+        return []
+    # A worker without a free slot doesn't poll, so its jobs aren't on a wait list yet.
+    unparked = sum((_due_by_lock(conn, db, queue, LIMITED, now) for queue in queues), Counter[str]())
+    c, lists = schema.wait_list.c, dict[str, list[tuple[str, str]]]()
+    for row in conn.execute(select(c.lock_name, c.queue, c.wait_key).where(c.lock_name.is_not(None))):
+        if row.queue in queues:
+            lists.setdefault(row.lock_name, []).append((row.queue, row.wait_key))
+    found: list[HeldLock] = []
+    for row in holders:
+        parked = sum(_due_by_lock(conn, db, queue, key, now).total() for queue, key in lists.get(row.lock_name, ()))
+        if waiting := parked + unparked[row.lock_name]:
+            held = now - (db.dialect.from_db(row.claimed_at) or now)
+            found.append(HeldLock(row.id, row.job, held, timedelta(milliseconds=row.timeout_ms), waiting))
+        if len(found) == MAX_FOUND:
+            break
+    return found
+
+
+def _due_by_lock(conn: Connection, db: SqlContext, queue: str, wait_key: str, now: datetime) -> Counter[str]:
+    statement = text(
+        f"SELECT lock_name FROM {table_of(db, State.PENDING)} AND queue = :queue AND wait_key = :key"
+        f" AND run_at <= :now ORDER BY priority, run_at LIMIT {MAX_COUNTED}"
+    )
+    return Counter(conn.execute(statement, {"queue": queue, "key": wait_key, "now": db.dialect.to_db(now)}).scalars())
+
+
+def unknown_due(conn: Connection, db: SqlContext, now: datetime, since: datetime) -> list[UnknownVersion]:
+    """Return the versions of due jobs that no worker has announced `since` that time."""
+    announced = announced_since(conn, since, inclusive=True)
+    names = {version.job for version in announced}
+    found: list[UnknownVersion] = []
+    for version, sample_id in db.dialect.pending_versions(conn).items():
+        if version in announced or len(found) == MAX_FOUND:
+            continue
+        jobs, values = db.dialect.jobs_of_version(version, sample_id)
+        due, values = f"{jobs} AND run_at <= :now ORDER BY run_at", values | {"now": db.dialect.to_db(now)}
+        for row in fetch(conn, text(f"SELECT id, queue, run_at {due} LIMIT 1"), values):
+            count = conn.scalar(text(f"SELECT count(*) FROM (SELECT 1 {due} LIMIT {MAX_COUNTED}) AS due"), values)
+            run_at = db.dialect.from_db(row.run_at)
+            found.append(UnknownVersion(row.id, version.job, row.queue, run_at, count, version.job in names))
+    return found

@@ -1,0 +1,207 @@
+"""The diagnosis, as the API, the command line, the overview and the metrics show it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rowlock import App, JobGroup
+from rowlock.errors import ArgumentError
+from rowlock.store import schema
+from rowlock.store.history import Counters, add
+from rowlock.store.jobs.known_jobs import announce
+from rowlock.store.types import JobVersion
+from rowlock.store.workers import write_alive
+from rowlock.worker.process.endpoint.backlog import Backlog
+from support.cli import commands
+from support.databases import Database
+from support.jobtable import JobTable
+from support.live import Live
+from support.queue_tables import FORMS, Queue, skip_missing
+from support.visitor import Visitor, by_name
+from support.waiting import wait_until
+
+jobs = JobGroup()
+CHARGE: dict[str, Any] = {"job": "charge", "queue": "billing", "fingerprint": "f"}
+TIMEOUT: dict[str, Any] = {"attempt": 1, "error_category": "failed", "error_class": "bank.Timeout"}
+
+
+@jobs.job(name="charge", queue="billing", max_attempts=10, timeout=5)
+def charge() -> None: ...
+
+
+@pytest.fixture
+def app(app_factory: Callable[..., App]) -> App:
+    return app_factory(jobs)
+
+
+def ago(**parts: float) -> datetime:
+    return datetime.now(UTC) - timedelta(**parts)
+
+
+def execute(app: App, statement: Any) -> None:
+    app.databases["default"].run(lambda conn, _db: conn.execute(statement).rowcount)
+
+
+def heartbeat(app: App, queue: str = "billing") -> None:
+    app.databases["default"].run(write_alive, "host:1", "1", {queue: 4})
+    app.databases["default"].run(announce, [JobVersion("charge", "f")])
+
+
+def attempts(app: App, **counts: int) -> None:
+    app.databases["default"].run(add, {("billing", "charge"): Counters(**counts)})
+
+
+def kinds(app: App, **options: Any) -> dict[str, bool]:
+    return {each.kind: each.needs_attention for each in app.status(**options).problems}
+
+
+async def test_an_outage_reads_the_same_everywhere(
+    app: App, table: JobTable, database: Database, tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: O8, D1
+    (tmp_path / "bank.py").write_text(f"from rowlock import App\napp = App({database.url!r})")
+    monkeypatch.chdir(tmp_path)
+    heartbeat(app)
+    with commands(capsys, tmp_path) as cli:
+        assert cli("status", "bank:app").code == 0
+        table.add(30, **CHARGE, **TIMEOUT, run_at=ago(hours=-1), error_summary="card 4111")
+        table.add(20, **CHARGE | {"queue": "biling"}, run_at=ago(hours=6))
+        table.dead(1, **CHARGE)
+        attempts(app, succeeded=0, failed=30)
+        text, document = cli("status", "bank:app"), cli("status", "bank:app", "--json")
+        assert (text.code, document.code, document.json["needs_attention"]) == (1, 1, True)
+        assert all(cli(*shlex.split(each["command"])[1:]).code == 0 for each in document.json["problems"])
+    problems = (await app.astatus()).problems
+    await app.aclose()
+    assert [(each.kind, each.count) for each in problems if each.needs_attention] == [
+        ("unserved_queue", 20), ("failure_rate", 30), ("retrying", 30), ("dead", 1)
+    ]  # fmt: skip
+    assert "typo of 'billing'" in problems[0].advice
+    ada = Visitor(app.dashboard(authorize=by_name))
+    overview = ada.text("/")
+    assert all(each.summary in shown for each in problems for shown in (text.out, document.out, overview))
+    assert "4111" not in text.out + document.out
+    assert "Retrying 30 jobs" in ada.text("/failures")
+
+
+def test_waiting_jobs_have_one_cause(app: App, table: JobTable) -> None:  # contract: O8
+    assert kinds(app) == {"no_workers": False}
+    table.add(2, **CHARGE, run_at=ago(minutes=10))
+    assert kinds(app) == {"no_workers": True}
+    heartbeat(app, "other")
+    assert kinds(app) == {"unserved_queue": True}
+    heartbeat(app)
+    assert (kinds(app), kinds(app, max_wait="1h")) == ({"backlog": True}, {})
+    app.queues.pause("billing")
+    assert (kinds(app), kinds(app, max_wait="1h")) == ({"paused_queue": True}, {"paused_queue": False})
+    with pytest.raises(ArgumentError, match="max_wait"):
+        app.status(max_wait="soon")
+
+
+def test_a_few_failures_need_nobody(app: App, table: JobTable) -> None:  # contract: O8
+    heartbeat(app)
+    table.add(9, **CHARGE, **TIMEOUT, run_at=ago(hours=-1))
+    table.add(50, **CHARGE, run_at=ago(hours=-1))
+    assert kinds(app) == {"retrying": False}
+    table.add(1, **CHARGE, **TIMEOUT, run_at=ago(hours=-1))
+    assert kinds(app) == {"retrying": True}
+    attempts(app, succeeded=1_000, failed=10)
+    assert kinds(app) == {"retrying": False}
+
+
+def test_a_held_lock_and_an_unknown_signature_name_a_job(app: App, table: JobTable) -> None:  # contract: O8
+    heartbeat(app)
+    [holder] = table.running(**CHARGE, lock_name="ann@example.com")
+    table.change(holder.id, claimed_at=ago(minutes=10))
+    table.add(1, **CHARGE, lock_name="other", wait_key="limited")
+    assert kinds(app) == {}
+    table.add(2, **CHARGE, lock_name="ann@example.com", wait_key="limited")
+    table.add(1, **CHARGE, lock_name="ann@example.com", wait_key="list")
+    execute(
+        app, schema.wait_list.insert().values(**CHARGE, lock_name="ann@example.com", wait_key="list", opens_at=ago())
+    )
+    [old] = table.add(1, **CHARGE | {"fingerprint": "old"}, run_at=ago(minutes=1))
+    problems = app.status().problems
+    assert [(each.kind, each.job_id, each.count, each.needs_attention) for each in problems] == [
+        ("unknown_job", old, 1, True), ("held_lock", holder.id, 3, True)
+    ]  # fmt: skip
+    assert "ann@" not in repr(problems)
+
+
+def test_a_broken_database_hides_no_other(database: Database, table: JobTable, tmp_path: Path) -> None:  # contract: O8
+    table.dead(1)
+    app = App(databases={"new": f"sqlite:///{tmp_path}/new.db", "shop": database.url})
+    broken, dead = app.status().problems
+    app.close()
+    assert (broken.kind, broken.database, dead.command[-2:]) == ("unreadable", "new", ("--database", "shop"))
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_queue_tables_count_everywhere(app_factory: Any, database: Database, dialect: str, form: str) -> None:
+    # contract: O8
+    live, form = Live(app_factory, database), skip_missing(form, dialect)
+    gone, mail = Queue(live, form, name="gone"), Queue(live, form, "status", "attempt", "run_at")
+    bare, kinded = Queue(live, form, name="bare"), Queue(live, form, "group", name="kinded")
+
+    def handle(body: str) -> None: ...
+
+    gone.subscribe()(handle)
+    gone.execute("DROP TABLE gone")
+    mail.subscribe(max_attempts=3)(handle)
+    mail.add("a", "b", status="waiting", run_at=ago(hours=1))
+    mail.add("c", status="waiting", run_at=ago(hours=-1), attempt=2)
+    mail.add("d", status="waiting", run_at=ago(hours=-1), attempt=1)
+    mail.add("e", "f", "g", status="dead")
+    mail.add("h", status="done")
+    mail.add("i", status="running", locked_until=ago(hours=-1))
+    bare.subscribe(max_attempts=1, dead_letter="failed_mail")(handle)
+    bare.add("j", table=bare.letters())
+    bare.add("k")
+    kinded.subscribe(group="sms", max_attempts=1, dead_letter="failed")(handle)
+    kinded.add("l", kind="failed")
+    kinded.add("m", kind="other")
+    heartbeat(live.app, "mail")
+
+    [found] = live.app.status().databases
+    assert (found.due, found.retrying, found.scheduled, found.dead) == (3, 1, 1, 5)
+    assert found.running == (form != "row lock")
+    assert {(each.kind, each.table) for each in found.problems} == {
+        ("unreadable", "gone"), ("unserved_queue", "bare"), ("backlog", "mail"), ("retrying", "mail"),
+        ("dead", "mail"), ("dead", "bare"), ("dead", "kinded"),
+    }  # fmt: skip
+    backlog = Backlog(live.app)
+    samples = {
+        tuple(each.labels.values()): each.value for metric in wait_until(backlog.read) for each in metric.samples
+    }
+    assert (samples["mail", "due"], samples["mail", "dead"], samples["mail",] >= 3_600) == (2, 3, True)
+    ada = Visitor(live.app.dashboard(authorize=by_name))
+    assert all("Failures 5" in ada.text(path) for path in ("/", "/failures", "/queues", "/jobs", "/audit"))
+    assert "mail 1 3" in ada.text("/failures")
+
+
+@pytest.mark.rest
+def test_a_flood_hides_nothing_and_is_purged_with_progress(app: App, table: JobTable) -> None:  # contract: D2
+    [late] = table.add(1, job="flood")
+    table.dead(1, job="older")
+    flood = table.dead(10_050, job="flood")
+    assert {each.job: each.count for each in app.jobs.failures()} == {"older": 1, "flood": 10_050}
+    ada = Visitor(app.dashboard(authorize=by_name))
+
+    def submit(page: Any, **changes: str) -> Any:
+        fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page.text))
+        return ada.post("/change", **fields | changes)
+
+    preview = ada.get("/change?action=purge&state=dead&job=flood")
+    table.change(late, state="dead")
+    app.jobs.replay(flood[-1])
+    assert submit(preview, previewed="AAAA").status_code == 400
+    progress = submit(preview)
+    assert "10,000 of 10,050 jobs purged" in progress.text
+    assert "10,049 jobs purged. 1 job had changed" in ada.told(submit(progress))
+    assert table.states() == ["dead", "dead", "pending"]
