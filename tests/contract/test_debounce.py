@@ -174,6 +174,36 @@ def test_a_rollback_undoes_the_call(t: TestApp, index: Indexer, engine: sa.Engin
 
 
 @rest
+def test_an_operator_can_run_a_job_now_or_restore_it(t: TestApp, index: Indexer) -> None:
+    # contract: E10, E11
+    index.enqueue(1)
+    t.jobs.run_now(index.enqueue(2).id)
+    assert t.drain() == 1
+    expired = index.commit(3, expires=1)
+    assert drain_after(t, 5) == 0
+    t.jobs.restore(expired.id)
+    t.drain()
+    assert index.runs == [2, 3]
+
+
+@pytest.mark.databases("postgresql", reason="on MySQL, a schema is another database")
+def test_the_last_commit_wins_in_a_schema(
+    app_factory: Callable[..., App], jobs: JobGroup, index: Indexer, database: Database, engine: sa.Engine
+) -> None:
+    # contract: E10, E3
+    app = app_factory(jobs, migrate=False, settings={"database": {"default": {"url": database.url, "schema": "jobs"}}})
+    with TestApp(app, engine=engine) as t:
+        index.enqueue(1)
+        with engine.begin() as conn:
+            index.enqueue(2, conn)
+            index.commit(3)
+        drain_after(t, 5)
+    with engine.begin() as conn:
+        conn.exec_driver_sql("DROP SCHEMA jobs CASCADE")
+    assert index.runs == [2]
+
+
+@rest
 def test_a_cancelled_job_stays_cancelled(t: TestApp, index: Indexer) -> None:
     # contract: E10
     index.enqueue(1)
