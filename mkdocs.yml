@@ -69,6 +69,7 @@ nav:
       - See what your jobs do: dashboard.md
       - Find out what is wrong: status.md
       - Find out why a job failed: failures.md
+      - Find a job: search.md
       - Retry, time out, give up: retries.md
       - Get a result: results.md
       - Show progress: progress.md

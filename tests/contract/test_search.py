@@ -42,7 +42,7 @@ def test_pending_jobs_are_due_retrying_or_scheduled(app: App, table: JobTable) -
 
 def test_search_ignores_case_and_has_no_wildcards(app: App) -> None:  # contract: O1
     searches = {
-        "Müller": ["MÜLLER", "üll", "POST mü"],
+        "Müller": ["MÜLLER", "üll", "POST mü", "text=mü", 'text="Müller"'],
         "Muller": ["muller"],
         "ΟΔΥΣΣΕΥΣ": ["οδυσσευς"],
         "λόγος": ["ΛΌΓΟΣ"],

@@ -125,9 +125,13 @@ def opened(*, busy: bool) -> Iterator[tuple[App, str]]:
 def pictures(chromium: Any) -> None:
     """Take the screenshots for the documentation."""
     with opened(busy=True) as (app, url):
-        page = chromium.new_page(viewport={"width": 1240, "height": 640}, device_scale_factor=1.5)
+        page = chromium.new_page(viewport={"width": 1240, "height": 720}, device_scale_factor=1.5)
         [failed] = app.jobs.list(state="dead", job="shop.send_invoice", limit=1).items
-        for name, path in (("dashboard", ""), ("dashboard-job", f"jobs/{failed.id}")):
+        for name, path in (
+            ("dashboard", ""),
+            ("dashboard-job", f"jobs/{failed.id}"),
+            ("dashboard-charts", "charts?job=shop.call_partner"),
+        ):
             page.goto(f"{url}/{path}")
             for text in page.locator("pre").all():  # it doesn't matter where this tree is
                 text.evaluate("(pre, root) => pre.textContent = pre.textContent.replaceAll(root, '/srv')", str(ROOT))

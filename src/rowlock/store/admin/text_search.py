@@ -40,11 +40,19 @@ def id_of(word: str) -> int | None:
 
 
 def _matches(db: SqlContext, columns: tuple[str, ...], word: str) -> ColumnElement[bool]:
-    spellings = sorted({word, json.dumps(word, ensure_ascii=False)[1:-1]})  # payloads escape quotes and backslashes
-    options = [db.dialect.contains(columns, [_variants().get(_fold(c), c) for c in each]) for each in spellings]
+    options = [db.dialect.contains(columns, [_variants().get(_fold(c), c) for c in each]) for each in _spellings(word)]
     if (id := id_of(word)) is not None:
         options.append(column("id", BigInteger) == id)
     return or_(*options)
+
+
+def _spellings(word: str) -> list[str]:
+    """Return the word, and how it would appear in a JSON payload. Lists show arguments as `name=value`."""
+    spellings = {word, json.dumps(word, ensure_ascii=False)[1:-1]}
+    name, _, value = word.partition("=")
+    if name and value:
+        spellings |= {f'"{name}":{value}', f'"{name}":"{value}'}
+    return sorted(spellings)
 
 
 def _fold(character: str) -> str:
