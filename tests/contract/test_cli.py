@@ -411,3 +411,13 @@ def test_jobs_orphaned_by_a_deploy_are_reported_immediately(cli: Cli, folder: Pa
     assert "with another signature" in cli("jobs", "explain", str(later.id)).out
     assert cli("jobs", "replay", "--state", "dead", "--dry-run", "--json").json["unknown"] == 1
     assert "doesn't know the name or signature of 1 of them" in cli("jobs", "replay", str(dead.id)).out
+
+
+def test_a_search_that_times_out_can_be_continued(cli: Cli, news: Any) -> None:
+    # contract: O1
+    oldest, *_ = news.publish.enqueue_many([news.Publish(n) for n in (4750, *range(210))])
+    search = ("jobs", "list", "--search", "article=4750", "--state", "due", "--since", "1d", "--json")
+    first = cli(*search, "--timeout", "0s").json
+    assert (first["items"], first["searched_to"][-1]) == ([], "Z")
+    rest = cli(*search, "--after", str(first["next"])).json
+    assert ([each["id"] for each in rest["items"]], rest["searched_to"]) == ([oldest.id], None)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from rowlock import Access, App, Backoff, BatchEnded, Context, SafeError
-from rowlock.store.history import QUARTER, Counters, add, quarter_of
+from rowlock.store.history import QUARTER, Counters, add
 from support.browser import browser, served
 from support.waiting import wait_until
 
@@ -81,7 +81,7 @@ def shop(url: str) -> App:
 def lively(app: App) -> None:
     """Run some jobs, let some fail, and enqueue a backlog."""
     jobs = app.declared_jobs
-    now = quarter_of(datetime.now(UTC))
+    now = datetime.now(UTC)
     for n in range(1, 96):
         good, bad = int(450 + 350 * sin(n / 15)), 0 if n > 9 else 40 - 4 * n
         calls = good + bad

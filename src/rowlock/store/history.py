@@ -1,4 +1,4 @@
-"""Counts and durations of attempts, for each queue and job, in 15-minute buckets.
+"""Counts and durations of attempts, for each queue and job, in buckets of 15 minutes and of 2 hours.
 
 All workers add to the same rows, so reading them doesn't get slower with more workers or more stored jobs.
 """
@@ -6,7 +6,7 @@ All workers add to the same rows, so reading them doesn't get slower with more w
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from sqlalchemy import Select, func, select, text
@@ -20,8 +20,10 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 QUARTER = timedelta(minutes=15)
-IDS_PER_QUARTER = 2**38
-_ROWS_PER_INSERT = 100
+ROLLUP = timedelta(hours=2)
+"""The width of the buckets for periods longer than a day."""
+IDS_PER_BUCKET = 2**38
+_ROWS_PER_INSERT = 200
 
 
 class Counters(NamedTuple):
@@ -68,32 +70,38 @@ def combined(counters: Iterable[Counters]) -> Counters:
     return Counters(*map(sum, zip(*counters, strict=True)))
 
 
-def quarter_of(moment: datetime) -> datetime:
-    """Round a time down to the start of its 15-minute bucket."""
-    return moment.replace(minute=moment.minute // 15 * 15, second=0, microsecond=0)
+def bucket_start(moment: datetime, width: timedelta) -> datetime:
+    """Round a time down to the start of its bucket."""
+    return moment - (moment - datetime.fromtimestamp(0, UTC)) % width
 
 
-def _first_id(quarter: datetime) -> int:
+def _first_id(start: datetime, width: timedelta) -> int:
     """Return a bucket's lowest row id. A row's id is this plus a hash of its queue and job.
 
     So the upsert needs no second unique index, whose gap locks deadlock on MySQL, and a period is one range of ids.
+    Buckets are numbered since 1970, so the numbers of the two widths are far apart.
     """
-    return int(quarter.timestamp() // QUARTER.total_seconds()) * IDS_PER_QUARTER
+    return int(start.timestamp() // width.total_seconds()) * IDS_PER_BUCKET
 
 
 def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters], at: datetime | None = None) -> None:
-    """Add counters, keyed by queue and job, to the bucket of the time `at`. The default is now."""
-    at = quarter_of(at or database_now(conn, db))
-    # All workers lock the rows in the order of their ids.
-    rows = sorted({_first_id(at) + int.from_bytes(digest(*names)) % IDS_PER_QUARTER: names for names in new}.items())
-    insert = f"INSERT INTO rowlock_history (id, at, queue, job, {', '.join(Counters._fields)})"
+    """Add counters, keyed by queue and job, to the buckets of the time `at`. The default is now."""
+    at = at or database_now(conn, db)
+    by_id = {
+        _first_id(at, width) + int.from_bytes(digest(*names)) % IDS_PER_BUCKET: (width, *names)
+        for names in new
+        for width in (QUARTER, ROLLUP)
+    }
+    rows = sorted(by_id.items())  # all workers lock the rows in the same order
+    insert = f"INSERT INTO rowlock_history (id, at, minutes, queue, job, {', '.join(Counters._fields)})"
     upsert = db.dialect.or_increment("rowlock_history", "id", *Counters._fields)
     for start in range(0, len(rows), _ROWS_PER_INSERT):
         values: list[str] = []
-        params = {"at": db.dialect.to_db(at)}
-        for n, (id, (queue, job)) in enumerate(rows[start : start + _ROWS_PER_INSERT]):
-            values.append(f"({id}, :at, :queue{n}, :job{n}, {', '.join(map(str, new[queue, job]))})")
-            params |= {f"queue{n}": queue, f"job{n}": job}
+        params: dict[str, Any] = {}
+        for n, (id, (width, queue, job)) in enumerate(rows[start : start + _ROWS_PER_INSERT]):
+            numbers = ", ".join(map(str, new[queue, job]))
+            values.append(f"({id}, :at{n}, {width.seconds // 60}, :queue{n}, :job{n}, {numbers})")
+            params |= {f"at{n}": db.dialect.to_db(bucket_start(at, width)), f"queue{n}": queue, f"job{n}": job}
         # Each statement is unique, and would only evict others from the cache.
         statement = text(f"{insert} VALUES {', '.join(values)} {upsert}")
         conn.execute(statement, params, execution_options={"compiled_cache": None})
@@ -102,34 +110,42 @@ def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters
 def history(
     conn: Connection, db: SqlContext, quarters: int, queue: str | None = None, job: str | None = None
 ) -> dict[datetime, Counters]:
-    """Return the last `quarters` buckets by their start, oldest first, including empty ones."""
-    times, c = _last_quarters(conn, db, quarters), schema.history.c
-    found = {row.at: _counters(row) for row in fetch(conn, _sums(times, queue, job).add_columns(c.at).group_by(c.at))}
-    return {at: found.get(at, Counters()) for at in times}
+    """Return the buckets of the last `quarters` quarters of an hour by their start, oldest first, also empty ones."""
+    period, c = _last_quarters(conn, db, quarters), schema.history.c
+    found = {row.at: _counters(row) for row in fetch(conn, _sums(period, queue, job).add_columns(c.at).group_by(c.at))}
+    return {at: found.get(at, Counters()) for at in period.starts}
 
 
 def totals(
     conn: Connection, db: SqlContext, quarters: int, queue: str | None = None, job: str | None = None
 ) -> list[Totals]:
-    """Return the sums of the last `quarters` buckets, for each queue and job that had an attempt."""
+    """Return the sums of the last `quarters` quarters of an hour, for each queue and job that had an attempt."""
     c = schema.history.c
     sums = _sums(_last_quarters(conn, db, quarters), queue, job)
     # Grouping by the hash is much faster than by the long names.
-    groups = sums.add_columns(func.max(c.id).label("id")).group_by(c.id % IDS_PER_QUARTER).subquery()
+    groups = sums.add_columns(func.max(c.id).label("id")).group_by(c.id % IDS_PER_BUCKET).subquery()
     named = select(groups, c.queue, c.job).join(schema.history, c.id == groups.c.id)
     return sorted(Totals(row.queue, row.job, _counters(row)) for row in fetch(conn, named))
 
 
-def _last_quarters(conn: Connection, db: SqlContext, quarters: int) -> list[datetime]:
-    last = quarter_of(database_now(conn, db))
-    return [last - n * QUARTER for n in reversed(range(quarters))]
+class _Period(NamedTuple):
+    starts: list[datetime]
+    width: timedelta
 
 
-def _sums(times: list[datetime], queue: str | None, job: str | None) -> Select[Any]:
+def _last_quarters(conn: Connection, db: SqlContext, quarters: int) -> _Period:
+    length = quarters * QUARTER
+    width = QUARTER if length <= timedelta(days=1) else ROLLUP
+    last = bucket_start(database_now(conn, db), width)
+    return _Period([last - n * width for n in reversed(range(length // width))], width)
+
+
+def _sums(period: _Period, queue: str | None, job: str | None) -> Select[Any]:
     c = schema.history.c
     names = [column == value for column, value in ((c.queue, queue), (c.job, job)) if value is not None]
     sums = select(*(func.sum(c[name]).label(name) for name in Counters._fields))
-    return sums.where(c.id >= _first_id(times[0]), c.id < _first_id(times[-1] + QUARTER), *names)
+    starts, width = period
+    return sums.where(c.id >= _first_id(starts[0], width), c.id < _first_id(starts[-1] + width, width), *names)
 
 
 def _counters(row: Any) -> Counters:

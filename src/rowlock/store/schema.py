@@ -159,6 +159,7 @@ history = Table(
     metadata,
     Column("id", BigInteger, primary_key=True, autoincrement=False),
     Column("at", Instant, nullable=False),
+    Column("minutes", Integer, nullable=False),
     Column("queue", String(1024), nullable=False),
     Column("job", String(1024), nullable=False),
     Column("succeeded", BigInteger, nullable=False),
@@ -168,7 +169,7 @@ history = Table(
     Column("claims", BigInteger, nullable=False),
     Column("wait_us", BigInteger, nullable=False),
 )
-"""The counts and durations of each job's attempts, in each queue and quarter of an hour."""
+"""The counts and durations of each job's attempts, by queue. Each attempt is in a row of 15 and one of 120 minutes."""
 
 meta = Table(
     "rowlock_meta",

@@ -7,10 +7,9 @@ from datetime import datetime, timedelta
 from typing import NamedTuple
 
 from rowlock.model.durations import about
-from rowlock.store.history import QUARTER, Counters, combined
+from rowlock.store.history import Counters, combined
 from rowlock.web.words import duration
 
-MAX_BARS = 96
 MIN_HEIGHT = 3.0
 """The minimum height of a bar in percent, so that one attempt is visible beside thousands."""
 History = Mapping[datetime, Counters]
@@ -56,10 +55,10 @@ def _time_bar(mean: timedelta | None) -> Bar:
 
 
 def _chart(title: str, history: History, measure: Callable[[Counters], Bar]) -> Chart:
-    """Merge the buckets into at most `MAX_BARS` bars, and scale them so that the tallest is 100 percent."""
-    times, counters = list(history), list(history.values())
-    step = next(n for n in (1, 4, 8) if len(times) <= n * MAX_BARS)
-    unscaled = {times[n]: measure(combined(counters[n : n + step])) for n in range(0, len(times), step)}
+    """Return one bar for each bucket, scaled so that the tallest is 100 percent."""
+    first, second, *_ = history
+    width = second - first
+    unscaled = {at: measure(counters) for at, counters in history.items()}
     tallest = max(unscaled.values(), key=lambda bar: bar.normal + bar.failed)
     peak = tallest.normal + tallest.failed
     bars: list[Bar] = []
@@ -67,5 +66,5 @@ def _chart(title: str, history: History, measure: Callable[[Counters], Bar]) -> 
         failed = max(bar.failed / peak * 100, MIN_HEIGHT) if bar.failed else 0.0
         normal = min(max(bar.normal / peak * 100, MIN_HEIGHT), 100 - failed) if bar.normal else 0.0
         bars.append(Bar(f"{at:%a %H:%M} UTC: {bar.label}", normal, failed))
-    caption = f"peak {about(step * QUARTER)}: {tallest.label}" if peak else "none"
-    return Chart(title, bars, caption, len(times) * QUARTER, combined(counters))
+    caption = f"peak {about(width)}: {tallest.label}" if peak else "none"
+    return Chart(title, bars, caption, len(bars) * width, combined(history.values()))

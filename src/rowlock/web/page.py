@@ -20,6 +20,7 @@ from rowlock.admin.workers import Workers
 from rowlock.databases import pick
 from rowlock.features.schedules.operations import Schedules
 from rowlock.model.settlement import State
+from rowlock.store.admin.counts import total
 from rowlock.store.database import Database
 from rowlock.web.access import Access
 from rowlock.web.guards import TOKEN, is_https, token_of
@@ -145,4 +146,4 @@ class Page:
     def failed(self) -> int:
         """The number of dead and blocked jobs and rows, for the menu. A view that knows it passes it as `badge`."""
         rows = sum(each.dead for each in self.db.run(table_queues, self.views.program, FAILED))
-        return rows + sum(each.count for each in self.views.jobs.counts(states=FAILED, database=self.database))
+        return rows + sum(count for count, _ in (self.db.run(total, state) for state in FAILED))

@@ -32,7 +32,7 @@ PAGE = 100
 """The maximum number of batches that one poll ends."""
 CHUNK = 1_000
 """The maximum number of rows in one INSERT."""
-LIST_COUNTED = 10_000
+LIST_COUNTED = 5_000
 """The maximum number of jobs that one list of batches counts."""
 ENDED = (State.SUCCEEDED, State.DEAD, State.CANCELLED)
 NOT_ENDED = (State.PENDING, State.RUNNING, State.BLOCKED)
@@ -146,7 +146,7 @@ SELECT b.id FROM rowlock_batch b LEFT JOIN rowlock_job j ON j.id = b.waits_for
 
 _COUNTS = """
 SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, max(m.job_id) AS newest
-  FROM {members} m LEFT JOIN rowlock_job j ON j.id = m.job_id
+  FROM rowlock_batch_job m LEFT JOIN rowlock_job j ON j.id = m.job_id
  WHERE m.batch = :id GROUP BY coalesce(j.state, m.outcome, 'purged')"""
 """Count the jobs of a batch by state. A single statement gives a consistent snapshot."""
 
@@ -239,8 +239,7 @@ def _adopt_children(conn: Connection, id: int) -> bool:
 
 def _counts(conn: Connection, id: int) -> dict[str, _Count]:
     """Count a batch's jobs by state."""
-    statement = text(_COUNTS.format(members="rowlock_batch_job"))
-    return {row.job_state: _Count(row.jobs, row.newest) for row in fetch(conn, statement, {"id": id})}
+    return {row.job_state: _Count(row.jobs, row.newest) for row in fetch(conn, text(_COUNTS), {"id": id})}
 
 
 def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
@@ -321,16 +320,31 @@ def newest(conn: Connection, _db: SqlContext, before: int | None, limit: int) ->
     columns = (c[name] for name in ("id", "job", "created_at", "ended_at", *ENDED, PURGED))
     wanted = select(*columns).order_by(c.id.desc()).limit(limit)
     rows = fetch(conn, wanted if before is None else wanted.where(c.id < before))
-    share = LIST_COUNTED // max(sum(row.ended_at is None for row in rows), 1)
-    return [_summary(conn, row, share) for row in rows]
+    open_ids = [row.id for row in rows if row.ended_at is None]
+    share = LIST_COUNTED // max(len(open_ids), 1)
+    counts = _first_counts(conn, open_ids, share + 1) if open_ids else {}
+    return [_summary(row, counts.get(row.id, {}), share) for row in rows]
 
 
-def _summary(conn: Connection, row: Any, max_jobs: int) -> Summary:
+def _first_counts(conn: Connection, batches: Sequence[int], limit: int) -> dict[int, dict[str, int]]:
+    """Count the first `limit` jobs of each batch by state."""
+    members = " UNION ALL ".join(
+        f"SELECT * FROM (SELECT * FROM rowlock_batch_job WHERE batch = {id} ORDER BY job_id LIMIT {limit}) b"
+        for id in batches
+    )
+    statement = (
+        "SELECT m.batch, coalesce((SELECT state FROM rowlock_job WHERE id = m.job_id), m.outcome, 'purged')"
+        f" AS job_state, count(*) AS jobs FROM ({members}) m GROUP BY 1, 2"
+    )
+    counts: dict[int, dict[str, int]] = {id: {} for id in batches}
+    for row in fetch(conn, text(statement)):
+        counts[row.batch][row.job_state] = row.jobs
+    return counts
+
+
+def _summary(row: Any, counts: dict[str, int], max_jobs: int) -> Summary:
     if row.ended_at is not None:
         return Summary(**row._asdict(), unfinished=0, partial=False)
-    members = f"(SELECT * FROM rowlock_batch_job WHERE batch = :id ORDER BY job_id LIMIT {max_jobs + 1})"
-    statement = text(_COUNTS.format(members=members))
-    counts = {each.job_state: each.jobs for each in fetch(conn, statement, {"id": row.id})}
     return Summary(
         **row._asdict() | {name: counts.get(name, 0) for name in (*ENDED, PURGED)},
         unfinished=sum(counts.get(state, 0) for state in NOT_ENDED),

@@ -77,6 +77,13 @@ def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(S
     return sorted(found, key=lambda count: (count.queue, count.state))
 
 
+def total(conn: Connection, db: SqlContext, state: State) -> tuple[int, bool]:
+    """Return the number of jobs in a state, and whether it is estimated. Without queues, an index is enough."""
+    if state in {State.SUCCEEDED, State.CANCELLED} and not _few(conn, db, state):
+        return sum(each.count for each in _estimated(conn, db, state)), True
+    return conn.exec_driver_sql(f"SELECT COUNT(*) FROM {table_of(db, state)}").scalar_one(), False
+
+
 def _pending(conn: Connection, db: SqlContext) -> list[Count]:
     later = f"SUM(CASE WHEN run_at > {db.dialect.scan_now(db)} THEN 1 ELSE 0 END)"
     retrying = f"SUM(CASE WHEN attempt > 0 AND run_at > {db.dialect.scan_now(db)} THEN 1 ELSE 0 END)"

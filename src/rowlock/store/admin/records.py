@@ -19,6 +19,7 @@ from rowlock.store.admin.by_state import newest, oldest
 from rowlock.store.admin.text_search import TextSearch
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
+from rowlock.store.dialects.claim_queries import BY_VERSION
 from rowlock.store.failed_attempts import places_of
 from rowlock.store.utc_datetime import Instant
 
@@ -151,6 +152,8 @@ def list_(
         following = rows[limit - 1].id if len(rows) > limit else None
     else:
         rest = conditions(conn, db, replace(filter, state=None))
+        if filter.state is State.PENDING and filter.job is not None:
+            rest.append(literal_column(f"({BY_VERSION})"))  # lets the planner use the index by job name
         ids = newest(conn, db, filter.state, newer + rest, before=before, limit=limit + 1)
         following = ids[limit - 1] if len(ids) > limit else None
         rows = _shown(conn, db, ids[:limit], wanted)

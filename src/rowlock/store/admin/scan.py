@@ -23,7 +23,7 @@ from rowlock.store.dialects.base import fetch
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
-FILTER_WINDOW = 30_000
+FILTER_WINDOW = 10_000
 """How many ids one statement reads for a filter without text search."""
 FILTER_SAMPLE = 2_500
 """How many jobs of each state are always read to count the matches of such a filter."""

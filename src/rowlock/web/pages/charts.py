@@ -12,7 +12,7 @@ from rowlock.web.page import Page
 from rowlock.worker.feature import consumed_tables
 
 PERIODS = {"6h": ("6 hours", 24), "24h": ("24 hours", 96), "7d": ("7 days", 672)}
-"""Each period's label, and its number of 15-minute buckets."""
+"""Each period's label, and its length in quarters of an hour."""
 
 
 def charts(page: Page) -> Response:

@@ -12,6 +12,7 @@ from starlette.responses import Response
 from rowlock.admin.filters import checked_after, checked_filter
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import records
+from rowlock.store.admin.counts import total
 from rowlock.store.admin.records import Filter, JobRecord
 from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
@@ -20,7 +21,7 @@ from rowlock.web.page import Page
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import PAGE, job_filter, whole_number
 from rowlock.web.redaction import visible_record
-from rowlock.web.words import STATES, number, short_arguments
+from rowlock.web.words import number, short_arguments
 
 SEARCH_S = 2.0
 """The time limit of a text search, and of "Keep searching". Counting for the tabs gets half as much again."""
@@ -92,17 +93,12 @@ def _tab_counts(
 
 
 def _queue_counts(page: Page, queue: str | None) -> dict[str, str]:
-    totals, estimated = Counter[str](), set[str]()
-    for each in page.views.jobs.counts(database=page.database):
-        if queue in {None, each.queue}:
-            totals.update(
-                {
-                    each.state: each.count,
-                    Phase.DUE: each.due,
-                    Phase.RETRYING: each.retrying,
-                    Phase.SCHEDULED: each.scheduled,
-                }
-            )
-            if each.estimated:
-                estimated.add(each.state)
-    return {state: number(totals[state], state in estimated) for state in STATES if totals[state]}
+    """Return the tabs' counts for one queue, or for all."""
+    by_queue = tuple(State) if queue else (State.PENDING,)
+    counts = [
+        each for each in page.views.jobs.counts(states=by_queue, database=page.database) if queue in {None, each.queue}
+    ]
+    totals: dict[str, tuple[int, bool]] = {state: page.db.run(total, state) for state in State if state not in by_queue}
+    totals |= {each.state: (each.count, each.estimated) for each in counts if each.state is not State.PENDING}
+    totals |= {phase: (sum(getattr(each, phase) for each in counts), False) for phase in Phase}
+    return {state: number(count, estimated) for state, (count, estimated) in totals.items() if count}
