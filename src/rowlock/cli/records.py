@@ -26,7 +26,10 @@ if TYPE_CHECKING:
     from rowlock.store.failed_attempts import FailedAttempt
 
 MAX_BIGINT = 2**63 - 1
-StateChoice = StrEnum("StateChoice", [each.value for each in (*State, *Phase)])
+if TYPE_CHECKING:  # type checkers can't evaluate a computed enum
+    StateChoice = StrEnum
+else:
+    StateChoice = StrEnum("StateChoice", [each.value for each in (*State, *Phase)])
 StateOption = Annotated[
     StateChoice | None,
     typer.Option(
