@@ -62,6 +62,22 @@ def test_the_lock_timeout_reaches_the_node(app: App, engine: sa.Engine) -> None:
 
 
 # contract: V5
+@pytest.mark.parametrize("own", [True, False])
+def test_transactions_use_utc_on_the_node(
+    table: JobTable, database: Database, citus_mode: str | None, own: bool
+) -> None:
+    table.add()
+    for node in citus.nodes(database.parsed)[1:] if citus_mode == "cluster" else ():
+        change = f"ALTER DATABASE {node.database} SET timezone = 'Asia/Tokyo'"
+        citus.run(node, "SET citus.enable_ddl_propagation = off", change)
+    with table.db.begin() as conn:
+        table.db.dialect.connector.after_begin(conn, table.db, own=own)
+        assert conn.exec_driver_sql("SELECT current_setting('timezone') FROM rowlock_job").scalar() == "UTC"
+    for node in citus.nodes(database.parsed)[1:] if citus_mode == "cluster" else ():
+        citus.run(node, "SET citus.enable_ddl_propagation = off", f"ALTER DATABASE {node.database} RESET ALL")
+
+
+# contract: V5
 @CLUSTER
 def test_a_worker_node_is_refused(app_factory: Callable[..., App], database: Database) -> None:
     with pytest.raises(UnsupportedDatabase, match="connect to the coordinator"):

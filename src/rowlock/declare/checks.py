@@ -115,7 +115,7 @@ def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]
     seen: dict[object, str] = {}
     for name, db in databases.items():
         url = db.url
-        if why := db.undriven():
+        if db.tenant is None and (why := db.undriven()):
             yield "driver", why
         if url.database in (None, "", ":memory:"):  # such a URL doesn't say which database it is
             continue
@@ -143,6 +143,7 @@ def _of_pools(app: AppView, databases: Mapping[str, Database], queues: Collectio
         return
     for name, db in databases.items():
         try:
-            refuse_small_pool(db, needs[name])
+            if db.tenant is None:  # listed schemas use the same pool
+                refuse_small_pool(db, needs[name])
         except StartRefused as exc:
             yield str(exc)

@@ -134,8 +134,8 @@ class Page:
 
     @property
     def source(self) -> tuple[str, str]:
-        """The name of the database on its server, and what kind it is."""
-        return PurePath(self.db.url.database or "memory").stem, self.db.dialect.label
+        """The name of the listed schema, or of the database on its server, and what kind it is."""
+        return self.db.tenant or PurePath(self.db.url.database or "memory").stem, self.db.dialect.label
 
     @property
     def db(self) -> Database:

@@ -9,11 +9,12 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import fetch
 from rowlock.store.dialects.citus import queries as sql
-from rowlock.store.dialects.citus.parts import CitusCatalog, CitusConnector, CitusEnqueue
+from rowlock.store.dialects.citus.parts import CitusCatalog, CitusConnector, CitusEnqueue, CitusTimeColumns
 from rowlock.store.dialects.claim_queries import parameters
 from rowlock.store.dialects.postgresql import queries as postgresql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.dialects.postgresql.queries import cached_text
+from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.types import Candidate, Claimed, Exchange, FencedUpdate, Records, Source
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ class Citus(PostgreSQL):
 
     name: ClassVar[str] = "citus"
     label: ClassVar[str] = "Citus"
+    aging: ClassVar[TimeColumns] = CitusTimeColumns()
 
     def __init__(self) -> None:
         super().__init__()

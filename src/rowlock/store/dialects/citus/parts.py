@@ -1,10 +1,11 @@
-"""How connections, enqueues and the catalog of Citus differ from those of PostgreSQL."""
+"""How connections, enqueues, the catalog and time columns of Citus differ from those of PostgreSQL."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from sqlalchemy import Column, ColumnElement, Grouping, and_, true
 from sqlalchemy.engine import Connection
 
 from rowlock.store.dialects.base import fetch
@@ -13,6 +14,7 @@ from rowlock.store.dialects.postgresql.catalog import PostgreSQLCatalog
 from rowlock.store.dialects.postgresql.connector import PostgreSQLConnector
 from rowlock.store.dialects.postgresql.enqueue import PostgreSQLEnqueue
 from rowlock.store.dialects.postgresql.queries import cached_text
+from rowlock.store.dialects.time_columns import TimeColumns
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
@@ -28,7 +30,7 @@ class CitusConnector(PostgreSQLConnector):
     }
 
     def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:
-        settings = sql.own_settings(db.wait_ms) if own else ""
+        settings = sql.own_settings(db.wait_ms) if own else sql.HANDLER_SETTINGS
         job_table = self.dialect.in_schema(db, "rowlock_job")
         conn.exec_driver_sql(sql.prevent_move(job_table, is_first=True, settings=settings))
 
@@ -67,3 +69,13 @@ class CitusCatalog(PostgreSQLCatalog):
                     f"both in one distributed schema, or on the coordinator"
                 )
         return None
+
+
+class CitusTimeColumns(TimeColumns):
+    """`dialect.aging` for Citus."""
+
+    def without_index(
+        self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]
+    ) -> list[ColumnElement[bool]]:
+        # In a DELETE or an UPDATE, Citus refuses a CASE that converts times.
+        return [Grouping(and_(*conditions)).is_(true())] if len(columns) == 1 else list(conditions)

@@ -59,10 +59,19 @@ def own_settings(wait_ms: int) -> str:
 SET LOCAL idle_in_transaction_session_timeout = '{LIMIT_LOCK_IDLE_S}s';
 SET LOCAL citus.propagate_set_commands = 'local';
 SET LOCAL lock_timeout = '{wait_ms}ms';
+SET LOCAL timezone = 'UTC';
 SET LOCAL enable_bitmapscan = off;
 SET LOCAL enable_seqscan = off;
 SET LOCAL jit = off;"""
 
+
+HANDLER_SETTINGS = """
+DECLARE propagation text = current_setting('citus.propagate_set_commands', true); BEGIN
+  SET LOCAL citus.propagate_set_commands = 'local';
+  SET LOCAL timezone = 'UTC';
+  PERFORM set_config('citus.propagate_set_commands', propagation, true);
+END;"""
+"""PL/pgSQL that passes the time zone of a handler's session on to the nodes, for columns without a time zone."""
 
 FIRST_SHARD = """
 SELECT s.shardid, pg_has_role(c.relowner, 'USAGE') FROM pg_dist_partition own
