@@ -18,6 +18,7 @@ from rowlock import App, Context
 from rowlock.errors import DatabaseError, NotFound, SettingsError, StartRefused, WrongDatabase
 from rowlock.testing import TestApp
 from rowlock.worker.claim import slot_pool
+from rowlock.worker.process.endpoint.backlog import Backlog
 from support.cli import commands
 from support.databases import Database
 from support.visitor import Visitor, by_name
@@ -213,6 +214,18 @@ def test_a_broken_schema_stops_no_other_and_is_served_after_its_repair(
         run(engine, "ALTER TABLE b.rowlock_job RENAME TO gone")
         run(engine, "DELETE FROM a.rowlock_meta WHERE name = 'breaking:future'")
         wait_until(lambda: seen == ["b", "a", "a"])
+
+
+# contract: V4
+@POSTGRESQL
+def test_a_broken_schema_hides_no_other_from_metrics_and_status(make_app: MakeApp, engine: sa.Engine) -> None:
+    app = make_app()
+    recorder(app)[0].using(schema="b").enqueue()
+    run(engine, "DROP SCHEMA a CASCADE")
+    metrics = {each.name: each for each in wait_until(Backlog(app).read)}
+    assert [metrics["rowlock_schema_readable"].value(database=f"default.{name}") for name in "ab"] == [0, 1]
+    assert metrics["rowlock_schema_due_jobs"].value(database="default.b") == metrics["rowlock_jobs"].value() == 1
+    assert [each.due for each in app.status().databases] == [0, 1]
 
 
 # contract: V4

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import product
@@ -14,10 +14,12 @@ from rowlock.model.settlement import State
 from rowlock.store.admin.counts import Count, counts
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import log_failure
-from rowlock.worker.monitoring.metrics import Metric, Sample
+from rowlock.worker.monitoring.metrics import Metric, Sample, gauge
+from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from rowlock.worker.registry import queues_of
 
 if TYPE_CHECKING:
+    from rowlock.store.database import Database
     from rowlock.worker.application import AppView
 
 FRESH_S = 15.0
@@ -39,6 +41,8 @@ class Backlog:
         self._counting: threading.Thread | None = None
         self._counted_at = self._began_at = float("-inf")
         self._found: list[Count] = []
+        self._tenants: dict[str, Collection[Count] | None] = {}
+        """The counts of each listed schema. None if it can't be read."""
         self._queues = {queue for queues in queues_of(app).values() for queue in queues}
 
     def read(self) -> list[Metric]:
@@ -54,11 +58,16 @@ class Backlog:
                     counting = self._counting = thread
         if counting is not None:
             counting.join(max(0.0, self._began_at + PATIENCE_S - now))
-        return metrics_of(self._found, self._queues) if monotonic() - self._counted_at < 2 * FRESH_S else []
+        if monotonic() - self._counted_at >= 2 * FRESH_S:
+            return []
+        return [*metrics_of(self._found, self._queues), *_tenant_metrics(self._tenants)]
 
     def _count(self) -> None:
         try:
-            found = [count for db in self._app.databases.values() for count in db.run(counts, STATES)]
+            databases = self._app.databases.values()
+            found = [count for db in databases if db.tenant is None for count in db.run(counts, STATES)]
+            tenants = {db.name: _count_tenant(db) for db in databases if db.tenant is not None}
+            found += [count for each in tenants.values() for count in each or ()]
             for table in consumed_tables(self._app):
                 rows = self._app.databases[table.database].run(table.counts, STATES)
                 if rows is not None:  # an empty table reports 0, and an unreadable one nothing
@@ -66,7 +75,29 @@ class Backlog:
         except Exception as error:  # noqa: BLE001 - the worker's services report outages
             log_failure(error, "the jobs of the queues can't be counted")
         else:
-            self._found, self._counted_at = found, monotonic()
+            self._found, self._tenants, self._counted_at = found, tenants, monotonic()
+
+
+def _count_tenant(db: Database) -> Collection[Count] | None:
+    try:
+        return db.run(counts, STATES)
+    except DATABASE_FAILURES:  # one broken schema must not hide the others
+        return None
+
+
+def _tenant_metrics(tenants: Mapping[str, Collection[Count] | None]) -> list[Metric]:
+    if not tenants:
+        return []
+    readable = {name: int(found is not None) for name, found in tenants.items()}
+    due = {
+        name: sum(each.due for each in found if each.state is State.PENDING)
+        for name, found in tenants.items()
+        if found is not None
+    }
+    return [
+        gauge("rowlock_schema_readable", "Whether a listed schema can be read", "database", readable),
+        gauge("rowlock_schema_due_jobs", "Due jobs of a listed schema", "database", due),
+    ]
 
 
 def metrics_of(found: Collection[Count], queues: Collection[str] = ()) -> list[Metric]:
