@@ -41,6 +41,8 @@ def measure(here: Place, database: dict[str, Any], jobs: int, slots: int) -> Run
         noop.enqueue_many([None] * jobs)
         settle_down(here)
         with app.worker_thread():
+            while not all(loop["beat"] for loop in app.health()["loops"].values()):
+                time.sleep(0.5)
             time.sleep(WARM_UP_S)
             app.queues.resume("default")
             app.close()  # count only the worker's connections

@@ -86,14 +86,26 @@ def test_a_worker_node_is_refused(app_factory: Callable[..., App], database: Dat
 
 # contract: V5
 @CLUSTER
-def test_own_tables_on_several_nodes_are_refused(app: App, database: Database) -> None:
-    citus.run(
-        database.parsed,
-        f"SELECT citus_schema_undistribute('{citus.SCHEMA}')",
-        "SELECT create_distributed_table('rowlock_cancel', 'id', shard_count := 2)",
-    )
+def test_own_tables_on_several_nodes_are_refused_until_their_schema_is_distributed(
+    app_factory: Callable[..., App], database: Database
+) -> None:
+    citus.run(database.parsed, "SET citus.enable_schema_based_sharding = off", "CREATE SCHEMA other")
+    app = app_factory(migrate=False, settings={"database": {"default": {"url": database.url, "schema": "other"}}})
+
+    @app.job(max_attempts=1, timeout=30)
+    def ping() -> None: ...
+
+    app.migrate()
+    id_ = ping.enqueue().id
+    citus.run(database.parsed, "SELECT create_distributed_table('other.rowlock_cancel', 'id', shard_count := 2)")
     with pytest.raises(UnsupportedDatabase, match="rowlock_cancel on several nodes"), app.worker_thread():
         pass
+    citus.run(
+        database.parsed, "SELECT undistribute_table('other.rowlock_cancel')", "SELECT citus_schema_distribute('other')"
+    )
+    with app.worker_thread():
+        ping.wait_result(id_, timeout=BOUND)
+        ping.wait_result(ping.enqueue().id, timeout=BOUND)
 
 
 # contract: V5

@@ -270,7 +270,7 @@ def test_many_are_settled_with_one_statement_of_each_kind(jobs: JobTable) -> Non
         assert sum(statement.startswith("BEGIN") for statement in sent) == 1
         assert sum(statement.startswith("COMMIT") for statement in sent) == 1
     else:
-        assert sum(" SET " in statement for statement in sent) == 2
+        assert sum(" SET " in statement for statement in sent if not statement.startswith("DO ")) == 2
     for one, row in zip(batch, jobs.rows(), strict=True):
         assert (row.state, row.error_class, row.error_summary) == (one.state, one.error_class, one.summary)
         if one.delay_ms is not None:

@@ -27,6 +27,7 @@ app = App(settings=settings, include=[jobs])
 
 # contract: V3, V4
 @pytest.mark.databases("postgresql", reason="V4: the worker's logic is the same on each server")
+@pytest.mark.usefixtures("database")
 def test_a_killed_job_runs_again_in_its_schema(kill_kit: Callable[..., KillKit]) -> None:
     kit = kill_kit(SOURCE, after=LIST_SCHEMAS, job={"lease_ms": 3000})
     first = kit.start("--schema", "b").ready()

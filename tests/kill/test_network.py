@@ -17,6 +17,11 @@ pytestmark = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2:
 LOST = ["reset", pytest.param("blackhole", marks=pytest.mark.slow)]  # whose answer is waited for: 10 s
 
 
+def visible_commits(database: Database) -> str:
+    """Return source that turns off prepared statements on Citus. The proxy can't recognise a prepared COMMIT."""
+    return "\napp.databases['default'].note_pooler(detected=True)" if isinstance(database, Citus) else ""
+
+
 # contract: L1, L6
 @pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
@@ -36,7 +41,7 @@ def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
     for name in ("succeeds", "retries", "gives up"):
         jobs.job(name=name, max_attempts=3, timeout=60, lease=60)(work)
     """,
-        after="app.on('settled')(lambda event: note('settled', event))",
+        after="app.on('settled')(lambda event: note('settled', event))" + visible_commits(database),
         job={"workers": 3, "poll_ms": 50},
     )
     for job in kit.module.jobs.jobs:
@@ -76,6 +81,7 @@ def test_a_claim_whose_response_is_lost_costs_an_attempt_and_no_record(
     def work(ctx: Context) -> None:
         note("start", ctx)
     """,
+        after=visible_commits(database),
         job={"poll_ms": 50},
     )
     work, table = kit.module.work, Table(engine)
