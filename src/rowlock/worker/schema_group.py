@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rowlock.worker.registry import JobRegistry
     from rowlock.worker.resources import WorkerResources
 
-IDLE_BUDGET = 5
+IDLE_BUDGET = 3
 """All idle schemas together cost about as much as this many. With more schemas, each is polled less often."""
 
 

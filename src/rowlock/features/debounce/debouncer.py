@@ -23,7 +23,7 @@ UNUSED_POLL_FACTOR = 4
 class Debouncer(Service):
     """A service that polls every `job.poll_ms`, and when the next debounced job is due."""
 
-    max_idle_pause_s = 5.0  # jobs wait for this service
+    max_idle_pause_s = 10.0  # jobs wait for this service
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("debouncer"))

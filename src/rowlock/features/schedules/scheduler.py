@@ -42,7 +42,7 @@ class Scheduler(Service):
     An idle pass reads one index entry, however many schedules there are.
     """
 
-    max_idle_pause_s = 5.0  # jobs wait for this service
+    max_idle_pause_s = 10.0  # jobs wait for this service
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("scheduler"))
