@@ -205,7 +205,7 @@ def _without_overlap(conn: Connection, db: Database, due: Sequence[_Due], skippe
     states = sql.job_states(conn, db, (each.row.last_id for each in due if each.skips_overlap))
 
     def limited(each: _Due) -> _Due:
-        times = [] if states.get(each.row.last_id) in sql.ACTIVE else each.plan.times[:1]
+        times: Sequence[datetime] = [] if states.get(each.row.last_id) in sql.ACTIVE else each.plan.times[:1]
         if count := len(each.plan.times) - len(times):
             skipped[each.row.name] = count
         return each._replace(plan=each.plan._replace(times=times))
