@@ -170,7 +170,10 @@ async def async_connection(given: Any, *, who: str) -> AsyncConnection:
 
 def run(db: Database, operation: Operation[T], connection: Sync | None, *, who: str) -> T:
     """Run an operation in the transaction of `connection`, or in short ones of its own if that is None."""
-    return operate.run(db, operation, None if connection is None else sync_connection(connection, who=who))
+    if connection is not None:
+        return operate.run(db, operation, sync_connection(connection, who=who))
+    with db.ambient_connection() as ambient:
+        return operate.run(db, operation, ambient)
 
 
 async def arun(db: Database, operation: Operation[T], connection: Async | None, *, who: str) -> T:

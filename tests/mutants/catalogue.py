@@ -104,10 +104,10 @@ _MY_CLOCK = (
     ),
     Change(
         MYSQL,
-        "statement = sql.fenced_update(assignments, own, ids, self.now(db), params)",
+        "statement = sql.fenced_update(assignments, own, ids, self.callers_now(db), params)",
         "statement = sql.fenced_update(assignments, own, ids, f\"'{early}'\", params)",
     ),
-    Change(MYSQL, "sql.expired_among(ids, self.now(db))", "sql.expired_among(ids, f\"'{early}'\")"),
+    Change(MYSQL, "sql.expired_among(ids, self.callers_now(db))", "sql.expired_among(ids, f\"'{early}'\")"),
 )
 
 
@@ -164,7 +164,7 @@ MUTANTS: list[Mutant] = [
         "renew: what stands is told without the lease",
         EVERY,
         LEASE,
-        (Change(_RENEW, " AND lease_expires_at > {db.dialect.now(db)}", ""),),
+        (Change(_RENEW, " AND lease_expires_at > {db.dialect.callers_now(db)}", ""),),
     ),
     Mutant(
         "settle: a repeated one knows its effect without the token",

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from rowlock.worker.process.signals import SIGNALS
 
 
-def main(arguments: Sequence[str] | None = None) -> None:
+def main(arguments: Sequence[str] | None = None, *, prog_name: str = "rowlock") -> None:
     """Run the command with these arguments, or those of the process. Raises SystemExit with its exit code."""
     given = list(sys.argv[1:] if arguments is None else arguments)
     if "run" in given:  # only `rowlock run` shuts down gracefully; other commands exit at once on a signal
@@ -20,4 +20,4 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if "--debug" in given:
         given.remove("--debug")  # allowed anywhere on the command line
         failing.show_tracebacks()
-    root(given, prog_name="rowlock")
+    root(given, prog_name=prog_name)

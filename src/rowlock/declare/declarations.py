@@ -63,6 +63,14 @@ class Declarations:
                 self._on_job(job)
             self.jobs = MappingProxyType(taken)
 
+    def reconfigure(self, settings: JobSettings, jobs: Sequence[Job[Any, Any]], limits: Iterable[str]) -> None:
+        """Switch to other settings, and remove the jobs and limits that were derived from the old ones."""
+        with self._lock:
+            self._settings = settings
+            self.jobs = MappingProxyType({name: job for name, job in self.jobs.items() if job not in jobs})
+            for name in limits:
+                self.limits.pop(name, None)
+
     def add_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         """Add subscriptions, all or none. Raises DeclarationError if one has the same table and group as another."""
         with self._lock:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import Engine
@@ -239,6 +239,14 @@ class Database(SqlContext):
         await engines.drop(conn)
 
     # --- transactions for application code ------------------------------------------------------------------
+
+    def ambient_connection(self) -> AbstractContextManager[Connection | None]:
+        """Yield the connection of a web framework's open transaction, for operations that were given none."""
+        return nullcontext()
+
+    def framework_transaction(self, source: Any) -> AbstractContextManager[Any] | None:
+        """Return a `HandlerTransaction` on a web framework's connection, or None to use Rowlock's own."""
+        return None
 
     @contextmanager
     def begin(self) -> Generator[Connection]:

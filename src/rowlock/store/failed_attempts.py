@@ -78,7 +78,7 @@ def save(
     statement = text(
         "INSERT INTO rowlock_attempt (job_id, attempt, worker, started_at, ended_at, outcome,"
         " error_category, error_class, error_location, error_text)"
-        f" SELECT id, {number}, claimed_by, claimed_at, {db.dialect.now(db)},"
+        f" SELECT id, {number}, claimed_by, claimed_at, {db.dialect.callers_now(db)},"
         " :outcome, :category, :class, :place, :kept"
         f" FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
     )

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 SEEN = "rowlock_installation"
+TRUSTED = "rowlock_trusted"
+"""The `Connection.info` key for the `Database` that was configured from this very connection, which needs no check."""
 
 
 class _Seen(NamedTuple):
@@ -36,6 +38,8 @@ def is_same_installation(conn: Connection, db: Database) -> bool:
 
     Raises WrongDatabase for another kind of database.
     """
+    if conn.info.get(TRUSTED) is db:
+        return True
     if not _same_kind(conn, db):  # our dialect's SQL wouldn't run there
         raise _wrong(conn, db)
     db.dialect.connector.check_callers_driver(conn)

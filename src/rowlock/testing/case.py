@@ -395,7 +395,7 @@ class TestApp:
         self._draining = True
         try:
             program, largest_lease = self._program, self._leases == "largest"
-            worker = Worker(program, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
+            worker = self._worker(program, largest_lease=largest_lease)
             for name, db in self.databases.items():
                 await self._begin_schedules(db)
                 registry = worker.jobs[name]
@@ -413,6 +413,9 @@ class TestApp:
             self._draining = False
         self._keep_failures()
         return claimed
+
+    def _worker(self, program: CaseProgram, *, largest_lease: bool) -> Worker:
+        return Worker(program, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
 
     def _keep_failures(self) -> None:
         failed, self._running_attempts.failed = self._running_attempts.failed, []

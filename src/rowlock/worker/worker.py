@@ -42,7 +42,7 @@ class Worker:
 
     `queues` names the queues to serve, None for all. `jitter` returns a random number in 0..1 for each retry.
     `largest_lease` gives every record a lease of `job.lease_max_ms`. `handlers` creates the connection pool for
-    transactional handlers. Raises `StartRefused` for an invalid configuration.
+    transactional handlers, and `threads` the thread pool. Raises `StartRefused` for an invalid configuration.
     """
 
     def __init__(
@@ -53,10 +53,12 @@ class Worker:
         jitter: Callable[[], float] = random.random,
         largest_lease: bool = False,
         handlers: Callable[[Database, int], Handlers] = Handlers,
+        threads: Callable[[asyncio.AbstractEventLoop, int], Threads] = Threads,
     ) -> None:
         self._app = app
         self._jitter = jitter
         self._handlers = handlers
+        self._threads = threads
         self.jobs = {name: JobRegistry(app, db, largest_lease=largest_lease) for name, db in app.databases.items()}
         self.served = queues_of(app, queues)
         self.consumers = {
@@ -212,7 +214,7 @@ class Worker:
         max_threads = sum(sum(queues[name].values()) for name in names if app.databases[name].tenant is None)
         max_threads += sum(sum(sizes.values()) for each in consumed.values() for sizes in each.values())
         # One extra thread opens the next record's connection while all handlers are busy.
-        threads = Threads(loop, max_threads + 1)
+        threads = self._threads(loop, max_threads + 1)
         events = Events(self._app._hooks)
         self._resources = WorkerResources(
             loop,

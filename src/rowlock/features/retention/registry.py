@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast
 
 from sqlalchemy import Table, false, literal_column
@@ -136,6 +137,10 @@ class Lifecycles:
             # Check the longer effective retention, with or without the new minimum, against that minimum.
             refuse_below(name, max((span for span in windows if span is not None), default=None), [floor])
         self._floors.setdefault(name, []).append(floor)
+
+    def own_window(self, name: str) -> timedelta | None:
+        """Return how long one of Rowlock's tables keeps its rows. None means for ever."""
+        return overridden(name, self._own_tables[name].window, self._overrides.get(name), self._floors.get(name, []))[0]
 
     def guard(self, given: object, guard: Guard) -> None:
         """Register a callback that can veto deletions. Raises DeclarationError if the table has no lifecycle."""

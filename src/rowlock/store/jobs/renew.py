@@ -50,7 +50,7 @@ def standing(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]])
 def _running(conn: Connection, db: SqlContext, ids: list[int]) -> list[Any]:
     statement = text(
         f"SELECT id, token FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
-        f" AND {db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.now(db)}"
+        f" AND {db.dialect.is_still('running')} AND lease_expires_at > {db.dialect.callers_now(db)}"
     )
     return list(conn.execute(statement, db.now_params()).all())
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Generator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING
 
 from sqlalchemy import Engine
@@ -34,9 +34,12 @@ class Handlers:
         """Return a view of this pool for another schema of its database."""
         return _SharedHandlers(db, self)
 
-    @contextmanager
-    def open(self, source: PooledSource) -> Generator[HandlerTransaction]:
+    def open(self, source: PooledSource) -> AbstractContextManager[HandlerTransaction]:
         """Begin a transaction for a sync handler, on the handler's thread. Roll it back unless it was committed."""
+        return self.db.framework_transaction(source) or self._open_pooled(source)
+
+    @contextmanager
+    def _open_pooled(self, source: PooledSource) -> Generator[HandlerTransaction]:
         with translated(self.db):
             transaction = self._made(source)
         try:

@@ -123,7 +123,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         for start in range(0, len(wanted), MAX_PROBES):
             part = wanted[start : start + MAX_PROBES]
             params = {f"key{n}": value for n, value in enumerate(part)} | {"window_ms": window_ms}
-            rows = run(conn, sql.find_recent(len(part), self.dialect.now(db)), params | db.now_params())
+            rows = run(conn, sql.find_recent(len(part), self.dialect.callers_now(db)), params | db.now_params())
             found += [KeyedJob(server.key_of(row.done_key), row.id, row.state) for row in rows]
         return found
 

@@ -1,0 +1,88 @@
+"""The list of jobs in Django's admin. It reads `app.jobs`, because a `ChangeList` would count the whole table."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from django.contrib import admin, messages
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.http import HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path
+
+from rowlock.django.application import get_app
+from rowlock.django.models import Job
+from rowlock.django.task_job import django_time
+from rowlock.django.views import access_of, non_atomic
+from rowlock.errors import ArgumentError, RowlockError
+from rowlock.model.settlement import State
+
+PAGE_SIZE = 100
+
+
+@admin.register(Job)
+class JobAdmin(admin.ModelAdmin):
+    """Lists, replays and cancels jobs. Each job links to its page in the dashboard."""
+
+    def get_urls(self) -> list[Any]:
+        """Return only the list's URL."""
+        return [path("", non_atomic(self.admin_site.admin_view(self.changelist_view)), name="rowlock_job_changelist")]
+
+    def has_add_permission(self, request: Any) -> bool:
+        """Return False, because only code enqueues jobs."""
+        return False
+
+    def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
+        """Show a page of jobs, or apply an action to the selected ones."""
+        access = access_of(request.user)
+        if access is None or (request.method == "POST" and not access.act):
+            raise PermissionDenied
+        if request.method == "POST":
+            self._apply(request, access.name)
+            return HttpResponseRedirect(request.get_full_path())
+        filters = {name: value for name in ("state", "job") if (value := request.GET.get(name, "").strip())}
+        after = _id(request.GET["after"]) if request.GET.get("after") else None
+        try:
+            page = get_app().jobs.list(limit=PAGE_SIZE, after=after, **filters)
+        except ArgumentError as error:
+            raise BadRequest(str(error)) from None
+        context = {
+            **self.admin_site.each_context(request),
+            "title": "Jobs",
+            "opts": self.opts,
+            "rows": [(job, django_time(job.run_at), django_time(job.finished_at)) for job in page.items],
+            "next": page.next,
+            "filters": filters,
+            "states": [state.value for state in State],
+            "can_act": access.act,
+            **(extra_context or {}),
+        }
+        return TemplateResponse(request, "admin/rowlock/job/list.html", context)
+
+    def _apply(self, request: Any, by: str) -> None:
+        app, ids = get_app(), [_id(each) for each in request.POST.getlist("id")]
+        actions: dict[str, tuple[Any, str, str]] = {
+            "replay": (app.jobs.replay, "Replayed", "Only dead and blocked jobs whose key is free can be replayed."),
+            "cancel": (app.jobs.cancel, "Cancelled", "Only pending and running jobs can be cancelled."),
+        }
+        if not ids or request.POST.get("action") not in actions:
+            messages.warning(request, "Select jobs and an action first.")
+            return
+        change, verb, rule = actions[request.POST["action"]]
+        app.load_tasks()
+        try:
+            count = change(ids=ids, by=by).count
+        except RowlockError as error:
+            messages.error(request, str(error))
+            return
+        summary = f"{verb} {count} of {len(ids)} selected."
+        if count == len(ids):
+            messages.success(request, summary)
+        else:
+            messages.warning(request, f"{summary} {rule}")
+
+
+def _id(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 19):
+        raise BadRequest("A job's id must be a number.")
+    return int(text)

@@ -1,0 +1,236 @@
+"""The one `App` of a Django process."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.core.signals import setting_changed
+from django.db import connections
+from typing_extensions import override
+
+from rowlock.app import App
+from rowlock.connections import Async, Sync
+from rowlock.databases import Databases
+from rowlock.declare.group import JobGroup
+from rowlock.django import registry, results
+from rowlock.django.config import get_config
+from rowlock.django.database import DjangoDatabase
+from rowlock.django.databases import DjangoDatabases
+from rowlock.django.runner import TaskRunner
+from rowlock.django.shared_database import SharedDatabase
+from rowlock.django.task_job import TaskJob
+from rowlock.errors import DeclarationError, KitError, StartRefused
+from rowlock.features.results.operations import Results
+from rowlock.model.calls import shared_connection
+from rowlock.model.context import Context
+from rowlock.model.durations import MAX_DELAY, Duration
+from rowlock.model.enqueue_options import Enqueued
+from rowlock.model.job import Call, Job
+from rowlock.model.settings.settings import Settings
+from rowlock.store.process_lock import ProcessLock
+from rowlock.store.targets import Target
+
+_lock = ProcessLock()
+_app: DjangoApp | None = None
+
+
+class DjangoApp(App):
+    """An `App` that is configured by Django's settings, and whose enqueues join `atomic()`."""
+
+    def __init__(self) -> None:
+        config = get_config()
+        self._runner = TaskRunner(self)
+        super().__init__(
+            settings=config.settings(),
+            max_attempts=config.options.get("MAX_ATTEMPTS", ...),
+            timeout=config.options.get("TIMEOUT", ...),
+            lifespan=self._runner.lifespan,
+        )
+        self._results = _DrainingResults(self)
+        self.middleware(self._django_connections)
+        for event in ("settled", "lost", "dead", "blocked"):
+            self.on(event)(self._runner.on_event)
+        self._apply_config()
+
+    @override
+    def _configure(self, default: Target | None, others: Mapping[str, Target] | None, settings: Settings) -> Databases:
+        self._django_databases = DjangoDatabases(settings)
+        return self._django_databases
+
+    def _apply_config(self) -> None:
+        config = get_config()
+        self._task_jobs: dict[str, TaskJob] = {}
+        self._task_group = JobGroup()
+        self.include(self._task_group)
+        self._configured_limits = config.options.get("LIMITS", {})
+        for name, options in self._configured_limits.items():
+            self.limit(name, **options)
+        for queue in {queue for backend in config.backends.values() for queue in backend.queues}:
+            self.queue(queue, workers=self.declared_queues.get(queue))
+        self.config = config
+
+    def reconfigure(self) -> None:
+        """Apply a changed `TASKS` setting, as after `override_settings`. Jobs of `@app.job` stay."""
+        settings = get_config().settings()
+        self.close()
+        self._parts = replace(self._parts, settings=settings, databases=self._configure(None, None, settings))
+        self._declared.reconfigure(settings.job, self._task_group.jobs, self._configured_limits)
+        self._apply_config()
+
+    @property
+    def database(self) -> DjangoDatabase:
+        """The database of the jobs."""
+        return self._django_databases.current()
+
+    # --- Django's tasks -----------------------------------------------------------------------------------
+
+    def task_job(self, name: str) -> TaskJob:
+        """Return the job of a registered task, and declare it on first use. Raises for an invalid option."""
+        if name not in self._task_jobs:
+            with _lock:
+                if name not in self._task_jobs:
+                    retention = min(self._lifecycles.own_window("rowlock_job") or MAX_DELAY, MAX_DELAY)
+                    task = registry.tasks[name]
+                    self._task_jobs[name] = TaskJob(task, self._task_group, self._runner.handler, retention)
+        return self._task_jobs[name]
+
+    def load_tasks(self) -> None:
+        """Import and declare all tasks of the project."""
+        registry.discover()
+        for name in list(registry.tasks):
+            self.task_job(name)
+
+    def find_task(self, name: str) -> TaskJob | None:
+        """Return the task with this name or alias, or None."""
+        if name not in self.declared_jobs:
+            self.load_tasks()
+        job = self.declared_jobs.get(name)
+        return job and self._task_jobs.get(job.name)
+
+    def task_result(self, id: int) -> Any:
+        """Return a stored job as a `TaskResult`. Raises `NotFound`."""
+        db = self.databases["default"]
+        return (db.read if isinstance(db, DjangoDatabase) else db.run)(results.load, id, self.find_task)
+
+    # --- enqueueing ---------------------------------------------------------------------------------------
+
+    @override
+    def enqueue_many(
+        self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
+    ) -> list[Enqueued]:
+        calls = list(calls)
+        db = self._database_to_join(calls, connection, detached)
+        if db is None:
+            return super().enqueue_many(calls, connection=connection, detached=detached)
+        with db.joined() if len(calls) == 1 else db.begin() as conn:
+            return super().enqueue_many(calls, connection=conn)
+
+    @override
+    async def aenqueue_many(
+        self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
+    ) -> list[Enqueued]:
+        calls = list(calls)
+        if self._database_to_join(calls, connection, detached) is None:
+            return await super().aenqueue_many(calls, connection=connection, detached=detached)
+        return await sync_to_async(self.enqueue_many)(calls)
+
+    def _database_to_join(self, calls: Sequence[Call], connection: object, detached: bool) -> DjangoDatabase | None:
+        """Return the database if the calls belong on Django's connection, or None if the caller chose another."""
+        if not calls:
+            return None
+        connection, detached = shared_connection(calls, self.declared_jobs, connection, detached)
+        if connection is not None or detached or self._binding.current() is not None:
+            return None
+        db = self.databases["default"]
+        return db if isinstance(db, DjangoDatabase) else None  # a `TestApp` brings its own database
+
+    # --- running ------------------------------------------------------------------------------------------
+
+    @override
+    def _adopt(self, jobs: Sequence[Job[Any, Any]]) -> None:
+        for job in jobs:
+            if job.transactional and job.is_async:
+                raise DeclarationError(f"{job.where}: Django has no transactions in async code; write a plain def")
+        super()._adopt(jobs)
+
+    @property
+    @override
+    def _imports(self) -> Sequence[str]:
+        return ["rowlock.django.entry:load_for_handlers()", *self._hooks.modules]
+
+    @override
+    def validate(self, *, queues: Collection[str] | None = None) -> None:
+        if isinstance(self.database, SharedDatabase):
+            raise StartRefused(
+                "a worker can't run on in-memory SQLite or in Django's tests; give the database a file, or call "
+                "rowlock.django.testing.drain() in the test"
+            )
+        self.load_tasks()
+        super().validate(queues=queues)
+        self.configure_connections()
+
+    def configure_connections(self) -> None:
+        """Adjust `DATABASES` for the connections that tasks open in this process."""
+        for entry in connections.settings.values():
+            entry["CONN_HEALTH_CHECKS"] = True  # otherwise each slot fails one task after a database restart
+        self.database.vendor.configure_for_worker(connections.settings[self.database.alias])
+
+    def _django_connections(self, ctx: Context) -> Any:
+        job = self.declared_jobs.get(ctx.job) or next(each for each in self.subscriptions if each.name == ctx.job)
+        return self.database.attempt_scope(is_async=job.is_async)
+
+    def drain_if_test(self) -> bool:
+        """Run the due jobs if no worker can, unless a drain is running. Return False if a worker can."""
+        if not isinstance(db := self.database, SharedDatabase):
+            return False
+        if db.frozen_at is None:
+            from rowlock.django.drain import Drain  # imports the test kit
+
+            self.load_tasks()
+            Drain(self, db).run()
+        return True
+
+
+class _DrainingResults(Results):
+    """Results of typed jobs. A test has no worker to wait for, so waiting runs the due jobs."""
+
+    def __init__(self, app: DjangoApp) -> None:
+        super().__init__(app)
+        self._app = app
+
+    @override
+    def wait_sync(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
+        return self.get(job, id) if self._app.drain_if_test() else super().wait_sync(job, id, timeout)
+
+    @override
+    async def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
+        if isinstance(self._app.database, SharedDatabase):
+            return await sync_to_async(self.wait_sync)(job, id, timeout)
+        return await super().wait(job, id, timeout)
+
+
+def get_app() -> DjangoApp:
+    """Return the application of this process. Django creates a backend for each thread, and they all share it."""
+    global _app  # noqa: PLW0603
+    config = get_config()
+    if _app is None or _app.config is not config:
+        with _lock:
+            if _app is None:
+                _app = DjangoApp()
+            elif _app.config != config:
+                _app.reconfigure()
+    return _app
+
+
+def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:
+    if setting in ("TASKS", "INSTALLED_APPS"):
+        get_config.cache_clear()
+        registry.discover.cache_clear()
+
+
+setting_changed.connect(_on_setting_changed)

@@ -1,0 +1,23 @@
+"""The entry in `INSTALLED_APPS`."""
+
+from django.apps import AppConfig
+from django.core import checks
+from django.db.models.signals import post_migrate, pre_migrate
+
+
+class RowlockConfig(AppConfig):
+    """Rowlock as a Django app."""
+
+    name = "rowlock.django"
+    label = "rowlock"
+    verbose_name = "Rowlock"
+
+    def ready(self) -> None:
+        """Register the system checks and the hooks of `migrate` and `flush`."""
+        from rowlock.django import tables
+        from rowlock.django.checks import check_configuration, check_deployment
+
+        checks.register(check_configuration, "rowlock")
+        checks.register(check_deployment, "rowlock", deploy=True)
+        pre_migrate.connect(tables.before_migrate, sender=self)
+        post_migrate.connect(tables.after_flush, sender=self)

@@ -1,0 +1,44 @@
+"""The arguments of a Django task: JSON values, stored by the names of the function's parameters."""
+
+from __future__ import annotations
+
+import inspect
+import json
+from collections.abc import Mapping, Sequence
+from inspect import Parameter
+from typing import Any
+
+from rowlock.django.compat import normalize_json
+
+
+def to_json_value(value: Any) -> Any:
+    """Return the value as a worker will read it: tuples become lists, and keys strings. Raises TypeError."""
+    return json.loads(json.dumps(normalize_json(value)))
+
+
+def parameters_of(task: Any) -> list[Parameter]:
+    """Return the parameters that `enqueue` takes, without annotations, which mean nothing to Django."""
+    declared = list(inspect.signature(task.func).parameters.values())[int(task.takes_context) :]
+    parameters = [each.replace(annotation=Parameter.empty) for each in declared]
+    if not hasattr(task.func, "__wrapped__"):
+        return parameters
+    # A decorator may pass or consume arguments, so any call has to be accepted.
+    variadic = {Parameter.VAR_POSITIONAL: "_args", Parameter.VAR_KEYWORD: "_kwargs"}
+    parameters = [
+        each.replace(default=None) if each.default is Parameter.empty and each.kind not in variadic else each
+        for each in parameters
+    ]
+    kinds = {each.kind for each in parameters}
+    parameters += [Parameter(name, kind) for kind, name in variadic.items() if kind not in kinds]
+    return sorted(parameters, key=lambda each: each.kind)
+
+
+def as_enqueued(
+    parameters: Sequence[Parameter], args: Sequence[Any], kwargs: Mapping[str, Any], positional: int | None
+) -> tuple[list[Any], dict[str, Any]]:
+    """Return `args` and `kwargs` of a call that had only `positional` positional arguments. None keeps all."""
+    named = parameters[positional : len(args)]
+    if positional is None or any(each.kind is not Parameter.POSITIONAL_OR_KEYWORD for each in named):
+        return list(args), dict(kwargs)
+    by_name = {each.name: value for each, value in zip(named, args[positional:], strict=True)}
+    return list(args[:positional]), {**by_name, **kwargs}

@@ -1,0 +1,99 @@
+"""The backend for Django's `TASKS` setting."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from django.apps import apps
+from django.core import checks
+
+from rowlock.django import registry
+from rowlock.django.application import get_app
+from rowlock.django.arguments import to_json_value
+from rowlock.django.compat import BaseTaskBackend, TaskResultDoesNotExist, signals
+from rowlock.django.task import Task
+from rowlock.django.task_job import TaskJob, new_result
+from rowlock.errors import NotFound
+from rowlock.model.job import Call
+from rowlock.worker.monitoring.error_log import log
+
+
+class Backend(BaseTaskBackend):
+    """A backend that stores Django's tasks in the project's database. `manage.py rowlock run` runs them."""
+
+    is_rowlock = True
+    task_class: Any = Task
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def validate_task(self, task: Any) -> None:
+        """Check a task, and register it by name. Django calls this for each `@task`. Raises `InvalidTask`."""
+        super().validate_task(task)
+        registry.register(task)
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Store a call of the task on Django's connection, so that it commits and rolls back with `atomic()`.
+
+        Returns:
+            Its `TaskResult`. If an active job has the same key, that job's.
+
+        Raises:
+            TypeError: The arguments aren't JSON or don't fit the function, or an option is invalid.
+            NotMigrated: `manage.py migrate` hasn't run.
+        """
+        app = get_app()
+        args, kwargs = to_json_value([args, kwargs])
+        now = app.database.now()
+        [enqueued] = app.enqueue_many([self._job_of(task).prepare(task, args, kwargs, now)])
+        result = new_result(task, enqueued.id, args, kwargs, enqueued_at=now)
+        if enqueued.created:
+            signals.task_enqueued.send(type(self), task_result=result)
+        else:
+            with suppress(NotFound):  # the caller's snapshot may hide the other job
+                result = app.task_result(enqueued.id)
+        config = app.config.backends.get(self.alias)
+        if config and config.options.get("INLINE") and app.drain_if_test():
+            result.refresh()
+        return result
+
+    def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        """Return a validated call of the task without storing it. Raises TypeError as `enqueue` does."""
+        return self._job_of(task).prepare(task, to_json_value(args), to_json_value(kwargs), None)
+
+    def get_result(self, result_id: str) -> Any:
+        """Return the `TaskResult` with this id. Raises `TaskResultDoesNotExist`."""
+        text = str(result_id)
+        if text.isascii() and text.isdigit() and len(text) < 20:
+            with suppress(NotFound):
+                return get_app().task_result(int(text))
+        raise TaskResultDoesNotExist(result_id)
+
+    def check(self, **kwargs: Any) -> list[Any]:
+        """Report a missing entry in `INSTALLED_APPS`. The installed app runs all other checks."""
+        if apps.is_installed("rowlock.django"):
+            return []
+        message = f"TASKS[{self.alias!r}] uses Rowlock, but its app isn't installed."
+        return [checks.Error(message, hint='Add "rowlock.django" to INSTALLED_APPS.', id="rowlock.E001")]
+
+    def _job_of(self, task: Any) -> TaskJob:
+        self.validate_task(task)
+        task_job = get_app().task_job(task.module_path)
+        if apps.ready:
+            _warn_if_unserved(task.module_path, task.queue_name)
+        return task_job
+
+
+@lru_cache(maxsize=4_096)  # once for each task and queue
+def _warn_if_unserved(name: str, queue: str) -> None:
+    app = get_app()
+    if not registry.is_discoverable(registry.tasks[name]):
+        log.warning(
+            "task %r may never run, because workers only import each app's `tasks` module; move it there, or add its "
+            "module to OPTIONS['IMPORTS'] in TASKS",
+            name,
+        )
+    served = {*app.declared_queues, *app.settings.job.queues, *(each.queue_name for each in registry.tasks.copy().values())}
+    if queue not in served:
+        log.warning("task %r is enqueued to the queue %r, which no worker serves; add it to QUEUES in TASKS", name, queue)

@@ -1,0 +1,119 @@
+"""Django's system checks for Rowlock. They run no query."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+from typing import Any
+
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DEFAULT_DB_ALIAS, connections, router
+
+from rowlock.declare.checks import findings
+from rowlock.django import registry
+from rowlock.django.application import DjangoApp, get_app
+from rowlock.django.config import in_test_environment
+from rowlock.django.shared_database import SharedDatabase
+from rowlock.errors import RowlockError
+from rowlock.model.source_location import Site
+from rowlock.model.validation import did_you_mean
+from rowlock.worker.registry import queues_of, slots_of
+
+
+def check_configuration(**_kwargs: object) -> list[Any]:
+    """Check `TASKS`, the database and all tasks."""
+    try:
+        app = get_app()
+        messages = list(_check_database(app))
+    except (RowlockError, ImproperlyConfigured, TypeError) as error:
+        return [_error(error, "E002", "Correct TASKS or DATABASES.")]
+    try:
+        registry.discover()
+    except ImportError as error:
+        hint = "Fix the module, or its name in OPTIONS['IMPORTS']."
+        return [checks.Error(f"A module with tasks can't be imported: {error}", hint, id="rowlock.E003")]
+    return [*messages, *_check_tasks(app), *_check_backends(app)]
+
+
+def check_deployment(**_kwargs: object) -> list[Any]:
+    """Check what only matters in production, for `check --deploy`."""
+    try:
+        db, skipped = get_app().database, registry.discover()
+    except (RowlockError, ImproperlyConfigured, TypeError, ImportError):  # `check_configuration` reports it
+        return []
+    messages = [
+        checks.Warning(
+            f"Workers skip {module}, because it imports the missing {missing!r}.",
+            "Install that package if you need the module's tasks.",
+            id="rowlock.W007",
+        )
+        for module, missing in skipped.items()
+    ]
+    if warning := db.vendor.warning(db.wrapper.settings_dict):
+        messages.append(checks.Warning(*warning, id="rowlock.W008"))
+    if db.wrapper.Database.__name__ == "psycopg" and find_spec("psycopg2"):
+        hint = "To stay on psycopg2, uninstall psycopg. rowlock[postgres] installs it, and rowlock[django] doesn't."
+        messages.append(checks.Warning("psycopg2 is installed, but Django uses psycopg 3.", hint, id="rowlock.W009"))
+    return messages
+
+
+def _check_database(app: DjangoApp) -> Iterator[Any]:
+    db = app.database
+    if not router.allow_migrate(db.alias, "rowlock", model_name="job"):
+        yield checks.Error(
+            f"Jobs are stored in the database {db.alias!r}, but a router forbids Rowlock's migrations there.",
+            'Make allow_migrate and db_for_write agree for the app label "rowlock".',
+            id="rowlock.E005",
+        )
+    if db.alias != DEFAULT_DB_ALIAS:
+        yield checks.Warning(
+            f"Jobs are stored in the database {db.alias!r}, so they don't roll back with a plain atomic().",
+            f"Use atomic(using={db.alias!r}) or on_commit(), and then silence this check.",
+            id="rowlock.W001",
+        )
+    if isinstance(db, SharedDatabase) and not in_test_environment():
+        yield checks.Warning("No worker can reach an in-memory database.", "Give SQLite a file.", id="rowlock.W002")
+
+
+def _check_tasks(app: DjangoApp) -> Iterator[Any]:
+    for name in list(registry.tasks):
+        try:
+            app.task_job(name)
+        except (RowlockError, TypeError) as error:
+            yield _error(error, "E004", "Correct the option in @task(…) or in OPTIONS['TASKS'].")
+    for finding in findings(app, Site("", "", 0)):
+        if finding.code != "driver" or not isinstance(app.database, SharedDatabase):
+            yield _error(finding.message, "E004", "Correct the task or OPTIONS.")
+    for name in app.config.options.get("TASKS", {}).keys() - registry.tasks.keys():
+        yield checks.Warning(
+            f"OPTIONS['TASKS'] has options for {name!r}, which isn't a task{did_you_mean(name, registry.tasks) or '.'}",
+            "Use the dotted path of the function. Outside of a `tasks` module, add its module to OPTIONS['IMPORTS'].",
+            id="rowlock.W003",
+        )
+
+
+def _check_backends(app: DjangoApp) -> Iterator[Any]:
+    if in_test_environment():
+        return
+    if not app.config.backends and app.declared_jobs.keys() <= registry.tasks.keys():
+        hint = 'Set TASKS = {"default": {"BACKEND": "rowlock.django.Backend"}}.'
+        yield checks.Warning("No entry of TASKS uses Rowlock.", hint, id="rowlock.W004")
+    if any(backend.options.get("INLINE") for backend in app.config.backends.values()):
+        hint = "Move it to the settings of your tests, and start `manage.py rowlock run` here."
+        yield checks.Warning("The option INLINE only works in tests.", hint, id="rowlock.W005")
+    if pool := connections.settings[app.database.alias]["OPTIONS"].get("pool"):
+        size = 4 if pool is True else pool.get("max_size") or pool.get("min_size", 4)  # psycopg's defaults
+        slots = sum(slots_of(app, queue) for queue in queues_of(app).get("default", ()))
+        if size < slots:
+            yield checks.Warning(
+                f"A worker runs {slots} tasks at once, but Django's connection pool has only {size} connections.",
+                f"Set the pool's max_size to at least {slots}.",
+                id="rowlock.W006",
+            )
+
+
+def _error(error: object, code: str, default_hint: str) -> Any:
+    """Convert one of Rowlock's messages, which have their advice after a semicolon."""
+    message, _, hint = str(error).partition("; ")
+    return checks.Error(message, hint[:1].upper() + hint[1:] or default_hint, id=f"rowlock.{code}")

@@ -1,0 +1,57 @@
+"""Present Django's open driver connection to SQLAlchemy, so that the store's functions can run on it."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from sqlalchemy.exc import DBAPIError
+
+from rowlock.django.dialects import Vendor
+
+
+class BorrowedConnection:
+    """A stand-in for a pooled SQLAlchemy connection. Only Django commits, rolls back and closes the real one."""
+
+    is_valid = is_detached = True
+
+    def __init__(self, raw: Any, vendor: Vendor) -> None:
+        self.dbapi_connection = self.driver_connection = raw
+        self.info: dict[str, Any] = {}
+        self._vendor = vendor
+
+    def cursor(self) -> Any:
+        """Return a driver cursor. It bypasses Django's query log, which would record payloads."""
+        return self._vendor.cursor(self.driver_connection)
+
+    def _ignore(self, *_args: object, **_kwargs: object) -> None:
+        pass
+
+    commit = rollback = close = invalidate = _ignore
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.driver_connection, name)
+
+
+@contextmanager
+def django_errors(wrapper: Any) -> Generator[None]:
+    """Treat a failed statement as the ORM does: mark `atomic()` for rollback, and raise one of `django.db`'s errors."""
+    try:
+        yield
+    except Exception as error:
+        if wrapper.in_atomic_block and (isinstance(error, DBAPIError) or isinstance(error.__cause__, DBAPIError)):
+            wrapper.set_rollback(True)
+        if isinstance(error, DBAPIError) and error.orig is not None:
+            with wrapper.wrap_database_errors:
+                raise error.orig from None
+        raise
+
+
+def causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception and those that led to it."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__

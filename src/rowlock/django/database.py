@@ -1,0 +1,151 @@
+"""The database that `DATABASES` describes. Enqueues use Django's connection, and a worker also has its own."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from datetime import datetime
+from typing import Any, ParamSpec, TypeVar
+
+import django.db
+from django.db import connections
+from django.db.transaction import atomic
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+from typing_extensions import override
+
+from rowlock.django.connection import BorrowedConnection, django_errors
+from rowlock.django.dialects import vendor_of
+from rowlock.django.middleware import async_connections, sync_connections
+from rowlock.django.transaction import AtomicTransaction
+from rowlock.errors import NotMigrated, SettingsError
+from rowlock.features.installed import FEATURES
+from rowlock.model.settings.settings import Settings
+from rowlock.store import migrations, sockets
+from rowlock.store.database import Database, StoreFunction
+from rowlock.store.dialects import DIALECTS
+from rowlock.store.driver_errors import translated
+from rowlock.store.installation import TRUSTED
+from rowlock.store.qualify import qualifying
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class DjangoDatabase(Database):
+    """The Django database `alias`. With `url`, Rowlock's own connections use that address instead."""
+
+    wrong_database_advice = "the option URL in TASKS must lead to the same database as DATABASES"
+
+    def __init__(self, alias: str, settings: Settings, url: str | None = None) -> None:
+        self.alias = alias
+        self.vendor = vendor_of(self.wrapper)
+        self._has_own_url = url is not None
+        self._borrowing_engine: Engine | None = None
+        entry = settings.database["default"]
+        super().__init__(
+            "default",
+            url or self.vendor.target(self.wrapper),
+            pool=entry.pool,
+            wait_ms=settings.job.enqueue_wait_ms,
+            pooler=entry.pooler is not None,
+            notify=entry.notify,
+            features=FEATURES,
+            schema=entry.schema,
+        )
+        supported = {"schema": self.dialect.catalog.has_schemas, "pooler": self.dialect.connector.has_transaction_poolers}
+        for name, is_supported in supported.items():
+            if getattr(entry, name) is not None and not is_supported:
+                raise SettingsError(f"TASKS: {self.dialect.label} doesn't support database.default.{name}; remove it")
+
+    @property
+    def wrapper(self) -> Any:
+        """Django's connection of the current thread."""
+        return connections[self.alias]
+
+    def now(self) -> datetime:
+        """Return the current time in UTC."""
+        return self.clock.host_now()
+
+    def borrow(self) -> Connection:
+        """Return Django's connection as a SQLAlchemy connection. It is valid until Django closes it."""
+        wrapper = self.wrapper
+        wrapper.validate_no_broken_transaction()
+        wrapper.cursor().close()  # connects, with Django's health check and its guards for threads and tests
+        borrowed: Any = BorrowedConnection(wrapper.connection, self.vendor)
+        if self._borrowing_engine is None:
+            engine = self.vendor.engine(wrapper)
+            conn = Connection(engine, borrowed)
+            engine.dialect.initialize(conn)
+            self.use_server_dialect(DIALECTS[self.vendor.dialect_name(wrapper)])
+            self._borrowing_engine = engine
+        if not self._has_own_url:
+            borrowed.info[TRUSTED] = self
+        return Connection(self._borrowing_engine, borrowed)
+
+    @contextmanager
+    def joined(self) -> Generator[Connection]:
+        """Yield Django's connection, inside its transaction if it has one. Raises `NotMigrated`."""
+        with django_errors(self.wrapper):
+            conn = self.borrow()
+            if self.installation is None and not self._has_own_url:
+                self._verify(conn)
+            yield conn
+
+    def read(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a store function on Django's connection, where it sees the caller's uncommitted jobs."""
+        with self.joined() as conn, qualifying(conn, self):
+            return function(conn, self, *args, **kwargs)
+
+    def _verify(self, conn: Connection) -> None:
+        try:
+            with qualifying(conn, self):
+                self.remember_installation(migrations.verify(conn, self))
+        except NotMigrated as error:
+            raise NotMigrated(
+                f"Rowlock's tables in DATABASES[{self.alias!r}] are missing or outdated; run `manage.py migrate`"
+            ) from error
+
+    def install(self) -> None:
+        """Create or upgrade the tables on Django's connection, so that they have the same owner as all others."""
+        self.vendor.before_migration(self.wrapper)
+        with django_errors(self.wrapper), qualifying(conn := self.borrow(), self):
+            migrations.migrate(conn, self)
+
+    @override
+    def ambient_connection(self) -> AbstractContextManager[Connection | None]:
+        return self.joined() if self.wrapper.in_atomic_block else nullcontext()
+
+    @override
+    @contextmanager
+    def begin(self) -> Generator[Connection]:
+        with atomic(using=self.alias), self.joined() as conn:
+            yield conn
+
+    def attempt_scope(self, *, is_async: bool = False) -> Any:
+        """Return the context manager that manages Django's connections during an attempt."""
+        return async_connections() if is_async else sync_connections()
+
+    @override
+    @contextmanager
+    def framework_transaction(self, source: Any) -> Generator[AtomicTransaction]:
+        with self.attempt_scope(), ExitStack() as block:
+            with translated(self):
+                transaction = self._begin_atomic(source, block)
+            try:
+                yield transaction
+            finally:
+                transaction.abandon()
+
+    def _begin_atomic(self, source: Any, block: ExitStack) -> AtomicTransaction:
+        wrapper = self.wrapper
+        try:
+            block.enter_context(atomic(using=self.alias))
+            conn = self.borrow()
+        except django.db.Error as error:  # the worker recognizes outages by SQLAlchemy's classes
+            cause: Any = error.__cause__ or error
+            raise DBAPIError.instance("BEGIN", None, cause, wrapper.Database.Error) from error
+        self.vendor.before_task(wrapper.connection)
+        transaction = AtomicTransaction(self, source, conn, wrapper, block)
+        transaction.begin()
+        return transaction

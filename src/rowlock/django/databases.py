@@ -1,0 +1,53 @@
+"""Resolve the application's database at each use, because Django's test runner renames it after the imports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from django.db import connections
+from typing_extensions import override
+
+from rowlock.databases import Databases
+from rowlock.django.config import get_config, in_test_environment
+from rowlock.django.database import DjangoDatabase
+from rowlock.django.dialects import vendor_of
+from rowlock.django.shared_database import SharedDatabase
+from rowlock.model.settings.settings import Settings
+from rowlock.store.database import Database
+
+
+class DjangoDatabases(Databases):
+    """The one database of a Django project, under the name "default"."""
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__(("default",), dict)
+        self._settings = settings
+        self._by_identity: dict[object, DjangoDatabase] = {}
+
+    @override
+    def all(self) -> Mapping[str, Database]:
+        return {"default": self.current()}
+
+    def current(self) -> DjangoDatabase:
+        """Return the database that Django's settings name now. Raises `SettingsError` and `UnsupportedDatabase`."""
+        config = get_config()
+        alias, is_test = config.database_alias(), in_test_environment()
+        identity = (alias, connections.settings[alias]["NAME"], is_test)
+        if identity not in self._by_identity:
+            wrapper = connections[alias]
+            if is_test or vendor_of(wrapper).is_in_memory(wrapper):
+                db = SharedDatabase(alias, self._settings)
+            else:
+                db = DjangoDatabase(alias, self._settings, config.options.get("URL"))
+            self._by_identity.setdefault(identity, db)
+        return self._by_identity[identity]
+
+    @override
+    def close(self) -> None:
+        for db in list(self._by_identity.values()):
+            db.close()
+
+    @override
+    async def aclose(self) -> None:
+        for db in list(self._by_identity.values()):
+            await db.aclose()

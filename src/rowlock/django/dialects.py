@@ -1,0 +1,206 @@
+"""What differs between Django's database backends. A `wrapper` is one of `django.db.connections`."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+from sqlalchemy import URL, Engine, create_engine
+from typing_extensions import override
+
+from rowlock.errors import UnsupportedDatabase
+from rowlock.store import sockets
+from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S
+from rowlock.store.engines import LOGGING_NAME
+from rowlock.store.targets import Target
+
+
+class Vendor:
+    """The behaviour that the database servers share."""
+
+    def url(self, wrapper: Any) -> URL:
+        """Return the database's address, with the driver that Django uses."""
+        entry = wrapper.settings_dict
+        return URL.create(
+            f"{wrapper.vendor}+{wrapper.Database.__name__.lower()}",
+            username=entry["USER"] or None,
+            password=entry["PASSWORD"] or None,
+            host=entry["HOST"] or None,
+            port=int(entry["PORT"]) if str(entry["PORT"]).isdigit() else None,
+            database=entry["NAME"] or None,
+        )
+
+    def engine(self, wrapper: Any, **options: Any) -> Engine:
+        """Return an engine that connects with Django's driver and parameters, so that no TLS option is lost."""
+        return create_engine(
+            self.url(wrapper),
+            creator=lambda: self.connect(wrapper),
+            hide_parameters=True,
+            logging_name=LOGGING_NAME,
+            pool_logging_name=LOGGING_NAME,
+            **options,
+        )
+
+    def target(self, wrapper: Any) -> Target:
+        """Return the source of Rowlock's own connections."""
+        return self.engine(wrapper)
+
+    def connect(self, wrapper: Any) -> Any:
+        """Open a new driver connection."""
+        raise NotImplementedError
+
+    def cursor(self, raw: Any) -> Any:
+        """Return a cursor for Rowlock's statements on Django's driver connection."""
+        return raw.cursor()
+
+    def dialect_name(self, wrapper: Any) -> str:
+        """Return the name of Rowlock's dialect for the connected server."""
+        return wrapper.vendor
+
+    def before_task(self, raw: Any) -> None:
+        """Prepare Django's driver connection for a transactional task."""
+
+    def is_in_memory(self, wrapper: Any) -> bool:
+        """Return whether only Django's connection can reach the database."""
+        return False
+
+    def before_migration(self, wrapper: Any) -> None:
+        """Prepare the database for Rowlock's tables."""
+
+    def configure_for_worker(self, entry: dict[str, Any]) -> None:
+        """Adjust an entry of `DATABASES` in a worker process."""
+
+    def warning(self, entry: dict[str, Any]) -> tuple[str, str] | None:
+        """Return a message and a hint if an entry of `DATABASES` is unsuitable for production."""
+        return None
+
+
+class PostgreSQL(Vendor):
+    """PostgreSQL with psycopg or psycopg2."""
+
+    @override
+    def engine(self, wrapper: Any, **options: Any) -> Engine:
+        return super().engine(wrapper, use_native_hstore=False, **options)
+
+    @override
+    def target(self, wrapper: Any) -> Target:
+        params = self._params(wrapper)
+        # A custom backend may compute its parameters for each connection, for example a short-lived token.
+        is_static = wrapper.get_connection_params.__module__.startswith("django.db.")
+        is_plain = all(isinstance(value, str | int) for value in params.values())
+        if not is_static or not is_plain or wrapper.settings_dict["OPTIONS"].get("assume_role"):
+            return self.engine(wrapper)
+        # With a URL, Rowlock can choose an async driver.
+        params.pop("client_encoding", None)
+        return URL.create(
+            self.url(wrapper).drivername,
+            username=params.pop("user", None),
+            password=params.pop("password", None),
+            database=params.pop("dbname", None),
+            query={name: str(value) for name, value in params.items()},
+        )
+
+    @override
+    def connect(self, wrapper: Any) -> Any:
+        raw = wrapper.Database.connect(**{"connect_timeout": CONNECT_TIMEOUT_S, **self._params(wrapper)})
+        if role := wrapper.settings_dict["OPTIONS"].get("assume_role"):
+            with closing(raw.cursor()) as cursor:
+                cursor.execute("SELECT set_config('role', %s, false)", [role])
+            raw.commit()
+        return raw
+
+    @override
+    def cursor(self, raw: Any) -> Any:
+        cursor = raw.cursor()
+        if hasattr(cursor, "adapters"):  # with USE_TZ = False, Django's loader for psycopg 3 drops the UTC offset
+            from psycopg import adapters, pq
+
+            loader = adapters.get_loader(adapters.types["timestamptz"].oid, pq.Format.TEXT)
+            cursor.adapters.register_loader("timestamptz", loader)
+        return cursor
+
+    @override
+    def warning(self, entry: dict[str, Any]) -> tuple[str, str] | None:
+        level = getattr(entry["OPTIONS"].get("isolation_level"), "name", None)
+        if level not in ("REPEATABLE_READ", "SERIALIZABLE"):
+            return None
+        return (
+            f"Under {level}, a transactional task can't commit once its lease has been renewed.",
+            "Give transactional tasks a lease of more than three times their timeout, or use READ_COMMITTED.",
+        )
+
+    def _params(self, wrapper: Any) -> dict[str, Any]:
+        for_orm = ("context", "cursor_factory", "prepare_threshold")
+        return {name: value for name, value in wrapper.get_connection_params().items() if name not in for_orm}
+
+
+class MySQL(Vendor):
+    """MySQL and MariaDB with mysqlclient or PyMySQL."""
+
+    @override
+    def connect(self, wrapper: Any) -> Any:
+        params = {"connect_timeout": CONNECT_TIMEOUT_S, **wrapper.get_connection_params(), "charset": "utf8mb4"}
+        return wrapper.Database.connect(**params)
+
+    @override
+    def dialect_name(self, wrapper: Any) -> str:
+        return "mariadb" if wrapper.mysql_is_mariadb else "mysql"
+
+    @override
+    def before_task(self, raw: Any) -> None:
+        if hasattr(raw, "fileno"):  # mysqlclient
+            sockets.remember(raw)
+
+
+class SQLite(Vendor):
+    """SQLite, in a file or in memory."""
+
+    @override
+    def url(self, wrapper: Any) -> URL:
+        name = str(wrapper.settings_dict["NAME"])
+        if not name.startswith("file:") or self.is_in_memory(wrapper):
+            return URL.create("sqlite", database=name)
+        path, _, query = name.partition("?")
+        return URL.create("sqlite", database=path).update_query_string(f"uri=true&{query}")
+
+    @override
+    def target(self, wrapper: Any) -> Target:
+        return self.url(wrapper)
+
+    @override
+    def is_in_memory(self, wrapper: Any) -> bool:
+        return wrapper.is_in_memory_db()
+
+    @override
+    def before_migration(self, wrapper: Any) -> None:
+        # Rowlock's own connections can't switch the journal mode while a request is writing.
+        with wrapper.cursor() as cursor:
+            cursor.execute("PRAGMA journal_mode = WAL")
+
+    @override
+    def configure_for_worker(self, entry: dict[str, Any]) -> None:
+        # A deferred transaction that reads and then writes fails at once if anybody has written in between.
+        if self.warning(entry):
+            entry["OPTIONS"]["transaction_mode"] = "IMMEDIATE"
+
+    @override
+    def warning(self, entry: dict[str, Any]) -> tuple[str, str] | None:
+        if str(entry["OPTIONS"].get("transaction_mode")).upper() in ("IMMEDIATE", "EXCLUSIVE"):
+            return None
+        return (
+            'An atomic() block that reads and then writes can fail with "database is locked" while a worker runs.',
+            'Add "OPTIONS": {"transaction_mode": "IMMEDIATE"} to the database.',
+        )
+
+
+_VENDORS = {"postgresql": PostgreSQL(), "mysql": MySQL(), "sqlite": SQLite()}
+
+
+def vendor_of(wrapper: Any) -> Vendor:
+    """Return the vendor of a Django connection. Raises `UnsupportedDatabase`."""
+    if wrapper.vendor not in _VENDORS:
+        raise UnsupportedDatabase(
+            f"DATABASES[{wrapper.alias!r}] uses {wrapper.settings_dict['ENGINE']}, which Rowlock doesn't support; "
+            f"name a PostgreSQL, MySQL, MariaDB or SQLite database in the option DATABASE"
+        )
+    return _VENDORS[wrapper.vendor]

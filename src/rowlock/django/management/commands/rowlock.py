@@ -1,0 +1,59 @@
+"""`manage.py rowlock`: Rowlock's command line for the project's application."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from contextlib import redirect_stderr, redirect_stdout
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from rowlock import cli
+from rowlock.cli.lookup import VARIABLE
+from rowlock.model.error_text import is_library
+
+
+class Command(BaseCommand):
+    """Passes its arguments on to `rowlock`."""
+
+    help = "Run the worker (rowlock run), and inspect or change jobs. See `manage.py rowlock --help`."
+    requires_system_checks: Any = ("rowlock",)
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
+        """Accept any arguments."""
+        parser.add_argument("args", nargs=argparse.REMAINDER, help="A command of Rowlock, with its options.")
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        """Run from the command line. Django's parser would take `--help` and `--version` for itself."""
+        parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+        parser.add_argument("--settings")  # Django has applied these two already
+        parser.add_argument("--pythonpath")
+        parser.add_argument("--skip-checks", action="store_true")
+        parser.add_argument("--traceback", action="store_true")
+        options, arguments = parser.parse_known_args(argv[2:])
+        # With --reload, the supervisor has to survive a broken module.
+        if not options.skip_checks and "--reload" not in arguments:
+            try:
+                self.check(tags=self.requires_system_checks)
+            except CommandError as error:
+                sys.exit(str(error))
+        _main([*arguments, "--debug"] if options.traceback else arguments)
+
+    def handle(self, *args: str, **options: Any) -> None:
+        """Run for `call_command`. Raises `CommandError` if the command fails."""
+        try:
+            with redirect_stdout(options.get("stdout", sys.stdout)), redirect_stderr(options.get("stderr", sys.stderr)):
+                _main(list(args))
+        except SystemExit as exit:
+            if exit.code:
+                raise CommandError(f"rowlock {' '.join(args)} failed with exit code {exit.code}") from None
+
+
+def _main(arguments: list[str]) -> None:
+    os.environ[VARIABLE] = "rowlock.django.entry:load()"
+    if "run" in arguments:  # supervised workers don't start through manage.py, which puts the project on the path
+        inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
+        os.environ["PYTHONPATH"] = os.pathsep.join(path for path in map(str, sys.path) if path in inherited or not is_library(path))
+    cli.main(arguments, prog_name="manage.py rowlock")

@@ -1,0 +1,29 @@
+"""Create Rowlock's tables."""
+
+from typing import Any
+
+from django.db import migrations, models
+
+from rowlock.django.tables import install
+
+
+class Migration(migrations.Migration):
+    """Reversing this keeps the tables, because they may have unfinished jobs."""
+
+    initial = True
+    atomic = False  # Rowlock takes its own lock and transaction
+
+    operations: Any = (
+        migrations.CreateModel(
+            name="Job",
+            fields=[("id", models.BigIntegerField(primary_key=True, serialize=False))],
+            options={
+                "managed": False,
+                "db_table": "rowlock_job",
+                "base_manager_name": "objects",
+                "default_permissions": ("view", "change"),
+                "permissions": (("view_payload", "Can view arguments, results and error texts"),),
+            },
+        ),
+        migrations.RunPython(install, migrations.RunPython.noop, hints={"model_name": "job"}),
+    )

@@ -1,0 +1,79 @@
+"""The tasks of this process by name. A name from the database is only looked up here, and never imported."""
+
+from __future__ import annotations
+
+import pkgutil
+import sys
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+from django.apps import apps
+from django.utils.module_loading import module_has_submodule
+
+from rowlock.django.compat import InvalidTask, Task
+from rowlock.django.config import get_config
+from rowlock.model.error_text import is_library
+
+tasks: dict[str, Any] = {}
+"""Each task as it was declared, before any `using`."""
+_loaded_by_setup: set[str] = set()
+
+
+def register(task: Any) -> None:
+    """Remember a task. Raises `InvalidTask` if its function is a task with other options already."""
+    name = task.module_path
+    known = tasks.setdefault(name, task)
+    if known.func is not task.func:  # its module was reloaded
+        tasks[name] = task
+    elif getattr(known, "options", {}) != getattr(task, "options", {}):
+        raise InvalidTask(f"{name} is a task with other options already; write a second function for these options")
+    if not apps.ready:
+        _loaded_by_setup.add(name)
+
+
+@cache
+def discover() -> dict[str, str]:
+    """Import the `tasks` module of each app, and the modules of `IMPORTS`.
+
+    Return the third-party modules that were skipped, each with the package that it misses. Many apps ship a `tasks`
+    module for an optional Celery.
+    """
+    skipped: dict[str, str] = {}
+    for name, is_optional in _roots():
+        try:
+            _import_with_submodules(name)
+        except ModuleNotFoundError as error:
+            if not is_optional:
+                raise
+            skipped[name] = str(error.name)
+    return skipped
+
+
+def is_discoverable(task: Any) -> bool:
+    """Return whether a worker is known to import the task."""
+    module, roots = task.func.__module__, [name for name, _ in _roots()]
+    if task.module_path in _loaded_by_setup or module in roots or module.rpartition(".")[0] in roots:
+        return True
+    imported = {id(value) for name in roots if name in sys.modules for value in list(vars(sys.modules[name]).values())}
+    return id(task) in imported or id(sys.modules.get(module)) in imported
+
+
+def _roots() -> Iterator[tuple[str, bool]]:
+    for config in apps.get_app_configs():
+        if module_has_submodule(config.module, "tasks"):
+            yield f"{config.name}.tasks", is_library(config.path)
+    for name in get_config().options.get("IMPORTS", ()):
+        yield name, False
+
+
+def _import_with_submodules(name: str) -> None:
+    root = import_module(name)
+    children = [each.name for each in pkgutil.iter_modules(getattr(root, "__path__", ()))]
+    children = [child for child in children if not child.startswith(("test_", "tests", "conftest", "__"))]
+    for module in (root, *(import_module(f"{name}.{child}") for child in children)):
+        for value in list(vars(module).values()):
+            # A task of another backend can come here by `using(backend=…)`. `isinstance` would evaluate lazy objects.
+            if issubclass(type(value), Task):
+                tasks.setdefault(value.module_path, value)

@@ -1,0 +1,108 @@
+"""Read a stored job as Django's `TaskResult`."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from sqlalchemy import Connection
+
+from rowlock.django.compat import TaskError, TaskResultStatus
+from rowlock.django.task_job import CallInfo, TaskJob
+from rowlock.errors import CorruptPayload, JobFailed, LeaseLost, NotFound, ResultError
+from rowlock.features.results import sql as results
+from rowlock.model.context import headers_of
+from rowlock.model.error_text import class_path
+from rowlock.model.job_options import MAX_ATTEMPTS
+from rowlock.model.settlement import State
+from rowlock.store import failed_attempts
+from rowlock.store.admin import records
+from rowlock.store.database import Database
+from rowlock.store.db import database_now
+
+_STATUS = {
+    State.PENDING: TaskResultStatus.READY,
+    State.RUNNING: TaskResultStatus.RUNNING,
+    State.SUCCEEDED: TaskResultStatus.SUCCESSFUL,
+}
+_CLASS_OF_OUTCOME = {"timed_out": TimeoutError, failed_attempts.LOST: LeaseLost}
+
+
+class StoredError(TaskError):
+    """A `TaskError` that doesn't import the module that a row names."""
+
+    __slots__ = ()
+
+    @property
+    def exception_class(self) -> type[BaseException]:
+        """The exception's class. Raises ValueError if this process hasn't imported it."""
+        parts = self.exception_class_path.split(".")
+        for split in range(len(parts) - 1, 0, -1):
+            found: Any = sys.modules.get(".".join(parts[:split]))
+            for name in parts[split:]:
+                found = getattr(found, "__dict__", {}).get(name)  # a module's `__getattr__` may import
+            if isinstance(found, type) and issubclass(found, BaseException):
+                return found
+        raise ValueError(f"{self.exception_class_path!r} does not reference a valid exception.")
+
+
+def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob | None]) -> Any:
+    """Return a job's `TaskResult`. Raises `NotFound`, also if the job isn't a known task, or its result has expired."""
+    record = next(iter(records.listed(conn, db, [id])), None) if 0 <= id <= records.MAX_ID else None
+    if record is None or (task_job := find(record.job)) is None:
+        raise NotFound(f"job {id} doesn't exist, or isn't a task of this project")
+    failed = failed_attempts.last_of(conn, db, id, MAX_ATTEMPTS)[::-1] if record.claimed_at else []
+    errors = [_error(each) for each in failed if each.outcome != "interrupted"]
+    if record.state in (State.BLOCKED, State.CANCELLED) or (record.state is State.DEAD and not errors):
+        reason = f"the job is {record.state} ({record.error_category})"
+        errors.append(StoredError(exception_class_path=class_path(JobFailed), traceback=reason))
+    workers = {each.attempt: each.worker for each in failed} | {record.attempt: record.claimed_by}
+    info = CallInfo.read(headers_of(record.headers))
+    result = task_job.result(
+        id,
+        record.queue,
+        info,
+        *_arguments(task_job, records.payload(conn, db, id)),
+        status=_STATUS.get(record.state, TaskResultStatus.FAILED),
+        enqueued_at=info.enqueued_at or record.created_at,
+        started_at=failed[0].started_at if failed else record.claimed_at,
+        last_attempted_at=record.claimed_at,
+        finished_at=record.finished_at,
+        errors=errors,
+        worker_ids=[workers.get(number) or "" for number in range(1, min(record.attempt, MAX_ATTEMPTS) + 1)],
+    )
+    if record.state is State.SUCCEEDED:
+        stored = results.stored(conn, db, id)  # None has no row
+        if stored is None and record.finished_at and record.finished_at + task_job.keep_result <= database_now(conn, db):
+            raise NotFound(f"the result of job {id} has expired")
+        update(result, _return_value=json.loads(stored or "null"))
+    return result
+
+
+def update(result: Any, **fields: Any) -> None:
+    """Change a `TaskResult`. It is frozen, and Django's own backends change it this way."""
+    for name, value in fields.items():
+        object.__setattr__(result, name, value)
+
+
+def _arguments(task_job: TaskJob, payload: bytes) -> tuple[Any, Any]:
+    def collect(*args: Any, **kwargs: Any) -> tuple[Any, Any]:
+        return args, kwargs
+
+    parameters = task_job.job._parameters
+    try:
+        return parameters.call(collect, parameters.decode(payload), None)
+    except CorruptPayload:  # the function's signature has changed since
+        return (), {}
+
+
+def _error(attempt: failed_attempts.FailedAttempt) -> StoredError:
+    path = attempt.error_class or class_path(_CLASS_OF_OUTCOME.get(attempt.outcome, JobFailed))
+    if path == class_path(ResultError):  # Django's name for a return value that isn't JSON
+        path = "TypeError"
+    summary = f"{path} at {attempt.error_location}" if attempt.error_location else f"{path} ({attempt.outcome})"
+    return StoredError(
+        exception_class_path=path if "." in path else f"builtins.{path}", traceback=attempt.error_text or summary
+    )

@@ -1,0 +1,159 @@
+"""Call Django tasks in a worker, and send `task_started` and `task_finished`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, Protocol
+
+from asgiref.sync import iscoroutinefunction, sync_to_async
+
+from rowlock.django import results
+from rowlock.django.compat import TaskContext, TaskResultStatus, signals
+from rowlock.django.config import get_config
+from rowlock.django.database import DjangoDatabase
+from rowlock.django.task_job import CallInfo, TaskJob, django_time
+from rowlock.model.settings.settings import Settings
+from rowlock.model.settlement import State
+from rowlock.worker import process_name
+from rowlock.worker.attempts.stray_tasks import current_context
+from rowlock.worker.monitoring.error_log import log_failure
+from rowlock.worker.monitoring.events import Event
+
+
+class Host(Protocol):
+    """The part of the application that the runner uses."""
+
+    @property
+    def settings(self) -> Settings:
+        """Rowlock's settings."""
+        ...
+
+    @property
+    def database(self) -> DjangoDatabase:
+        """The database of the jobs."""
+        ...
+
+    def find_task(self, name: str) -> TaskJob | None:
+        """Return the task with this job name."""
+        ...
+
+    def task_result(self, id: int) -> Any:
+        """Return a stored job as a `TaskResult`."""
+        ...
+
+
+class TaskRunner:
+    """The handlers of an application's tasks."""
+
+    def __init__(self, app: Host) -> None:
+        self._app = app
+        self._running: dict[tuple[int | None, int | None], Any] = {}
+        """The `TaskResult` of each unsettled attempt, by job id and attempt. With it, a success needs no query."""
+        self._finished: dict[asyncio.AbstractEventLoop, asyncio.Queue[tuple[Event, Any]]] = {}
+
+    def handler(self, task_job: TaskJob) -> Callable[..., Any]:
+        """Return the job's handler."""
+        task = task_job.task
+
+        def call(result: Any) -> Any:
+            context = [TaskContext(task_result=result)] if task.takes_context else []
+            return task.func(*context, *result.args, **result.kwargs)
+
+        def outcome_of(result: Any, returned: Any) -> Any:
+            outcome, value = task_job.outcome(returned, self._app.settings.job.payload_max)
+            results.update(result, _return_value=value)
+            return outcome
+
+        def run(*args: Any, **kwargs: Any) -> Any:
+            result = self._start(task_job, args, kwargs)
+            return outcome_of(result, call(result))
+
+        async def arun(*args: Any, **kwargs: Any) -> Any:
+            result = await sync_to_async(self._start)(task_job, args, kwargs)
+            return outcome_of(result, await call(result))
+
+        handler = arun if iscoroutinefunction(task.func) else run
+        handler.__qualname__ = task.func.__qualname__
+        return handler
+
+    def _start(self, task_job: TaskJob, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        ctx = current_context()
+        assert ctx is not None
+        if ctx.attempt > 1:  # only a retry has earlier errors to read
+            result = self._app.task_result(ctx.id)
+        else:
+            info, now = CallInfo.read(ctx.headers), self._app.database.clock.host_now()
+            result = task_job.result(
+                ctx.id,
+                ctx.queue,
+                info,
+                args,
+                kwargs,
+                status=TaskResultStatus.RUNNING,
+                enqueued_at=info.enqueued_at or ctx.run_at,
+                started_at=now,
+                last_attempted_at=now,
+                worker_ids=[process_name.name()],
+            )
+        if self._finished:  # a handler process gets no events
+            self._running[ctx.id, ctx.attempt] = result
+        _send(signals.task_started, result)
+        return result
+
+    def on_event(self, event: Event) -> None:
+        """Queue `task_finished` if the event ends a task. This runs on the worker's event loop."""
+        result = self._running.pop((event.id, event.attempt), None)
+        has_ended = event.name in ("dead", "blocked") or event.state in (State.SUCCEEDED, State.CANCELLED)
+        if has_ended and (result is not None or self._app.find_task(event.job or "")):
+            self._finished[asyncio.get_running_loop()].put_nowait((event, result))
+
+    @asynccontextmanager
+    async def lifespan(self) -> AsyncGenerator[None]:
+        """Send the queued signals while a worker runs, and the remaining ones when it stops."""
+        loop = asyncio.get_running_loop()
+        queue = self._finished[loop] = asyncio.Queue()
+        sender = asyncio.create_task(self._send_queued(queue), name="rowlock signals")
+        try:
+            yield
+            await queue.join()
+        finally:
+            sender.cancel()
+            del self._finished[loop]
+
+    async def _send_queued(self, queue: asyncio.Queue[tuple[Event, Any]]) -> None:
+        while True:
+            batch = [await queue.get(), *(queue.get_nowait() for _ in range(queue.qsize()))]
+            await sync_to_async(self._send_batch)(batch)  # receivers may use the ORM
+            for _ in batch:
+                queue.task_done()
+
+    def _send_batch(self, batch: Sequence[tuple[Event, Any]]) -> None:
+        with self._app.database.attempt_scope():
+            for event, result in batch:
+                try:
+                    self._send_finished(event, result)
+                except BaseException as error:  # noqa: BLE001 - not even a receiver's SystemExit may stop the worker
+                    log_failure(error, "job %s (%r): can't send the signal task_finished", event.id, event.job)
+
+    def _send_finished(self, event: Event, result: Any) -> None:
+        assert event.id is not None
+        if result is not None and event.state == State.SUCCEEDED:
+            now = django_time(self._app.database.clock.host_now())
+            results.update(result, status=TaskResultStatus.SUCCESSFUL, finished_at=now)
+        else:
+            result = self._app.task_result(event.id)
+        if event.error is None:
+            _send(signals.task_finished, result)
+            return
+        try:
+            raise event.error  # noqa: TRY301 - Django's receivers expect the exception in `sys.exc_info()`
+        except BaseException:  # noqa: BLE001
+            _send(signals.task_finished, result)
+
+
+def _send(signal: Any, result: Any) -> None:
+    backend = get_config().backends.get(result.backend)
+    signal.send_robust(backend and backend.backend_class, task_result=result)

@@ -1,0 +1,151 @@
+"""The database in Django's tests and in memory, where everything runs on Django's connection.
+
+Rowlock opens no connection then. So it sees a test's uncommitted rows, can't reach the real database, and doesn't keep
+the test database from being dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Generator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
+from typing import Any, NoReturn, ParamSpec, TypeVar
+
+from asgiref.sync import sync_to_async
+from django.db.transaction import atomic
+from sqlalchemy import Connection, select
+from typing_extensions import override
+
+from rowlock.django.database import DjangoDatabase
+from rowlock.errors import KitError
+from rowlock.model.settings.settings import Settings
+from rowlock.store import schema
+from rowlock.store.database import Arguments, StoreFunction
+from rowlock.store.migrations import meta
+from rowlock.store.qualify import qualifying
+from rowlock.store.sessions.handler_transaction import JOINED
+from rowlock.store.sqlite_writer import Kind
+from rowlock.store.types import Clock
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_CLOCK = "test_clock"
+"""The row of `rowlock_meta` with the clock's offset. As a row, it is rolled back or flushed with its test."""
+
+request_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("rowlock_request_loop", default=None)
+"""The event loop through which the dashboard's threads reach the thread of the request."""
+
+
+class SharedDatabase(DjangoDatabase):
+    """A database without connections of its own, and with a clock that tests can move."""
+
+    def __init__(self, alias: str, settings: Settings) -> None:
+        super().__init__(alias, settings)
+        self.schema = self.dialect.catalog.test_schema(self.url, self.schema)
+        self.clock = Clock(lambda: self.frozen_at or datetime.now(UTC) + self._offset)
+        self.notify = self.saves_schemas = self.pooler = False
+        self.frozen_at: datetime | None = None
+        """The time during a drain, else None."""
+        self.first_advanced_at: datetime | None = None
+        self._offset = timedelta(0)
+        self._has_functions: object = None
+
+    @override
+    @contextmanager
+    def joined(self) -> Generator[Connection]:
+        with nullcontext() if self.wrapper.in_atomic_block else atomic(using=self.alias), super().joined() as conn:
+            if self._has_functions is not (raw := self.wrapper.connection):
+                with closing(raw.cursor()) as cursor:
+                    self.dialect.connector.add_functions(cursor)
+                self._has_functions = raw
+            if self.frozen_at is None:
+                self._load_clock(conn)
+            yield conn
+
+    def _load_clock(self, conn: Connection) -> None:
+        with qualifying(conn, self):
+            stored = conn.scalar(select(schema.meta.c.value).where(schema.meta.c.name == _CLOCK))
+        seconds, _, first = (stored or "0").partition(" ")
+        self._offset = timedelta(seconds=float(seconds))
+        self.first_advanced_at = datetime.fromisoformat(first) if first else None
+
+    def now(self) -> datetime:
+        """Return the time of the current test."""
+        with self.joined():
+            return self.clock.host_now()
+
+    def advance(self, step: timedelta) -> None:
+        """Move the clock forward until the end of the current test."""
+        now = self.now()
+        first = self.first_advanced_at or now
+        self.run(meta.write, _CLOCK, f"{(self._offset + step).total_seconds()} {first.isoformat()}")
+
+    @contextmanager
+    def frozen(self) -> Generator[datetime]:
+        """Stop the clock during the block, so that slow tasks don't make further jobs due."""
+        self.frozen_at = self.now()
+        try:
+            yield self.frozen_at
+        finally:
+            self.frozen_at = None
+
+    def flush(self) -> None:
+        """Delete all jobs and their data, and reset the clock."""
+        with self.joined() as conn, qualifying(conn, self):
+            for table in reversed(schema.metadata.sorted_tables):
+                conn.execute(table.delete().where(table.c.name == _CLOCK) if table is schema.meta else table.delete())
+
+    @override
+    def run(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        if (loop := request_loop.get()) is not None:
+            return asyncio.run_coroutine_threadsafe(self._arun(Kind.WRITE, function, args, kwargs), loop).result()
+        return self._run_here(function, args, kwargs)
+
+    @override
+    async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
+        return await sync_to_async(self._run_here)(function, args, kwargs)
+
+    def _run_here(self, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
+        with self.begin() as conn, qualifying(conn, self):
+            conn.info[JOINED] = True
+            return function(conn, self, *args, **kwargs)
+
+    @override
+    def attempt_scope(self, *, is_async: bool = False) -> Any:
+        return nullcontext()
+
+    @property
+    @override
+    def holds_by_session(self) -> bool:
+        return False
+
+    @override
+    def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    @override
+    def take_limit_lock(self, conn: Connection) -> None:
+        pass
+
+    @override
+    def confirm_version_set(self, set_id: str, at: datetime) -> None:
+        """Cache nothing, because the test's rollback removes the rows."""
+
+    @override
+    def pause_wait_list_polls(self, queue: str, seconds: float) -> None:
+        """Keep polling, because a drain must find every due job."""
+
+    @override
+    def engine(self) -> NoReturn:
+        raise KitError(
+            "in Django's tests and on in-memory SQLite, Rowlock opens no connections of its own; run jobs with "
+            "rowlock.django.testing.drain(), and use `with app.batch(…)` in sync code"
+        )
+
+    @override
+    def async_engine(self, *, for_blocks: bool = False) -> NoReturn:
+        self.engine()

@@ -1,0 +1,64 @@
+"""Django's `Task` with Rowlock's options."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Self
+
+from rowlock.declare.group import JobOptions
+from rowlock.django import compat
+from rowlock.model.enqueue_options import EnqueueOptions
+from rowlock.model.job import Call
+from rowlock.model.validation import did_you_mean
+
+# Django has its own words for the excluded options, or they don't apply to untyped arguments.
+JOB_OPTIONS = frozenset(JobOptions.__annotations__) - {"name", "queue", "priority", "database", "accepts", "signature"}
+ENQUEUE_OPTIONS = frozenset(EnqueueOptions.__annotations__) - {"queue", "priority", "run_at"} | {"detached"}
+TASK_OPTIONS = JOB_OPTIONS | ENQUEUE_OPTIONS - {"batch"}
+
+_BaseTask: Any = compat.Task
+_DJANGO_FIELDS = frozenset(each.name for each in fields(_BaseTask))
+
+
+@dataclass(frozen=True, kw_only=True, init=False)
+class Task(_BaseTask):
+    """The task that `@task` creates for Rowlock's backend. Further keywords are the options of `@app.job`."""
+
+    options: Mapping[str, Any] = field(compare=False, repr=False)
+    """Rowlock's options from `@task(…)`."""
+    enqueue_options: Mapping[str, Any] = field(compare=False, repr=False)
+    """Rowlock's options from `using(…)`."""
+
+    def __init__(self, **keywords: Any) -> None:
+        standard = {name: keywords.pop(name) for name in _DJANGO_FIELDS & keywords.keys()}
+        object.__setattr__(self, "enqueue_options", keywords.pop("enqueue_options", {}))
+        object.__setattr__(self, "options", {**keywords.pop("options", {}), **keywords})
+        check_names(self.options, TASK_OPTIONS, "@task")
+        super().__init__(**standard)
+
+    def using(self, **options: Any) -> Self:
+        """Return a copy of the task with options for its enqueues.
+
+        Args:
+            **options: Django's `priority`, `queue_name`, `run_after` and `backend`, and those of Rowlock's
+                `job.using`, such as `key`, `delay`, `lock`, `debounce`, `expires`, `batch` and `detached`.
+
+        Raises:
+            TypeError: An option is unknown.
+        """
+        standard = {name: options.pop(name) for name in _DJANGO_FIELDS & options.keys()}
+        check_names(options, ENQUEUE_OPTIONS, "using")
+        task = super().using(**standard)
+        return replace(task, enqueue_options={**self.enqueue_options, **options}) if options else task
+
+    def prepare(self, /, *args: Any, **kwargs: Any) -> Call:
+        """Return a validated call for `app.enqueue_many`, `app.batch` or a schedule. Raises as `enqueue` does."""
+        return self.get_backend().prepare(self, args, kwargs)
+
+
+def check_names(options: Mapping[str, Any], known: frozenset[str], where: str) -> None:
+    """Raise TypeError for the first unknown option."""
+    for name in sorted(options.keys() - known):
+        hint = did_you_mean(name, known | _DJANGO_FIELDS) or f"; Rowlock's options are {', '.join(sorted(known))}"
+        raise TypeError(f"{where} got an unexpected keyword argument {name!r}{hint}")

@@ -1,0 +1,165 @@
+"""The Rowlock job behind a Django task: its options, its enqueues, and its `TaskResult`."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import msgspec
+from django.conf import settings
+from django.utils import timezone
+
+from rowlock.declare.group import JobGroup
+from rowlock.django.arguments import as_enqueued, parameters_of, to_json_value
+from rowlock.django.compat import TaskResult, TaskResultStatus
+from rowlock.django.config import DEFAULT_MAX_ATTEMPTS, DEFAULT_TIMEOUT_S, get_config
+from rowlock.django.task import JOB_OPTIONS, TASK_OPTIONS, check_names
+from rowlock.errors import DeclarationError, ResultError
+from rowlock.features.results.codec import KeptResult
+from rowlock.model.durations import MAX_DELAY
+from rowlock.model.enqueue_options import read_options
+from rowlock.model.job import Call
+from rowlock.model.limits import Template, fill
+from rowlock.model.payload.parameters import Parameters
+from rowlock.model.settlement import is_outcome
+from rowlock.model.source_location import Site
+from rowlock.model.validation import check_int, check_span
+
+HEADER = "django"
+_ZERO_PRIORITY = 100
+"""Rowlock's priority for Django's 0. In Django a higher number runs first, and in Rowlock a lower one."""
+
+
+class CallInfo(msgspec.Struct, omit_defaults=True):
+    """The parts of a `TaskResult` that a claim doesn't return. They travel in a header, which saves a query."""
+
+    enqueued_at: datetime | None = None
+    run_after: datetime | None = None
+    backend: str | None = None
+    priority: int | None = None
+    positional: int | None = None
+
+    @classmethod
+    def read(cls, headers: Mapping[str, str]) -> CallInfo:
+        """Return the header's content. Jobs of a schedule have none."""
+        try:
+            return msgspec.json.decode(headers.get(HEADER, "{}"), type=cls)
+        except msgspec.MsgspecError:
+            return cls()
+
+
+class TaskJob:
+    """A task, declared as a job of `group`. Raises `DeclarationError` or TypeError for an invalid option."""
+
+    def __init__(
+        self, task: Any, group: JobGroup, handler_of: Callable[[TaskJob], Callable[..., Any]], retention: timedelta
+    ) -> None:
+        self.task, name = task, task.module_path
+        code = getattr(inspect.unwrap(task.func), "__code__", task.func.__code__)
+        site = Site(task.func.__module__, code.co_filename, code.co_firstlineno)
+        where = f"task {name!r} ({site})"
+        options = _options_of(task)
+        priority = check_int(options.pop("priority"), what=f"{where}: priority", low=-100, high=100)
+        declared = {"queue": options.pop("queue_name"), "priority": _ZERO_PRIORITY - priority}
+        keep = options.pop("keep_result", None) or retention
+        self.keep_result = check_span(keep, what=f"{where}: keep_result", low=timedelta(seconds=1), high=MAX_DELAY)
+        self._codec = KeptResult(Any, self.keep_result, job=where, names={})
+        declared |= {option: options.pop(option) for option in JOB_OPTIONS & options.keys()}
+
+        self._signature = parameters_of(task)
+        parameters = Parameters(self._signature, where=where, names={})
+        key = options.pop("key", None)
+        self._key = None if key is None else Template(key, what=f"{where}: key")
+        if self._key is not None and (problem := self._key.unknown_field(parameters.names)):
+            raise DeclarationError(problem)
+        self._enqueue_defaults = options
+        try:
+            checked = {option: value for option, value in options.items() if option != "detached"}
+            read_options({**checked, "key": "any"}, max_timeout=MAX_DELAY)
+        except ValueError as error:
+            raise DeclarationError(f"{where}: {error}") from None
+        self.job = group._add_job(where, name, parameters, declared, {}, handler_of(self), site)
+
+    def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: datetime | None) -> Call:
+        """Return a call of `task`, which may differ from the declared one by `using`. The arguments must be JSON."""
+        options = {**self._enqueue_defaults, **getattr(task, "enqueue_options", {})}
+        if self._key is not None and "key" not in options:
+            payload = self.job.prepare(*args, **kwargs).request.payload
+            options["key"] = fill(self._key.text, self.job._parameters.template_values(payload))
+        if task.queue_name != self.task.queue_name:
+            options["queue"] = task.queue_name
+        priority = None if task.priority == self.task.priority else int(task.priority)
+        if priority is not None:
+            options["priority"] = _ZERO_PRIORITY - priority
+        if (run_at := task.run_after) is not None:
+            if timezone.is_naive(run_at):
+                run_at = timezone.make_aware(run_at, timezone.get_default_timezone())
+            options["run_at"] = run_at
+        backend = None if task.backend == self.task.backend else task.backend
+        info = CallInfo(_plain(now), _plain(run_at), backend, priority, len(args) if kwargs else None)
+        options["headers"] = {**(options.get("headers") or {}), HEADER: msgspec.json.encode(info).decode()}
+        return self.job.using(**options).prepare(*args, **kwargs)
+
+    def result(
+        self, id: int, queue: str, info: CallInfo, args: Sequence[Any], kwargs: Mapping[str, Any], **fields: Any
+    ) -> Any:
+        """Return the `TaskResult` of a stored job. `fields` has its status, times, errors and workers."""
+        changes = {
+            "queue_name": queue,
+            "priority": _ZERO_PRIORITY - self.job.priority if info.priority is None else info.priority,
+            "run_after": django_time(info.run_after),
+            "backend": info.backend if info.backend in get_config().backends else self.task.backend,
+        }
+        task = self.task
+        if any(getattr(task, name) != value for name, value in changes.items()):
+            task = replace(task)
+            for name, value in changes.items():  # bypass validation, because the queue may have left QUEUES since
+                object.__setattr__(task, name, value)
+        return new_result(task, id, *as_enqueued(self._signature, args, kwargs, info.positional), **fields)
+
+    def outcome(self, returned: Any, max_bytes: int) -> tuple[Any, Any]:
+        """Return the outcome for the worker, and the return value as it is stored. Raises `ResultError`."""
+        if returned is None or is_outcome(returned):
+            return returned, None
+        try:
+            value = to_json_value(returned)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise ResultError("the task's return value isn't JSON; return JSON or None") from error
+        return self._codec.outcome_of(value, max_bytes), value
+
+
+def new_result(task: Any, id: int, args: list[Any], kwargs: dict[str, Any], **fields: Any) -> Any:
+    """Return a `TaskResult`. Without `fields`, it describes a task that has never started."""
+    times = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+    fields |= {name: django_time(fields.get(name)) for name in times}
+    fields = {"status": TaskResultStatus.READY, "errors": [], "worker_ids": [], **fields}
+    return TaskResult(task=task, id=str(id), args=args, kwargs=kwargs, backend=task.backend, **fields)
+
+
+def django_time(moment: datetime | None) -> datetime | None:
+    """Return an aware time in the form of `timezone.now()`."""
+    return moment if moment is None or settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
+
+
+def _plain(moment: datetime | None) -> Any:
+    """Return a time that msgspec can encode. It refuses subclasses of `datetime`, such as freezegun's."""
+    return moment and moment.astimezone(UTC).isoformat()
+
+
+def _options_of(task: Any) -> dict[str, Any]:
+    """Return the task's options. Those by name in `OPTIONS` win over `@task(…)`, and that over the defaults."""
+    config = get_config()
+    defaults = config.backends.get(task.backend, config).options
+    by_name = config.options.get("TASKS", {}).get(task.module_path, {})
+    check_names(by_name, TASK_OPTIONS | {"priority", "queue_name"}, f"OPTIONS['TASKS'][{task.module_path!r}]")
+    return {
+        "max_attempts": defaults.get("MAX_ATTEMPTS", DEFAULT_MAX_ATTEMPTS),
+        "timeout": defaults.get("TIMEOUT", DEFAULT_TIMEOUT_S),
+        "priority": int(task.priority),
+        "queue_name": task.queue_name,
+        **getattr(task, "options", {}),
+        **by_name,
+    }

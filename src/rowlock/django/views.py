@@ -1,0 +1,106 @@
+"""Serve the dashboard from a Django view, under WSGI and ASGI, with Django's login and permissions."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from asgiref.sync import async_to_sync
+from django.conf import global_settings, settings
+from django.contrib.auth.decorators import login_not_required
+from django.contrib.auth.views import redirect_to_login
+from django.core.exceptions import PermissionDenied
+from django.db import connections
+from django.db.transaction import non_atomic_requests
+from django.http import HttpResponse
+from django.urls import NoReverseMatch, is_valid_path, reverse
+from django.views.decorators.csrf import csrf_exempt
+
+from rowlock.django.application import get_app
+from rowlock.django.shared_database import request_loop
+from rowlock.web.access import Access
+
+_ACCESS = "rowlock.access"
+
+
+def access_of(user: Any) -> Access | None:
+    """Return what a user may do with jobs, or None if they may not see them."""
+    act = user.has_perm("rowlock.change_job")
+    if not (act or user.has_perm("rowlock.view_job")):
+        return None
+    name = str(user.get_username()).encode()[:255].decode(errors="ignore")
+    return Access(name, act=act, payloads=user.has_perm("rowlock.view_payload"))
+
+
+def non_atomic(view: Any) -> Any:
+    """Exempt a view from `ATOMIC_REQUESTS`. On SQLite, that transaction would lock Rowlock's connections out."""
+    for alias in connections:
+        view = non_atomic_requests(using=alias)(view)
+    return view
+
+
+@non_atomic
+@login_not_required  # this view redirects to the login itself
+@csrf_exempt  # the dashboard checks its own token and the origin
+def dashboard(request: Any, path: str = "") -> HttpResponse:
+    """Return the dashboard's page at `path`."""
+    if not request.user.is_authenticated:
+        if "HX-Request" in request.headers:  # the session has expired during an automatic refresh
+            return HttpResponse(status=204, headers={"HX-Refresh": "true"})
+        return redirect_to_login(request.get_full_path(), _login_url())
+    if (access := access_of(request.user)) is None:
+        raise PermissionDenied("The dashboard needs the permission rowlock.view_job.")
+    get_app().load_tasks()
+    headers = {name.lower(): value for name, value in request.headers.items()} | {"host": request.get_host()}
+    scope = {
+        "type": "http",
+        "asgi": {"version": "3.0", "spec_version": "2.4"},
+        "http_version": "1.1",
+        "method": request.method,
+        "scheme": request.scheme,
+        "path": request.path,
+        "root_path": request.path.removesuffix(path).rstrip("/"),
+        "query_string": request.META.get("QUERY_STRING", "").encode("latin-1", "replace"),
+        "headers": [(name.encode(), str(value).encode("latin-1", "replace")) for name, value in headers.items()],
+        _ACCESS: access,
+    }
+    return async_to_sync(_call)(scope, request.body)
+
+
+def _login_url() -> str:
+    """Return `LOGIN_URL`, or the admin's login if the project has no other."""
+    if settings.LOGIN_URL == global_settings.LOGIN_URL and not is_valid_path(settings.LOGIN_URL):
+        with suppress(NoReverseMatch):
+            return reverse("admin:login")
+    return settings.LOGIN_URL
+
+
+@cache
+def _application() -> Any:
+    return get_app().dashboard(authorize=lambda request: request.scope[_ACCESS])
+
+
+async def _call(scope: dict[str, Any], body: bytes) -> HttpResponse:
+    response = HttpResponse()
+    incoming: asyncio.Queue[dict[str, Any]] = asyncio.Queue()
+    incoming.put_nowait({"type": "http.request", "body": body})
+
+    async def send(message: dict[str, Any]) -> None:
+        if message["type"] == "http.response.body":
+            response.write(message.get("body", b""))
+            return
+        response.status_code = message["status"]
+        for name, value in message["headers"]:
+            if name == b"set-cookie":
+                response.cookies.load(value.decode("latin-1"))
+            else:
+                response[name.decode()] = value.decode("latin-1")
+
+    token = request_loop.set(asyncio.get_running_loop())
+    try:
+        await _application()(scope, incoming.get, send)
+    finally:
+        request_loop.reset(token)
+    return response
