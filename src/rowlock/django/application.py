@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
 from asgiref.sync import sync_to_async
@@ -24,7 +22,7 @@ from rowlock.django.databases import DjangoDatabases
 from rowlock.django.runner import TaskRunner
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
-from rowlock.errors import DeclarationError, KitError, StartRefused
+from rowlock.errors import DeclarationError, StartRefused
 from rowlock.features.results.operations import Results
 from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context

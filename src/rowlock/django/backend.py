@@ -94,6 +94,12 @@ def _warn_if_unserved(name: str, queue: str) -> None:
             "module to OPTIONS['IMPORTS'] in TASKS",
             name,
         )
-    served = {*app.declared_queues, *app.settings.job.queues, *(each.queue_name for each in registry.tasks.copy().values())}
+    served = {
+        *app.declared_queues,
+        *app.settings.job.queues,
+        *(each.queue_name for each in registry.tasks.copy().values()),
+    }
     if queue not in served:
-        log.warning("task %r is enqueued to the queue %r, which no worker serves; add it to QUEUES in TASKS", name, queue)
+        log.warning(
+            "task %r is enqueued to the queue %r, which no worker serves; add it to QUEUES in TASKS", name, queue
+        )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Generator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import datetime
 from typing import Any, ParamSpec, TypeVar
 
@@ -21,7 +21,7 @@ from rowlock.django.transaction import AtomicTransaction
 from rowlock.errors import NotMigrated, SettingsError
 from rowlock.features.installed import FEATURES
 from rowlock.model.settings.settings import Settings
-from rowlock.store import migrations, sockets
+from rowlock.store import migrations
 from rowlock.store.database import Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.driver_errors import translated
@@ -53,7 +53,10 @@ class DjangoDatabase(Database):
             features=FEATURES,
             schema=entry.schema,
         )
-        supported = {"schema": self.dialect.catalog.has_schemas, "pooler": self.dialect.connector.has_transaction_poolers}
+        supported = {
+            "schema": self.dialect.catalog.has_schemas,
+            "pooler": self.dialect.connector.has_transaction_poolers,
+        }
         for name, is_supported in supported.items():
             if getattr(entry, name) is not None and not is_supported:
                 raise SettingsError(f"TASKS: {self.dialect.label} doesn't support database.default.{name}; remove it")

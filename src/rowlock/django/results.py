@@ -75,7 +75,11 @@ def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob 
     )
     if record.state is State.SUCCEEDED:
         stored = results.stored(conn, db, id)  # None has no row
-        if stored is None and record.finished_at and record.finished_at + task_job.keep_result <= database_now(conn, db):
+        if (
+            stored is None
+            and record.finished_at
+            and record.finished_at + task_job.keep_result <= database_now(conn, db)
+        ):
             raise NotFound(f"the result of job {id} has expired")
         update(result, _return_value=json.loads(stored or "null"))
     return result

@@ -1,0 +1,236 @@
+"""Tests that run inside the project, under Django's test runner and under pytest-django."""
+
+import io
+import sys
+from contextlib import suppress
+from datetime import date, timedelta
+
+import pytest
+from django.conf import settings
+from django.core.checks import run_checks
+from django.core.management import call_command
+from django.db import IntegrityError, connection, transaction
+from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
+from django.utils import timezone
+
+from rowlock.django import app
+from rowlock.django.compat import TaskResultDoesNotExist, signals
+from rowlock.django.testing import aadvance, adrain, advance, drain, enqueued
+from rowlock.errors import StartRefused, TransactionMisuse
+from shop import tasks
+from shop.models import texts
+
+
+def with_options(**options):
+    return override_settings(TASKS={"default": {**settings.TASKS["default"], "OPTIONS": settings.OPTIONS | options}})
+
+
+def finished(result, **options):
+    drain(**options)
+    result.refresh()
+    return result
+
+
+def unlisted():
+    pass
+
+
+class Tasks(TestCase):  # contract: G1
+    def test_result(self):
+        result = tasks.echo.using(priority=5, queue_name="mail").enqueue({1: ("é😀", 2.5)}, other=b"x")
+        assert (result.status, result.args, result.kwargs) == ("READY", [{"1": ["é😀", 2.5]}], {"other": "x"})
+        assert tasks.echo.get_result(result.id) == result
+        assert finished(result).return_value == {"1": ["é😀", 2.5]}
+        assert result.attempts == 1
+        assert result.enqueued_at <= result.started_at <= result.finished_at <= timezone.now()
+        advance(days=8)
+        for id in (result.id, "0", "-1", "x", "9" * 19, "9" * 5000):
+            with pytest.raises(TaskResultDoesNotExist):
+                tasks.echo.get_result(id)
+
+    def test_invalid_calls(self):
+        for call in (tasks.write.enqueue, lambda: tasks.write.enqueue(object()), lambda: tasks.write.using(kye=1)):
+            with pytest.raises(TypeError):
+                call()
+        with pytest.raises(TypeError, match="max_attempts"):
+            tasks.task(max_attempt=1)(unlisted)
+        assert enqueued(tasks.write) == []
+
+    def test_priority_and_run_after(self):
+        tasks.write.using(run_after=timezone.now() + timedelta(hours=1)).enqueue("later")
+        for priority in (-100, 100, 0):
+            tasks.write.using(priority=priority).enqueue(str(priority))
+        assert drain() == 3
+        advance(hours=1)
+        drain(schedules=False)
+        assert texts() == ["100", "0", "-100", "later"]
+
+    def test_retries_and_signals(self):
+        seen = []
+
+        def receiver(task_result, **_):
+            seen.append((task_result.status, sys.exc_info()[0]))
+
+        for signal in (signals.task_enqueued, signals.task_started, signals.task_finished):
+            signal.connect(receiver)
+            self.addCleanup(signal.disconnect, receiver)
+        result = tasks.fail.enqueue()
+        with pytest.raises(OSError, match="secret"):
+            drain()
+        assert finished(result).status == "READY"
+        advance(hours=2)
+        assert finished(result, allow_failures=True, schedules=False).status == "FAILED"
+        assert texts() == ["attempt 1 after 0 errors", "attempt 2 after 1 errors"]
+        assert seen == [("READY", None), ("RUNNING", None), ("RUNNING", None), ("FAILED", OSError)]
+        assert [error.exception_class for error in result.errors] == [OSError, OSError]
+        assert "shop/tasks.py" in result.errors[0].traceback
+        assert "secret" not in result.errors[0].traceback
+
+    def test_full_errors_inline(self):
+        with with_options(ERRORS="full", INLINE=True):
+            assert "OSError: secret text" in tasks.fail.enqueue().errors[0].traceback
+            assert tasks.book.enqueue("a").return_value == {"a": [1]}
+        assert tasks.echo.enqueue().status == "READY"
+
+    def test_invalid_return_value_is_not_retried(self):
+        result = finished(tasks.not_json.enqueue(), allow_failures=True)
+        assert (result.status, result.errors[0].exception_class) == ("FAILED", TypeError)
+
+    def test_key_lock_and_progress(self):
+        first = tasks.index.enqueue(7)
+        assert tasks.index.enqueue(doc=7).id == first.id != tasks.index.using(key="other").enqueue(7).id
+        assert drain() == 2
+        record = app.jobs.get(int(first.id))
+        assert (record.key, record.lock_name, record.progress.done) == ("doc:7", "doc:7", 1)
+        assert (record.max_attempts, record.timeout_ms) == (3, 3_600_000)
+
+    def test_options_by_name(self):
+        tasks.third_party.enqueue()
+        record = app.jobs.get(int(tasks.third_party.enqueue().id))
+        assert (record.max_attempts, record.queue, drain()) == (7, "mail", 1)
+        advance(hours=2)
+        assert drain(task=tasks.third_party) == 1
+
+    def test_decorator_that_changes_arguments(self):
+        assert finished(tasks.decorated.enqueue(1)).return_value == ["client", 1]
+        assert finished(tasks.decorated.enqueue(number=2, loud=True)).return_value == ["CLIENT", 2]
+
+    def test_schedule(self):
+        advance(days=4 * 365 + 1)
+        assert drain(task=tasks.leap_day) == 1
+
+    def test_batch(self):
+        with app.batch(then=tasks.write.prepare("end")) as batch:
+            tasks.write.using(batch=batch).enqueue("part")
+        drain()
+        assert texts() == ["part", "end"]
+
+    async def test_async(self):
+        result = await tasks.awrite.using(delay="1m").aenqueue("a")
+        await aadvance("1m")
+        await adrain()
+        await result.arefresh()
+        assert result.return_value == "a"
+        job = await tasks.typed.aenqueue(date(2030, 1, 1))
+        assert await tasks.typed.await_result(job.id, timeout=1) == date(2030, 1, 1)
+
+    def test_stored_names_are_not_imported(self):  # contract: Z4
+        failed, forged = finished(tasks.fail.enqueue(), allow_failures=True), tasks.echo.enqueue()
+        with connection.cursor() as cursor:
+            cursor.execute("UPDATE rowlock_attempt SET error_class = 'this.Error'")
+            cursor.execute("UPDATE rowlock_job SET job = 'this.s' WHERE id = %s", [int(forged.id)])
+        with pytest.raises(ValueError, match="valid exception"):
+            _ = finished(failed).errors[0].exception_class
+        with pytest.raises(TaskResultDoesNotExist):
+            forged.refresh()
+        assert "this" not in sys.modules
+
+    def test_warnings_for_unserved_tasks(self):
+        any_queue = override_settings(TASKS={"default": {"BACKEND": "rowlock.django.Backend", "QUEUES": []}})
+        with any_queue, self.assertLogs("rowlock") as logs:
+            tasks.task(unlisted).using(queue_name="other").enqueue()
+        assert "IMPORTS" in logs.output[0]
+        assert "QUEUES" in logs.output[1]
+
+    def test_commands(self):  # contract: G3
+        tasks.echo.enqueue()
+        call_command("dumpdata", "rowlock", "--all", stdout=(out := io.StringIO()))
+        assert out.getvalue() == "[]"
+        call_command("rowlock", "jobs", "list", "--json", stdout=out)
+        assert "shop.tasks.echo" in out.getvalue()
+        call_command("makemigrations", "rowlock", "--check", stdout=out)
+
+
+class TransactionCases:  # contract: G2
+    def setUp(self):
+        assert app.jobs.list().items == []
+        assert abs(advance(0).timestamp() - timezone.now().timestamp()) < 600
+
+    def tearDown(self):
+        advance(hours=1)  # the next test must see neither this nor the jobs
+
+    def test_rollback(self):
+        with transaction.atomic():
+            kept = tasks.write.enqueue("kept")
+            with suppress(KeyError), transaction.atomic():
+                tasks.write.enqueue("lost")
+                tasks.typed.enqueue(date(2030, 1, 1))
+                raise KeyError
+        assert [str(job.id) for job in app.jobs.list().items] == [kept.id]
+
+    def test_transactional(self):
+        tasks.book.enqueue("a")
+        tasks.book.enqueue("b", "raise")
+        swallowed = finished(tasks.book.enqueue("c", "swallow"), allow_failures=True)
+        assert sorted(texts()) == ["a", "callback of a", "child of a"]
+        assert swallowed.errors[0].exception_class is TransactionMisuse
+
+    def test_failed_query_leaves_the_test_usable(self):
+        assert finished(tasks.break_query.enqueue(), allow_failures=True).errors[0].exception_class is IntegrityError
+
+
+class InTestCase(TransactionCases, TestCase):
+    pass
+
+
+class InTransactionTestCase(TransactionCases, TransactionTestCase):
+    pass
+
+
+class OtherRouter:
+    def allow_migrate(self, db, app_label, **hints):
+        return app_label != "rowlock"
+
+
+class WithoutDatabase(SimpleTestCase):  # contract: G4, G5
+    def test_no_database_is_reached(self):
+        for call in (tasks.echo.enqueue, tasks.echo.using(detached=True).enqueue, app.jobs.list, drain):
+            with pytest.raises((AssertionError, RuntimeError), match="not allowed"):
+                call()
+        with pytest.raises(StartRefused, match="drain"):
+            app.validate()
+
+    def test_checks(self):
+        def echo(**options):
+            return with_options(TASKS={"shop.tasks.echo": options})
+
+        for change, id, words in [
+            (with_options(TIMEOUTS=1), "E002", "'TIMEOUT'"),
+            (with_options(IMPORTS="shop"), "E002", "a list"),
+            (with_options(DATABASE="other"), "E002", "DATABASES"),
+            (with_options(ERRORS="all"), "E002", "full"),
+            (with_options(LIMITS={"a": {"rat": 1}}), "E002", "rat"),
+            (with_options(SETTINGS={"job": {"worker": 1}}), "E002", "workers"),
+            (with_options(IMPORTS=["shop.missing"]), "E003", "shop.missing"),
+            (echo(max_attempts=0), "E004", "max_attempts"),
+            (echo(key="{missing}"), "E004", "value"),
+            (echo(limit="missing"), "E004", "no limit"),
+            (with_options(TASKS={"shop.tasks.awrite": {"transactional": True}}), "E004", "async"),
+            (override_settings(DATABASE_ROUTERS=[OtherRouter()]), "E005", "router"),
+            (with_options(TASKS={"shop.tasks.ecko": {}}), "W003", "shop.tasks.echo"),
+        ]:
+            with change:
+                [message] = run_checks(tags=["rowlock"])
+            assert (message.id, bool(message.hint)) == (f"rowlock.{id}", True), message
+            assert words in str(message), message
+            assert run_checks(tags=["rowlock"]) == []

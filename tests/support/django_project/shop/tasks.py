@@ -1,0 +1,138 @@
+import functools
+import os
+import threading
+import time
+from contextlib import suppress
+from datetime import date
+from pathlib import Path
+
+from asgiref.sync import sync_to_async
+from django.db import IntegrityError, transaction
+
+import rowlock
+from rowlock.django import app
+from rowlock.django.compat import signals
+from shop.models import Note
+from support.waiting import wait_until
+
+try:
+    from django.tasks import task
+except ImportError:
+    from django_tasks import task
+
+
+@task
+def echo(value: "NotImported" = None, other=None):  # noqa: F821
+    return value
+
+
+@task
+def write(text):
+    Note.objects.create(text=text)
+
+
+@task
+async def awrite(text):
+    return (await Note.objects.acreate(text=text)).text
+
+
+@task(max_attempts=2, backoff="1h", takes_context=True)
+def fail(context):
+    Note.objects.create(text=f"attempt {context.attempt} after {len(context.task_result.errors)} errors")
+    raise OSError("secret text")
+
+
+@task
+def not_json():
+    return {1, 2}
+
+
+@task(max_attempts=1)
+def break_query():
+    with transaction.atomic(durable=True):
+        pass
+    Note.objects.create(text=None)
+
+
+@task(transactional=True, max_attempts=1, timeout=60)
+def book(text, then=None):
+    note = Note.objects.create(text=text, data={"a": [1]})
+    write.enqueue(f"child of {text}")
+    transaction.on_commit(lambda: Note.objects.create(text=f"callback of {text}"))
+    if then == "raise":
+        raise ValueError
+    if then == "swallow":
+        with suppress(IntegrityError):
+            Note.objects.create(text=None)
+        return None
+    if then == "bad callback":
+        transaction.on_commit(lambda: 1 / 0)
+    if then == "wait":
+        Path("started").touch()
+        wait_until(Path("proceed").exists, 60)
+    return Note.objects.get(pk=note.pk).data
+
+
+@task(transactional=True, max_attempts=100, timeout=2, lease=2.5, backoff=0.1)
+def count(number):
+    Note.objects.exists()
+    Note.objects.create(text=str(number))
+    time.sleep(0.01)
+
+
+@task(key="doc:{doc}", lock="doc:{doc}")
+def index(doc, version=0):
+    rowlock.current_context().progress(1, 2)
+    return version
+
+
+def with_client(function):
+    @functools.wraps(function)
+    def wrapper(*args, loud=False, **kwargs):
+        return function("CLIENT" if loud else "client", *args, **kwargs)
+
+    return wrapper
+
+
+@task
+@with_client
+def decorated(client, number):
+    return [client, number]
+
+
+@task
+def third_party():
+    pass
+
+
+@task(executor="process")
+def in_process():
+    Note.objects.exists()
+    return os.getpid()
+
+
+both = threading.Barrier(2, timeout=30)
+
+
+@task(max_attempts=1)
+async def meet():
+    await sync_to_async(both.wait)()
+
+
+@task(schedule="0 0 29 2 *", catch_up="latest")
+def leap_day():
+    Note.objects.create(text="leap day")
+
+
+@app.job(max_attempts=1, timeout=60, transactional=True, keep_result="1h")
+def typed(day: date) -> date:
+    Note.objects.create(text=f"year {day.year}")
+    return day
+
+
+def on_finished(task_result, **_):
+    if task_result.args == ["signal"]:
+        Note.objects.create(text=f"finished with {task_result.return_value}")
+
+
+signals.task_finished.connect(on_finished)

@@ -1,0 +1,45 @@
+"""The admin and the dashboard, through Django's test clients."""
+
+from asgiref.sync import async_to_sync
+from django.contrib.auth.models import Permission, User
+from django.test import TestCase
+
+from rowlock.django import app
+from shop import tasks
+
+LIST = "/admin/rowlock/job/"
+
+
+class Permissions(TestCase):  # contract: G3, G6
+    def setUp(self):
+        self.id = int(tasks.echo.enqueue("private-argument").id)
+        self.page = f"/ops/jobs/jobs/{self.id}"
+        self.user = User.objects.create(username="ann", is_staff=True)
+        self.client.force_login(self.user)
+
+    def grant(self, codename):
+        self.user.user_permissions.add(Permission.objects.get(codename=codename))
+
+    def test_reading(self):
+        assert [self.client.get(path).status_code for path in (LIST, self.page)] == [403, 403]
+        self.grant("view_job")
+        self.assertContains(self.client.get(LIST), f'href="{self.page}"')
+        self.assertNotContains(self.client.get(LIST, {"state": "dead"}), self.page)
+        for query in ({"state": "x"}, {"after": "x"}, {"job": "\0"}):
+            assert self.client.get(LIST, query).status_code == 400
+        self.assertNotContains(self.client.get(self.page, {"payload": 1}), "private-argument")
+        self.grant("view_payload")
+        self.async_client.force_login(self.user)
+        self.assertContains(async_to_sync(self.async_client.get)(self.page, {"payload": 1}), "private-argument")
+        self.client.logout()
+        self.assertRedirects(self.client.get(self.page), f"/admin/login/?next={self.page}")
+
+    def test_changing(self):
+        self.grant("view_job")
+        assert self.client.post(LIST, {"action": "cancel", "id": self.id}).status_code == 403
+        self.grant("change_job")
+        assert self.client.post("/ops/jobs/change", {"action": "cancel", "id": self.id}).status_code == 403  # no token
+        self.assertContains(self.client.post(LIST, {"action": "replay", "id": self.id}, follow=True), "Replayed 0 of 1")
+        assert app.jobs.get(self.id).state == "pending"
+        self.client.post(LIST, {"action": "cancel", "id": self.id})
+        assert tasks.echo.get_result(self.id).status == "FAILED"

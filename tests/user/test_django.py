@@ -1,0 +1,224 @@
+"""Rowlock in a Django project. Most assertions are in the project's own tests, in support/django_project/shop."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+
+import rowlock
+from rowlock.store.migrations import MIGRATIONS
+from support.browser import browser
+from support.databases import Database, new_name
+from support.django_site import Site, all_drivers
+from support.own import free_port
+from support.secured import secured
+from support.waiting import wait_until
+
+
+@all_drivers
+def test_test_runner(database: Database, dialect: str, driver: str, tmp_path: Path) -> None:
+    # contract: G1, G2, G3, G4, G5, G6
+    site = Site(tmp_path, database.url, driver)
+    if dialect == "sqlite":
+        site.configure("INSTALLED_APPS += WEB_APPS")
+        site.manage("test", "shop.cases", "shop.web_cases")
+        assert not (tmp_path / "test.db").exists()
+    else:
+        site.configure(f"DB['TEST'] = {{'NAME': {new_name()!r}}}; DB['OPTIONS'].pop('options', None); USE_TZ = False")
+        site.manage("test", "shop.cases")
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("command", ["manage.py test shop.cases --parallel 2", "-m pytest shop/cases.py --no-migrations"])
+def test_other_test_runners(command: str, tmp_path: Path) -> None:  # contract: G4
+    real = f"sqlite:///{tmp_path}/real.db"
+    Site(tmp_path, real, settings=f"OPTIONS['URL'] = {real!r}; USE_TZ = False").python(*command.split())
+    assert not (tmp_path / "real.db").exists()
+
+
+def test_each_migration_has_a_django_migration() -> None:  # contract: G3
+    assert len(list(Path(rowlock.__file__).parent.glob("django/migrations/0*.py"))) == len(MIGRATIONS)
+
+
+@pytest.mark.rest
+@all_drivers
+def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  # contract: G1, G2, G3
+    with Site(tmp_path, database.url, driver, "DB['OPTIONS'].update({'timeout': 60} if 'sqlite' in DB['ENGINE'] else {})") as site:
+        site.run(
+            """
+            from datetime import date
+            kept = tasks.echo.enqueue("signal")
+            with transaction.atomic():
+                Note.objects.create(text="rolled back")
+                tasks.write.enqueue("rolled back").refresh()
+                assert tasks.index.enqueue(1).id == tasks.index.enqueue(1).id
+                tasks.typed.enqueue_many([date(1999, 1, 1)] * 2)
+                with app.batch(then=tasks.write.prepare("rolled back")) as batch:
+                    tasks.write.using(batch=batch).enqueue("rolled back")
+                app.jobs.cancel(int(kept.id))
+                transaction.set_rollback(True)
+            assert [(str(job.id), job.state) for job in app.jobs.list().items] == [(kept.id, "pending")]
+            tasks.typed.enqueue(date(2030, 1, 1))
+            assert tasks.index.enqueue(1).id == tasks.index.enqueue(1).id
+            """,
+            migrate=True,
+        )
+        worker = site.worker(*(["--max-jobs", "1000"] if driver == "psycopg" else []))  # once under a supervisor
+        site.run(f"""
+            assert finished(tasks.book.enqueue("a")).return_value == {{"a": [1]}}
+            assert finished(tasks.book.enqueue("b", "bad callback")).status == "SUCCESSFUL"
+            assert finished(tasks.book.enqueue("c", "raise")).errors[0].exception_class is ValueError
+            assert finished(tasks.book.enqueue("d", "swallow")).status == "FAILED"
+            assert finished(tasks.awrite.using(queue_name="mail").enqueue("async")).return_value == "async"
+            assert [finished(each).status for each in [tasks.meet.enqueue(), tasks.meet.enqueue()]] == ["SUCCESSFUL"] * 2
+            assert finished(tasks.in_process.enqueue()).return_value != {worker.pid}
+            expected = [prefix + text for prefix in ("", "child of ", "callback of ") for text in "ab"]
+            expected += ["async", "finished with signal", "year 2030"]
+            wait_until(lambda: sorted(texts()) == sorted(expected), what=lambda: str(texts()))
+        """)
+        worker.term()
+        assert worker.wait() == 0
+        assert "an on_commit callback failed" in worker.stderr
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L8: on SQLite nobody else can write meanwhile")
+def test_expired_lease_rolls_back_orm_writes(database: Database, dialect: str, tmp_path: Path) -> None:
+    # contract: G2
+    with Site(tmp_path, database.url) as site:
+        if dialect != "postgresql":  # by this session's local time, the lease would still be valid
+            site.configure("""DB['OPTIONS']['init_command'] = "SET time_zone = '-08:00'" """)
+        site.run(
+            """
+            lost = []
+            app.on("lost")(lost.append)
+            tasks.book.enqueue("a", "wait")
+            with app.worker_thread():
+                wait_until(Path("started").exists, 60)
+                connection.cursor().execute("UPDATE rowlock_job SET lease_expires_at = created_at WHERE id = 1")
+                Path("proceed").touch()
+                wait_until(lambda: lost or texts(), 60)
+            assert texts() == []
+            """,
+            migrate=True,
+        )
+
+
+@pytest.mark.rest
+def test_router_places_the_tables(tmp_path: Path) -> None:  # contract: G3, G5
+    settings = """
+        DATABASES["jobs"] = {**DB, "NAME": "jobs.db"}
+        class Router:
+            def db_for_write(self, model, **hints):
+                return "jobs" if model._meta.app_label == "rowlock" else None
+        DATABASE_ROUTERS = [Router()]
+    """
+    output = Site(tmp_path, "sqlite:///main.db", settings=settings).run(
+        """
+        import pytest
+        from rowlock.django.testing import drain
+        assert "rowlock_job" not in connection.introspection.table_names()
+        with pytest.raises(Exception, match="manage.py migrate"):
+            tasks.echo.enqueue()
+        call_command("migrate", database="jobs")
+        result = tasks.echo.enqueue()
+        call_command("flush", database="jobs", interactive=False)
+        result.refresh()
+        with pytest.raises(Exception, match="real jobs"):
+            drain()
+        call_command("check", deploy=True, tags=["rowlock"])
+        """,
+        migrate=True,
+    )
+    assert "rowlock.W001" in output
+    assert "IMMEDIATE" in output
+
+
+@pytest.mark.databases("postgresql", "mysql", reason="G1: each has its own TLS options")
+def test_password_and_tls(dialect: str, tmp_path: Path) -> None:  # contract: G1
+    server = secured(dialect)
+    pem, url = server.client_pem, server.new_url()
+    options = {"host": "127.0.0.1", "ssl_mode": "VERIFY_CA", "ssl": {"ca": server.ca, "cert": pem, "key": pem}}
+    if dialect == "postgresql":
+        options = {"sslmode": "verify-full", "sslrootcert": server.ca, "sslcert": pem, "sslkey": pem}
+    Site(tmp_path, url, settings=f"DB['OPTIONS'] = {options!r}").run(
+        """
+        with app.worker_thread():
+            assert finished(tasks.book.enqueue("a")).status == "SUCCESSFUL"
+        """,
+        migrate=True,
+    )
+
+
+@pytest.mark.databases("postgresql", reason="G1: only it has these options")
+def test_assume_role(database: Database, tmp_path: Path) -> None:  # contract: G1
+    Site(tmp_path, database.url, settings="DB['OPTIONS']['assume_role'] = DB['USER']").run("""
+        role = app.databases["default"].run(lambda conn, db: conn.exec_driver_sql("SHOW role").scalar())
+        assert role == connection.settings_dict["USER"], role
+    """)
+
+
+SERVERS = {
+    "wsgi": "manage.py runserver --noreload {port}",
+    "asgi": "-m uvicorn --factory django.core.asgi:get_asgi_application --port {port}",
+}
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("server", SERVERS)
+def test_admin_and_dashboard_in_a_browser(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: G3, G6
+    monkeypatch.setenv("DJANGO_SETTINGS_MODULE", "settings")
+    settings = """
+        DEBUG = True
+        INSTALLED_APPS += WEB_APPS
+        DB.update(ATOMIC_REQUESTS=True, OPTIONS={"transaction_mode": "IMMEDIATE"})
+    """
+    with ExitStack() as stack:
+        try:
+            page = stack.enter_context(browser()).new_page()
+        except LookupError as missing:
+            (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(missing))
+        site = stack.enter_context(Site(tmp_path, "sqlite:///site.db", settings=settings))
+        site.run(
+            """
+            from django.contrib.auth.models import User
+            User.objects.create_superuser("ann", password="password")
+            tasks.echo.enqueue()
+            connection.cursor().execute("UPDATE rowlock_job SET state = 'dead', finished_at = created_at")
+            """,
+            migrate=True,
+        )
+        port, failures = free_port(), []
+        site.start(*SERVERS[server].format(port=port).split())
+        wait_until(lambda: is_listening(port), 60)
+        page.on("response", lambda each: each.status < 400 or "favicon" in each.url or failures.append(each.url))
+        page.goto(f"http://127.0.0.1:{port}/ops/jobs/")
+        page.get_by_label("Username").fill("ann")
+        page.locator("[name=password]").fill("password")
+        page.get_by_role("button", name="Log in").click()
+        page.wait_for_url(f"http://127.0.0.1:{port}/ops/jobs/")
+
+        page.goto(f"http://127.0.0.1:{port}/admin/")
+        page.get_by_role("link", name="Jobs").click()
+        page.get_by_label("Select job 1").check()
+        page.get_by_role("button", name="Replay selected").click()
+        page.get_by_text("Replayed 1 of 1").wait_for()
+        page.screenshot(path="/tmp/w/scratch-django/admin.png")
+        page.get_by_role("link", name="1", exact=True).click()
+        page.wait_for_url("**/ops/jobs/jobs/1")
+        page.goto(f"http://127.0.0.1:{port}/ops/jobs/queues")
+        page.get_by_role("button", name="Pause").first.click()
+        page.get_by_role("button", name="Resume").wait_for()
+        page.goto(f"http://127.0.0.1:{port}/ops/jobs/audit")
+        assert page.get_by_role("cell", name="ann", exact=True).count() == 2
+        assert failures == []
