@@ -4,6 +4,7 @@
 #   make test-mysql   everything but the slowest on MySQL
 #   make test-citus   the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
 #   make test-matrix  the oldest and newest Python, PostgreSQL, MySQL and dependencies; needs micromamba
+#   make test-django  the newest Django, and Django's own task tests; needs micromamba
 #   WORKERS=4       how many processes share the tests, a file each; 0 is one, for a debugger
 #   make check      formatting, lint, types, layers       make fmt        formats the code
 #   make lock       updates requirements-dev.txt, the lock file; ARGS=--upgrade takes the newest versions
@@ -21,7 +22,7 @@ STAMP := $(VENV)/.installed
 # Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv lock test test-rest test-kill test-lowest test-mysql test-matrix test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
+.PHONY: help venv lock test test-rest test-kill test-lowest test-django test-mysql test-matrix test-all check check-format check-lint check-types check-layers fmt mutants demo docs screenshots bench clean
 .DEFAULT_GOAL := help
 
 help:
@@ -49,6 +50,9 @@ test-kill: $(STAMP)
 
 test-lowest: $(STAMP)
 	LEGS=lowest WORKERS=$(WORKERS) .ci/matrix -m "core and not slow" $(ARGS)
+
+test-django: $(STAMP)
+	WORKERS=$(WORKERS) .ci/django $(ARGS)
 
 test-mysql: $(STAMP)
 	CI=true $(PYTEST) -m "mysql and not slow" $(ARGS)

@@ -63,6 +63,7 @@ nav:
   - Guides:
       - Connect to your database: connecting.md
       - Enqueue in your transaction: transactions.md
+      - Django: django.md
       - Flask: flask.md
       - FastAPI: fastapi.md
       - Middleware: middleware.md

@@ -14,7 +14,20 @@ from typing import Any
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from bench import claims, drain, enqueue, idle, notify, pages, processes, program, schedules, sweep, tables
+from bench import (
+    claims,
+    django_backends,
+    drain,
+    enqueue,
+    idle,
+    notify,
+    pages,
+    processes,
+    program,
+    schedules,
+    sweep,
+    tables,
+)
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS
 from bench.places import Place, place
@@ -299,6 +312,27 @@ def _pages(here: Place, options: argparse.Namespace, results: Results) -> None:
         results.add(here.kind, "pages", {"path": path, "records": records}, {"ms": ms}, text)
 
 
+def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
+    libraries = django_backends.available(here)
+    for task in django_backends.TASKS if libraries else ():
+        if results.has(here.kind, "django", {"task": task, "library": "rowlock"}):
+            continue
+        jobs = options.jobs // 3  # the other backends would take minutes
+        rounds = [
+            {name: django_backends.measure(here.kind, name, task, jobs) for name in libraries}
+            for _ in range(options.rounds)
+        ]
+        rows = {
+            name: {figure: statistics.median(each[name][figure] for each in rounds) for figure in rounds[0][name]}
+            for name in libraries
+        }
+        for name, row in rows.items():
+            text = f"{task:<6}{name:<16}{row['rate']:>7,.0f}/s   enqueue {row['enqueue_us']:>6,.0f} us"
+            text += f", cpu {row['enqueue_cpu_us']:,.0f}"
+            text += f"   Rowlock runs {rows['rowlock']['rate'] / row['rate']:.2f} times as many"
+            results.add(here.kind, "django", {"task": task, "library": name}, {**row, "jobs": jobs}, text)
+
+
 PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "idle": _idle,
     "memory": _memory,
@@ -312,6 +346,7 @@ PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {
     "tables": _tables,
     "processes": _processes,
     "pages": _pages,
+    "django": _django,
 }
 
 

@@ -77,7 +77,9 @@ class Site:
 
     def python(self, *arguments: str, code: int = 0) -> str:
         env = {**os.environ, "PYTHONPATH": str(TESTS), "DJANGO_SETTINGS_MODULE": "settings"}
-        done = subprocess.run([PYTHON, *arguments], cwd=self.folder, env=env, capture_output=True, text=True, timeout=110)
+        done = subprocess.run(
+            [PYTHON, *arguments], cwd=self.folder, env=env, capture_output=True, text=True, timeout=110
+        )
         if done.returncode != code:
             pytest.fail(f"exit code {done.returncode}:\n{done.stdout}{done.stderr}", pytrace=False)
         return done.stdout + done.stderr

@@ -62,34 +62,6 @@ client = site.test_client()
 site.add_url_rule("/login", view_func=lambda: session.update(user="ann") or "hello ann")
 log_in = lambda: client.get("/login")
 """
-IN_DJANGO = """
-import django
-from django.conf import settings
-
-settings.configure(
-    SECRET_KEY="x", ALLOWED_HOSTS=["*"], ROOT_URLCONF="urls", USE_TZ=True,
-    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions"],
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}},
-)
-Path("urls.py").write_text("urlpatterns = []")
-django.setup()
-from django.contrib.auth.models import User
-from django.core.management import call_command
-from django.test import Client
-from werkzeug.test import Client as Browser
-
-call_command("migrate", verbosity=0)
-from site_wsgi import application
-
-client = Browser(application)
-assert client.get("/").status_code == 404  # Django's own
-
-def log_in():
-    ann = User.objects.create_superuser("ann")
-    staff = Client()
-    staff.force_login(ann)
-    client.set_cookie("sessionid", staff.cookies["sessionid"].value)
-"""
 STORY = """
 import re
 from shop import charge
@@ -113,9 +85,8 @@ app.close()
 """
 
 
-@pytest.mark.parametrize("framework", [IN_FLASK, IN_DJANGO], ids=["flask", "django"])
 @pytest.mark.rest
-def test_the_recipes_of_the_documentation_work(tmp_path: Path, framework: str) -> None:  # contract: D1
+def test_the_recipes_of_the_documentation_work(tmp_path: Path) -> None:  # contract: D1
     page = (Path(__file__).parents[2] / "docs" / "dashboard.md").read_text(encoding="utf-8")
     program = ["from pathlib import Path"]
     for block in pages.blocks(page):
@@ -123,6 +94,6 @@ def test_the_recipes_of_the_documentation_work(tmp_path: Path, framework: str) -
             (tmp_path / block.rest).write_text(block.code)
         elif block.language == "python":
             program.append(block.code)
-    (tmp_path / "program.py").write_text("\n".join([*program, framework, STORY]))
+    (tmp_path / "program.py").write_text("\n".join([*program, IN_FLASK, STORY]))
     done = run_python("program.py", folder=tmp_path)
     assert done.returncode == 0, done.stderr

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-import sqlalchemy as sa
 
 import rowlock
 from rowlock.store.migrations import MIGRATIONS
 from support.browser import browser
 from support.databases import Database, new_name
-from support.django_site import Site, all_drivers
+from support.django_site import PYTHON, Site, all_drivers
 from support.own import free_port
 from support.secured import secured
 from support.waiting import wait_until
@@ -26,15 +26,17 @@ def test_test_runner(database: Database, dialect: str, driver: str, tmp_path: Pa
     site = Site(tmp_path, database.url, driver)
     if dialect == "sqlite":
         site.configure("INSTALLED_APPS += WEB_APPS")
-        site.manage("test", "shop.cases", "shop.web_cases")
+        site.manage("test", "--buffer", "shop.cases", "shop.web_cases")
         assert not (tmp_path / "test.db").exists()
     else:
         site.configure(f"DB['TEST'] = {{'NAME': {new_name()!r}}}; DB['OPTIONS'].pop('options', None); USE_TZ = False")
-        site.manage("test", "shop.cases")
+        site.manage("test", "--buffer", "shop.cases")
 
 
 @pytest.mark.rest
-@pytest.mark.parametrize("command", ["manage.py test shop.cases --parallel 2", "-m pytest shop/cases.py --no-migrations"])
+@pytest.mark.parametrize(
+    "command", ["manage.py test shop.cases --parallel 2", "-m pytest shop/cases.py --no-migrations"]
+)
 def test_other_test_runners(command: str, tmp_path: Path) -> None:  # contract: G4
     real = f"sqlite:///{tmp_path}/real.db"
     Site(tmp_path, real, settings=f"OPTIONS['URL'] = {real!r}; USE_TZ = False").python(*command.split())
@@ -48,7 +50,9 @@ def test_each_migration_has_a_django_migration() -> None:  # contract: G3
 @pytest.mark.rest
 @all_drivers
 def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  # contract: G1, G2, G3
-    with Site(tmp_path, database.url, driver, "DB['OPTIONS'].update({'timeout': 60} if 'sqlite' in DB['ENGINE'] else {})") as site:
+    with Site(
+        tmp_path, database.url, driver, "DB['OPTIONS'].update({'timeout': 60} if 'sqlite' in DB['ENGINE'] else {})"
+    ) as site:
         site.run(
             """
             from datetime import date
@@ -75,7 +79,8 @@ def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  
             assert finished(tasks.book.enqueue("c", "raise")).errors[0].exception_class is ValueError
             assert finished(tasks.book.enqueue("d", "swallow")).status == "FAILED"
             assert finished(tasks.awrite.using(queue_name="mail").enqueue("async")).return_value == "async"
-            assert [finished(each).status for each in [tasks.meet.enqueue(), tasks.meet.enqueue()]] == ["SUCCESSFUL"] * 2
+            concurrent = [tasks.meet.enqueue(), tasks.meet.enqueue()]
+            assert [finished(each).status for each in concurrent] == ["SUCCESSFUL"] * 2
             assert finished(tasks.in_process.enqueue()).return_value != {worker.pid}
             expected = [prefix + text for prefix in ("", "child of ", "callback of ") for text in "ab"]
             expected += ["async", "finished with signal", "year 2030"]
@@ -141,7 +146,7 @@ def test_router_places_the_tables(tmp_path: Path) -> None:  # contract: G3, G5
 @pytest.mark.databases("postgresql", "mysql", reason="G1: each has its own TLS options")
 def test_password_and_tls(dialect: str, tmp_path: Path) -> None:  # contract: G1
     server = secured(dialect)
-    pem, url = server.client_pem, server.new_url()
+    pem, url = server.client_pem, server.new_url("strict")
     options = {"host": "127.0.0.1", "ssl_mode": "VERIFY_CA", "ssl": {"ca": server.ca, "cert": pem, "key": pem}}
     if dialect == "postgresql":
         options = {"sslmode": "verify-full", "sslrootcert": server.ca, "sslcert": pem, "sslkey": pem}
@@ -213,7 +218,6 @@ def test_admin_and_dashboard_in_a_browser(server: str, tmp_path: Path, monkeypat
         page.get_by_label("Select job 1").check()
         page.get_by_role("button", name="Replay selected").click()
         page.get_by_text("Replayed 1 of 1").wait_for()
-        page.screenshot(path="/tmp/w/scratch-django/admin.png")
         page.get_by_role("link", name="1", exact=True).click()
         page.wait_for_url("**/ops/jobs/jobs/1")
         page.goto(f"http://127.0.0.1:{port}/ops/jobs/queues")
@@ -222,3 +226,8 @@ def test_admin_and_dashboard_in_a_browser(server: str, tmp_path: Path, monkeypat
         page.goto(f"http://127.0.0.1:{port}/ops/jobs/audit")
         assert page.get_by_role("cell", name="ann", exact=True).count() == 2
         assert failures == []
+
+
+@pytest.mark.rest
+def test_example_project() -> None:  # contract: G4
+    subprocess.run([PYTHON, "manage.py", "test"], cwd=Path(__file__).parents[2] / "examples/django_shop", check=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -16,13 +17,13 @@ from rowlock.connections import Async, Sync
 from rowlock.databases import Databases
 from rowlock.declare.group import JobGroup
 from rowlock.django import registry, results
-from rowlock.django.config import get_config
+from rowlock.django.config import Config, get_config
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.databases import DjangoDatabases
 from rowlock.django.runner import TaskRunner
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
-from rowlock.errors import DeclarationError, StartRefused
+from rowlock.errors import DeclarationError, RowlockError, StartRefused
 from rowlock.features.results.operations import Results
 from rowlock.model.calls import shared_connection
 from rowlock.model.context import Context
@@ -75,6 +76,7 @@ class DjangoApp(App):
     def reconfigure(self) -> None:
         """Apply a changed `TASKS` setting, as after `override_settings`. Jobs of `@app.job` stay."""
         settings = get_config().settings()
+        self.config = Config({}, {"incomplete": True})  # if this fails, the next use tries again
         self.close()
         self._parts = replace(self._parts, settings=settings, databases=self._configure(None, None, settings))
         self._declared.reconfigure(settings.job, self._task_group.jobs, self._configured_limits)
@@ -216,7 +218,7 @@ def get_app() -> DjangoApp:
     """Return the application of this process. Django creates a backend for each thread, and they all share it."""
     global _app  # noqa: PLW0603
     config = get_config()
-    if _app is None or _app.config is not config:
+    if _app is None or _app.config != config:
         with _lock:
             if _app is None:
                 _app = DjangoApp()
@@ -229,6 +231,9 @@ def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:
     if setting in ("TASKS", "INSTALLED_APPS"):
         get_config.cache_clear()
         registry.discover.cache_clear()
+    if setting == "TASKS" and _app is not None:
+        with suppress(RowlockError, TypeError):  # the system checks and the next enqueue report it
+            get_app()
 
 
 setting_changed.connect(_on_setting_changed)

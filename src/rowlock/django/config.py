@@ -8,7 +8,6 @@ from datetime import timedelta
 from functools import cache
 from typing import Any, NamedTuple
 
-from django.apps import apps
 from django.conf import settings
 from django.db import connections, router
 from django.utils.module_loading import import_string
@@ -51,7 +50,9 @@ class Config(NamedTuple):
 
     def database_alias(self) -> str:
         """Return the alias of the database that has Rowlock's tables. Raises `SettingsError`."""
-        alias = self.options.get("DATABASE") or router.db_for_write(apps.get_model("rowlock", "Job"))
+        from rowlock.django.models import Job  # needs the loaded apps
+
+        alias = self.options.get("DATABASE") or router.db_for_write(Job)
         if alias not in connections:
             raise SettingsError(f"TASKS: the database {alias!r} isn't in DATABASES; use one of {list(connections)}")
         return alias

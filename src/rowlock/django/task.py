@@ -14,7 +14,7 @@ from rowlock.model.validation import did_you_mean
 
 # Django has its own words for the excluded options, or they don't apply to untyped arguments.
 JOB_OPTIONS = frozenset(JobOptions.__annotations__) - {"name", "queue", "priority", "database", "accepts", "signature"}
-ENQUEUE_OPTIONS = frozenset(EnqueueOptions.__annotations__) - {"queue", "priority", "run_at"} | {"detached"}
+ENQUEUE_OPTIONS = frozenset(EnqueueOptions.__annotations__) - {"queue", "priority", "run_at", "schema"} | {"detached"}
 TASK_OPTIONS = JOB_OPTIONS | ENQUEUE_OPTIONS - {"batch"}
 
 _BaseTask: Any = compat.Task

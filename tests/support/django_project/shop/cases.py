@@ -215,7 +215,7 @@ class WithoutDatabase(SimpleTestCase):  # contract: G4, G5
             return with_options(TASKS={"shop.tasks.echo": options})
 
         for change, id, words in [
-            (with_options(TIMEOUTS=1), "E002", "'TIMEOUT'"),
+            (with_options(TIMEOUTS=1), "E002", "mean TIMEOUT"),
             (with_options(IMPORTS="shop"), "E002", "a list"),
             (with_options(DATABASE="other"), "E002", "DATABASES"),
             (with_options(ERRORS="all"), "E002", "full"),

@@ -27,10 +27,10 @@ class Permissions(TestCase):  # contract: G3, G6
         self.assertNotContains(self.client.get(LIST, {"state": "dead"}), self.page)
         for query in ({"state": "x"}, {"after": "x"}, {"job": "\0"}):
             assert self.client.get(LIST, query).status_code == 400
-        self.assertNotContains(self.client.get(self.page, {"payload": 1}), "private-argument")
+        assert b"private-argument" not in self.client.get(self.page, {"show": "arguments"}).content
         self.grant("view_payload")
         self.async_client.force_login(self.user)
-        self.assertContains(async_to_sync(self.async_client.get)(self.page, {"payload": 1}), "private-argument")
+        self.assertContains(async_to_sync(self.async_client.get)(self.page, {"show": "arguments"}), "private-argument")
         self.client.logout()
         self.assertRedirects(self.client.get(self.page), f"/admin/login/?next={self.page}")
 
