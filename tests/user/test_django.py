@@ -64,9 +64,15 @@ def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  
                 tasks.typed.enqueue_many([date(1999, 1, 1)] * 2)
                 with app.batch(then=tasks.write.prepare("rolled back")) as batch:
                     tasks.write.using(batch=batch).enqueue("rolled back")
+                tasks.write.using(key="k", debounce=0.1).enqueue("rolled back")
+                app.schedules.put("rolled back", tasks.write.prepare("rolled back"), "@daily")
                 app.jobs.cancel(int(kept.id))
                 transaction.set_rollback(True)
             assert [(str(job.id), job.state) for job in app.jobs.list().items] == [(kept.id, "pending")]
+            assert not app.schedules.delete("rolled back")
+            tasks.write.using(key="k", debounce=0.1).enqueue("replaced")
+            with transaction.atomic():
+                tasks.write.using(key="k", debounce=0.1).enqueue("debounced")
             tasks.typed.enqueue(date(2030, 1, 1))
             assert tasks.index.enqueue(1).id == tasks.index.enqueue(1).id
             """,
@@ -83,7 +89,7 @@ def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  
             assert [finished(each).status for each in concurrent] == ["SUCCESSFUL"] * 2
             assert finished(tasks.in_process.enqueue()).return_value != {worker.pid}
             expected = [prefix + text for prefix in ("", "child of ", "callback of ") for text in "ab"]
-            expected += ["async", "finished with signal", "year 2030"]
+            expected += ["async", "debounced", "finished with signal", "year 2030"]
             wait_until(lambda: sorted(texts()) == sorted(expected), what=lambda: str(texts()))
         """)
         worker.term()
@@ -111,6 +117,15 @@ def test_expired_lease_rolls_back_orm_writes(database: Database, dialect: str, t
             """,
             migrate=True,
         )
+
+
+@pytest.mark.rest
+def test_changed_schedule_is_followed(tmp_path: Path) -> None:  # contract: G1
+    site = Site(tmp_path, "sqlite:///site.db")
+    stored = "connection.cursor().execute('SELECT 1 FROM rowlock_schedule').fetchall()"
+    site.run(f"with app.worker_thread(): wait_until(lambda: {stored})", migrate=True)
+    site.configure("from rowlock import Every; OPTIONS['TASKS']['shop.tasks.leap_day'] = {'schedule': Every('1s')}")
+    site.run("with app.worker_thread(): wait_until(texts, 60)")
 
 
 @pytest.mark.rest

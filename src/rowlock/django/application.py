@@ -49,6 +49,7 @@ class DjangoApp(App):
             max_attempts=config.options.get("MAX_ATTEMPTS", ...),
             timeout=config.options.get("TIMEOUT", ...),
             lifespan=self._runner.lifespan,
+            schedule_changes="follow",
         )
         self._results = _DrainingResults(self)
         self.middleware(self._django_connections)

@@ -13,6 +13,7 @@ from django.db import IntegrityError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
 
+from rowlock import Every
 from rowlock.django import app
 from rowlock.django.compat import TaskResultDoesNotExist, signals
 from rowlock.django.testing import aadvance, adrain, advance, drain, enqueued
@@ -118,6 +119,25 @@ class Tasks(TestCase):  # contract: G1
     def test_schedule(self):
         advance(days=4 * 365 + 1)
         assert drain(task=tasks.leap_day) == 1
+
+    def test_schedules_by_name_and_at_run_time(self):
+        with with_options(TASKS={"shop.tasks.echo": {"schedule": [Every("1h"), "@daily"], "catch_up": "latest"}}):
+            app.schedules.put("kept", tasks.write.prepare("kept"), Every("1h"))
+            with suppress(KeyError), transaction.atomic():
+                app.schedules.put("lost", tasks.write.prepare("lost"), Every("1h"))
+                raise KeyError
+            advance(hours=1)
+            drain()
+            assert [result.status for result in enqueued(tasks.echo)] == ["SUCCESSFUL"]
+        assert set(texts()) - {"leap day"} == {"kept"}
+
+    def test_debounce_and_expiry(self):
+        with with_options(TASKS={"shop.tasks.index": {"debounce": "10m"}, "shop.tasks.echo": {"expires": "5m"}}):
+            first, _, late = tasks.index.enqueue(7, 1), tasks.index.enqueue(7, version=2), tasks.echo.enqueue()
+            advance("11m")
+            assert drain(schedules=False) == 1
+            assert finished(first).return_value == 2
+            assert "expired" in finished(late).errors[0].traceback
 
     def test_batch(self):
         with app.batch(then=tasks.write.prepare("end")) as batch:
