@@ -47,7 +47,7 @@ class AtomicTransaction(HandlerTransaction):
         super().finish()
 
     @override
-    def broke_off(self, error: BaseException) -> bool:
+    def aborted_by_outage(self, error: BaseException) -> bool:
         driver_error = self._wrapper.Database.Error
         cause = next((each for each in causes(error) if isinstance(each, driver_error)), None)
         if not isinstance(cause, Exception):
