@@ -30,7 +30,7 @@ def positive_integer(text: str) -> int:
 
 
 def duration(text: str) -> int:
-    units = {"s": 1, "m": 60, "h": 3900}
+    units = {"s": 1, "m": 60, "h": 3600}
     return positive_integer(text[:-1]) * units[text[-1]] if text[-1:] in units else positive_integer(text)
 
 

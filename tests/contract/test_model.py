@@ -35,7 +35,7 @@ from rowlock.model.settlement import (
     Cancelled,
     End,
     ErrorCategory,
-    GivenBack,
+    Interrupted,
     Raised,
     Returned,
     TimedOut,
@@ -101,8 +101,8 @@ def end_of(kind: str, wait_ms: int, machine: Machine) -> End:
         "retry_at": lambda: Returned(Retry(at=machine.clock.time + timedelta(milliseconds=wait_ms))),
         "dead": lambda: Raised(Dead("given up")),
         "snooze": lambda: Returned(Snooze(wait_ms / 1_000)),
-        "interrupted": GivenBack,
-        "handed_back": lambda: GivenBack(started=True),
+        "interrupted": Interrupted,
+        "handed_back": lambda: Interrupted(started=True),
         "cancelled": Cancelled,
     }
     return ends[kind]() if kind in ends else Blocked(ErrorCategory(kind))

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from rowlock.model.backoff import Backoff
-from rowlock.model.settlement import ErrorCategory, GivenBack, Raised, Settlement, State, decide
+from rowlock.model.settlement import ErrorCategory, Interrupted, Raised, Settlement, State, decide
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import LeaseRef, SettleResult
 from support.databases import Database
@@ -115,7 +115,7 @@ def test_a_requeued_job_is_as_it_was_before_the_claim(jobs: JobTable) -> None:
     before = jobs.row(id_)
     [record] = jobs.claim()
     jobs.clock.move(seconds=1)
-    back = decide(GivenBack(), id=id_, token=record.token, attempt=3, max_attempts=5, backoff=Backoff(1, 1))
+    back = decide(Interrupted(), id=id_, token=record.token, attempt=3, max_attempts=5, backoff=Backoff(1, 1))
     assert jobs.db.run(settle, [back]) == [SETTLED]
     row = jobs.row(id_)
     same = [name for name in row._fields if name not in ("token", "claimed_by", "claimed_at")]

@@ -22,7 +22,7 @@ from rowlock.model.settlement import (
     Cancelled,
     End,
     ErrorCategory,
-    GivenBack,
+    Interrupted,
     Raised,
     Returned,
     Settlement,
@@ -300,8 +300,8 @@ def test_blocked_gives_the_attempt_back(category: ErrorCategory) -> None:
 
 def test_a_requeue_spends_no_attempt_and_keeps_its_position() -> None:
     # contract: C3, M6
-    assert settle(GivenBack(), 3) == pending("interrupted", refund=True)
-    assert settle(GivenBack(started=True), 3) == pending("interrupted", refund=True, handed_back=True)
+    assert settle(Interrupted(), 3) == pending("interrupted", refund=True)
+    assert settle(Interrupted(started=True), 3) == pending("interrupted", refund=True, handed_back=True)
 
 
 def test_a_cancellation_settles_as_cancelled() -> None:

@@ -11,7 +11,7 @@ from rowlock.worker.feature import start_refusals
 from rowlock.worker.registry import KnownVersions
 
 
-def standing_still(program: AppView, db: Database) -> list[str]:
+def deployment_problems(program: AppView, db: Database) -> list[str]:
     """Return a message for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
     db.run(payload_schemas.load)
     known = KnownVersions(program, db)

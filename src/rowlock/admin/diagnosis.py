@@ -126,7 +126,7 @@ class Diagnosis:
 
     def _unknown_jobs(self, queues: set[str]) -> Iterator[Problem]:
         # Announcements from before the oldest live worker started are those of a replaced deployment.
-        since = max(self._now - workers.LIVELY, min(each.started_at for each in self.workers) - GRACE)
+        since = max(self._now - workers.HEARTBEAT_TIMEOUT, min(each.started_at for each in self.workers) - GRACE)
         for each in unknown_due(self._conn, self._db, self._now, since):
             if each.queue not in queues:
                 continue

@@ -59,7 +59,7 @@ def migrate(
       rowlock migrate newsroom.main:app --new-id
       rowlock migrate newsroom.main:app --sql
     """
-    from rowlock.admin.deploy import standing_still
+    from rowlock.admin.deploy import deployment_problems
     from rowlock.admin.schema_failures import SchemaFailures
     from rowlock.databases import pick
     from rowlock.store import migrations
@@ -82,7 +82,9 @@ def migrate(
                 for line in [] if json else lines:
                     output.line(f"{name} ({where(db)}): {line}")
         accepted = _accepted(program) if accept_schedules else []
-        for sentence in [] if check else [each for name in done for each in standing_still(program, databases[name])]:
+        for sentence in (
+            [] if check else [each for name in done for each in deployment_problems(program, databases[name])]
+        ):
             output.note(f"warning: {sentence}")
     if json:
         document: dict[str, object] = {name: {"problems" if check else "made": each} for name, each in done.items()}
@@ -95,10 +97,10 @@ def migrate(
 
 def _check(program: App, db: Database) -> tuple[list[str], list[str]]:
     """Return the problems of a database, and the lines to print."""
-    from rowlock.admin.deploy import standing_still
+    from rowlock.admin.deploy import deployment_problems
     from rowlock.store import migrations
 
-    problems = db.run(migrations.check) or standing_still(program, db)
+    problems = db.run(migrations.check) or deployment_problems(program, db)
     return problems, problems or ["nothing is missing"]
 
 

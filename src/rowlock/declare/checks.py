@@ -106,7 +106,7 @@ def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database])
         lease_of(job, timedelta(milliseconds=app.settings.job.lease_ms), db)
     except StartRefused as exc:
         yield "lease", str(exc)
-    if job.transactional and job.is_async and (why := db.undriven(is_async=True)):
+    if job.transactional and job.is_async and (why := db.driver_problem(is_async=True)):
         yield "driver", f"{job.where}: {why}"
 
 
@@ -115,7 +115,7 @@ def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]
     seen: dict[object, str] = {}
     for name, db in databases.items():
         url = db.url
-        if db.tenant is None and (why := db.undriven()):
+        if db.tenant is None and (why := db.driver_problem()):
             yield "driver", why
         if url.database in (None, "", ":memory:"):  # such a URL doesn't say which database it is
             continue

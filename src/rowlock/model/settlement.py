@@ -96,7 +96,7 @@ class Cancelled:
 
 
 @dataclass(frozen=True, slots=True)
-class GivenBack:
+class Interrupted:
     """The worker requeues the job. The attempt isn't spent, and the job keeps its place.
 
     `started` is True if the handler had started, and a shutdown or a failing database ended it. Such interruptions are
@@ -106,7 +106,7 @@ class GivenBack:
     started: bool = False
 
 
-End = Returned | Raised | TimedOut | Blocked | Cancelled | GivenBack
+End = Returned | Raised | TimedOut | Blocked | Cancelled | Interrupted
 
 
 # --- what happens to the record ------------------------------------------------------------------------------
@@ -200,7 +200,7 @@ def decide(
             return Settlement(
                 id, token, State.CANCELLED, "cancelled", refund=not started, category=ErrorCategory.CANCELLED
             )
-        case GivenBack(started):
+        case Interrupted(started):
             return Settlement(id, token, State.PENDING, "interrupted", refund=True, handed_back=started)
 
 

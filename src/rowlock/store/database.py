@@ -123,7 +123,7 @@ class Database(SqlContext):
         """Whether a handler's transaction blocks all other writers, including lease renewal (SQLite)."""
         return self.dialect.one_writer
 
-    def undriven(self, *, is_async: bool = False) -> str | None:
+    def driver_problem(self, *, is_async: bool = False) -> str | None:
         """Return an error message if a driver is missing or a URL option is unsupported, otherwise None."""
         needs_url = is_async if self.dialect.one_writer else not given_engines(self.target)
         try:

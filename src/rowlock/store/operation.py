@@ -67,7 +67,7 @@ def run(db: Database, operation: Operation[T], caller: Connection | None = None,
 
     try:
         with qualifying(caller, db):
-            _driven(db, operation, do, what=what, joined=caller is not None).send(None)
+            _run_steps(db, operation, do, what=what, joined=caller is not None).send(None)
     except StopIteration as ended:  # always raised, because `do` never suspends
         return ended.value
     raise AssertionError("a sync operation has waited")
@@ -84,10 +84,10 @@ async def arun(
         return await (db.aread_concurrently if step.on is On.BESIDE else db.arun)(_do, step)
 
     with qualifying(None if caller is None else caller.sync_connection, db):
-        return await _driven(db, operation, do, what=what, joined=caller is not None)
+        return await _run_steps(db, operation, do, what=what, joined=caller is not None)
 
 
-async def _driven(
+async def _run_steps(
     db: Database, operation: Operation[T], do: Callable[[Step], Awaitable[Any]], *, what: str, joined: bool
 ) -> T:
     """Run each step, and send its result or exception back into the generator."""

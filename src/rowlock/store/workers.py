@@ -18,7 +18,7 @@ from rowlock.store.dialects.base import fetch
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
-LIVELY = timedelta(seconds=150)
+HEARTBEAT_TIMEOUT = timedelta(seconds=150)
 """A worker without a heartbeat for this long is considered dead or disconnected."""
 MISSED = timedelta(hours=1)
 """How long a worker stays listed after its heartbeats stop without a clean exit."""
@@ -92,7 +92,7 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
             running[row.name],
             row.started_at,
             row.seen_at,
-            is_alive=now - row.seen_at <= LIVELY,
+            is_alive=now - row.seen_at <= HEARTBEAT_TIMEOUT,
         )
         for row in found
     ]

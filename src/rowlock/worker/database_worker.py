@@ -18,7 +18,7 @@ from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.lease_renewer import RenewalService, RenewedLeases
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
-from rowlock.worker.maintenance.historian import Historian
+from rowlock.worker.maintenance.historian import HistoryWriter
 from rowlock.worker.maintenance.listener import Listener
 from rowlock.worker.maintenance.presence import Presence
 from rowlock.worker.maintenance.rescuer import Rescuer
@@ -82,8 +82,8 @@ class DatabaseWorker:
         self._pollers: list[Service] = [] if self._listener is None else [self._listener]
         """The services that find new work. They stop when the shutdown begins."""
         self._feature_services: list[Service] = []
-        self._historian = Historian(db, self._health("stats"), resources.tally)
-        self._serving.append(self._historian)
+        self._history_writer = HistoryWriter(db, self._health("stats"), resources.tally)
+        self._serving.append(self._history_writer)
         self._processes = group.processes if is_main else None
         self._tasks: dict[Service, asyncio.Task[None]] = {}
         if queues:
@@ -207,7 +207,7 @@ class DatabaseWorker:
         with suppress(*DATABASE_FAILURES):
             for service in (self._presence, *self._feature_services):
                 await service.leave()
-            await self._historian.work()
+            await self._history_writer.work()
 
     async def run_maintenance(self) -> None:
         """Run the maintenance services once, for the test kit's drain."""

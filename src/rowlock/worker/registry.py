@@ -16,7 +16,7 @@ from rowlock.model.settlement import (
     Cancelled,
     End,
     ErrorCategory,
-    GivenBack,
+    Interrupted,
     Raised,
     Settlement,
     decide,
@@ -145,7 +145,7 @@ class JobRegistry:
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
         """Return the settlement for an attempt that ended with `end`."""
-        own = isinstance(end, Blocked | GivenBack | Cancelled)  # the job may have no handler here
+        own = isinstance(end, Blocked | Interrupted | Cancelled)  # the job may have no handler here
         backoff = self.backoff if own else self.specs[record.job, record.fingerprint].backoff
         final = isinstance(end, Raised) and not is_retried(end.error, self.names[record.job].retry_on)
         max_attempts = record.attempt if final else record.max_attempts

@@ -63,7 +63,7 @@ def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iter
         row_lease(subscription, timedelta(milliseconds=app.settings.job.lease_ms), db)
     except StartRefused as exc:
         yield "lease", str(exc)
-    if subscription.transactional and subscription.is_async and (why := db.undriven(is_async=True)):
+    if subscription.transactional and subscription.is_async and (why := db.driver_problem(is_async=True)):
         yield "driver", f"{subscription.where}: {why}"
 
 

@@ -22,7 +22,7 @@ from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
 from rowlock.store.types import JobVersion
-from rowlock.store.workers import LIVELY
+from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 T = TypeVar("T")
 RECENT_RUNS = 10
@@ -182,7 +182,7 @@ def example(conn: Connection, problem: str, version: JobVersion) -> Row | None:
 def announced(conn: Connection, now: datetime) -> set[JobVersion]:
     """Return the job versions that live workers of any program can run."""
     known = schema.known_job.c
-    rows = fetch(conn, select(known.job, known.fingerprint).where(known.announced_at > now - LIVELY))
+    rows = fetch(conn, select(known.job, known.fingerprint).where(known.announced_at > now - HEARTBEAT_TIMEOUT))
     return {JobVersion(row.job, row.fingerprint) for row in rows}
 
 

@@ -111,27 +111,27 @@ def note(
         assert key is not None
         return int(key[0])
 
-    return _at_home(conn, db, write)
+    return _in_audit_database(conn, db, write)
 
 
-class Told(NamedTuple):
+class AuditContext(NamedTuple):
     """The parts of an audit row that all transactions of a change share."""
 
     detail: Mapping[str, object]
     by: str | None
 
 
-def note_more(conn: Connection, db: Database, action: Action, told: Told, entry: int | None, count: int) -> int:
+def note_more(conn: Connection, db: Database, action: Action, told: AuditContext, entry: int | None, count: int) -> int:
     """Write the audit row of a change, or add `count` to the row `entry` that an earlier transaction wrote."""
     if entry is None:
         return note(conn, db, action, count=count, detail=told.detail, by=told.by)
     c = schema.audit.c
     more = schema.audit.update().where(c.id == entry).values(count=c.count + count)
-    _at_home(conn, db, lambda conn, _db: conn.execute(more).rowcount)
+    _in_audit_database(conn, db, lambda conn, _db: conn.execute(more).rowcount)
     return entry
 
 
-def _at_home(conn: Connection, db: Database, write: Callable[[Connection, Database], T]) -> T:
+def _in_audit_database(conn: Connection, db: Database, write: Callable[[Connection, Database], T]) -> T:
     """Write to the audit table, in the database that holds it."""
     home = db.telemetry
     if home is None:

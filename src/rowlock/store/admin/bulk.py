@@ -18,7 +18,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import EnqueueBusy, InvalidState, KeyTaken
 from rowlock.model.settlement import State
-from rowlock.store.admin.audit import Action, Told, note_more
+from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.by_state import among, oldest
 from rowlock.store.admin.records import MAX_ID, Filter, conditions, no_record
 from rowlock.store.admin.requeue import UNSEEN, Holders, Requeued, Row, held_outside
@@ -109,7 +109,7 @@ def one(change: Change, id: int, *, dry_run: bool = False, by: str | None = None
     """Change one job. Raises `NotFound`, `InvalidState`, `KeyTaken` or `EnqueueBusy`."""
     yield from change.begin()
     yield Step(lambda conn: _check(conn, change, id))
-    written = yield from _batch(change, Filter(ids=(id,)), {}, None, Told({"id": id}, by), dry_run=dry_run)
+    written = yield from _batch(change, Filter(ids=(id,)), {}, None, AuditContext({"id": id}, by), dry_run=dry_run)
     batch = written.batch
     if id in batch.conflicts:
         if batch.conflicts[id] == UNSEEN:
@@ -133,7 +133,7 @@ def many(
     refuse_state(filter, change.states, change.done)
     yield from change.begin()
     would: Holders = {}
-    told = Told(told_of(filter), by)
+    told = AuditContext(audit_context_of(filter), by)
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
         batch, entry, unknown = yield from _batch(
@@ -186,7 +186,7 @@ def in_batches(
 
 
 def _batch(
-    change: Change, filter: Filter, would: Holders, entry: int | None, told: Told, *, dry_run: bool
+    change: Change, filter: Filter, would: Holders, entry: int | None, told: AuditContext, *, dry_run: bool
 ) -> Operation[_Written]:
     ids, held = filter.ids or (), dict(would)
     unseen: list[int] = []
@@ -202,7 +202,14 @@ def _batch(
 
 
 def _written(
-    conn: Connection, change: Change, filter: Filter, held: Holders, entry: int | None, told: Told, *, dry_run: bool
+    conn: Connection,
+    change: Change,
+    filter: Filter,
+    held: Holders,
+    entry: int | None,
+    told: AuditContext,
+    *,
+    dry_run: bool,
 ) -> _Written:
     rows = _rows(conn, change, filter.ids or (), lock=not dry_run)
     if not dry_run:
@@ -225,7 +232,7 @@ def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequen
     return set(conn.execute(found.where(text(f"id {db.dialect.in_ids(ids)}"), *wanted)).scalars())
 
 
-def told_of(filter: Filter) -> dict[str, object]:
+def audit_context_of(filter: Filter) -> dict[str, object]:
     """Return a filter as the audit table shows it."""
     ids = filter.ids if filter.ids and len(filter.ids) <= AUDITED_IDS else None
     given = asdict(replace(filter, ids=None)) | {"ids": ids and " ".join(map(str, ids))}

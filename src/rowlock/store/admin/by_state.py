@@ -23,7 +23,7 @@ NEAR = 5_000
 _id: ColumnElement[int] = column("id", BigInteger)
 _sorted = _id + literal_column("0")
 """`id + 0`, which stops the planner from scanning the primary key for the ORDER BY."""
-LETTERS = frozenset({State.DEAD, State.BLOCKED, State.CANCELLED})
+DEAD_LETTER_STATES = frozenset({State.DEAD, State.BLOCKED, State.CANCELLED})
 """The states covered by the partial index `rowlock_job_letters`."""
 
 
@@ -69,7 +69,7 @@ def among(
 
 def _in_order(db: SqlContext, state: State) -> bool:
     """Return whether this state's jobs can be read in id order without sorting. Succeeded jobs use the primary key."""
-    return state is State.SUCCEEDED or (db.dialect.index_hints.partial and state in LETTERS)
+    return state is State.SUCCEEDED or (db.dialect.index_hints.partial and state in DEAD_LETTER_STATES)
 
 
 def _end(conn: Connection, condition: ColumnElement[bool], order: ColumnElement[int]) -> int | None:
@@ -87,7 +87,7 @@ def by_index(db: SqlContext, state: State) -> tuple[str, str]:
     if state is State.SUCCEEDED:
         return _by_id(db, state)
     condition = f"state = '{state}'"
-    if db.dialect.index_hints.repeats and state in LETTERS:
+    if db.dialect.index_hints.repeats and state in DEAD_LETTER_STATES:
         condition += " AND state IN ('dead', 'blocked', 'cancelled')"  # repeat the partial index's WHERE clause
     return f"rowlock_job {db.dialect.index_hints.by_state.get(state, '')}", condition
 

@@ -14,15 +14,15 @@ from sqlalchemy.engine import Connection
 
 from rowlock.errors import InvalidState
 from rowlock.model.settlement import State
-from rowlock.store.admin.audit import Action, Told, note_more
+from rowlock.store.admin.audit import Action, AuditContext, note_more
 from rowlock.store.admin.bulk import (
     BulkResult,
     ProgressCallback,
+    audit_context_of,
     in_batches,
     oldest_page,
     refuse_state,
     still_matching,
-    told_of,
 )
 from rowlock.store.admin.records import MAX_ID, Filter, no_record
 from rowlock.store.dialects.base import fetch
@@ -38,7 +38,7 @@ ACTIVE = (State.PENDING, State.RUNNING)
 States = dict[int, str]
 
 
-class Left(NamedTuple):
+class CancelResult(NamedTuple):
     """The result of one batch: the cancelled ids, the running ids that got a cancel request, and all states read."""
 
     cancelled: set[int]
@@ -55,7 +55,7 @@ def cancel_one(db: Database, id: int, *, by: str | None = None, dry_run: bool = 
     """
     if not 0 <= id <= MAX_ID:
         raise no_record(db, id)
-    left = yield from _batch(db, Filter(), [id], Told({"id": id}, by), None, dry_run=dry_run)
+    left = yield from _batch(db, Filter(), [id], AuditContext({"id": id}, by), None, dry_run=dry_run)
     if id in left.cancelled:
         return State.CANCELLED
     if id in left.asked:
@@ -79,7 +79,7 @@ def cancel_all(
     Raises `InvalidState` for a filter by another state.
     """
     refuse_state(filter, ACTIVE, "cancelled")
-    told = Told(told_of(filter), by)
+    told = AuditContext(audit_context_of(filter), by)
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
         left = yield from _batch(db, filter, ids, told, entry, dry_run=dry_run)
@@ -94,8 +94,8 @@ def cancel_all(
 
 
 def _batch(
-    db: Database, filter: Filter, ids: list[int], told: Told, entry: int | None, *, dry_run: bool
-) -> Operation[Left]:
+    db: Database, filter: Filter, ids: list[int], told: AuditContext, entry: int | None, *, dry_run: bool
+) -> Operation[CancelResult]:
     inside: States = yield Step(lambda conn: _states(conn, db, ids))
     seen = dict(inside)
     if db.dialect.enqueue.checks_keys_on_own_connection:
@@ -105,8 +105,8 @@ def _batch(
     running = {id_ for id_, state in seen.items() if state == State.RUNNING}
     waiting = {id_ for id_, state in seen.items() if state == State.PENDING}
     if dry_run or not (running or waiting):
-        return Left(waiting, running, seen, entry)
-    left: Left = yield Step(lambda conn: at_once_or_beside(conn, db, waiting, running, told, entry, filter))
+        return CancelResult(waiting, running, seen, entry)
+    left: CancelResult = yield Step(lambda conn: cancel_or_request(conn, db, waiting, running, told, entry, filter))
     return left._replace(seen=seen | left.seen)
 
 
@@ -115,9 +115,15 @@ def _states(conn: Connection, db: Database, ids: Sequence[int]) -> States:
     return {row.id: row.state for row in fetch(conn, statement)}
 
 
-def at_once_or_beside(
-    conn: Connection, db: Database, waiting: set[int], running: set[int], told: Told, entry: int | None, filter: Filter
-) -> Left:
+def cancel_or_request(
+    conn: Connection,
+    db: Database,
+    waiting: set[int],
+    running: set[int],
+    told: AuditContext,
+    entry: int | None,
+    filter: Filter,
+) -> CancelResult:
     """Cancel pending jobs, and write cancel requests for running or locked ones. `entry` is the audit row's id."""
     found = _locked(conn, db, waiting)
     matches = still_matching(conn, db, filter, sorted(waiting | running))
@@ -135,7 +141,7 @@ def at_once_or_beside(
     count = len(ending) + len(beside)
     if count:
         entry = note_more(conn, db, Action.CANCEL, told, entry, count)
-    return Left(ending, beside, found, entry)
+    return CancelResult(ending, beside, found, entry)
 
 
 def _locked(conn: Connection, db: Database, ids: set[int]) -> States:

@@ -23,7 +23,7 @@ from rowlock.store.db import database_now
 from rowlock.store.jobs.capacity import Capacity, in_work
 from rowlock.store.jobs.known_jobs import last_announced
 from rowlock.store.types import JobVersion
-from rowlock.store.workers import LIVELY, serving
+from rowlock.store.workers import HEARTBEAT_TIMEOUT, serving
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -139,7 +139,7 @@ def _pending(
         return _Answer(Reason.EXHAUSTED, [summary, "a worker will soon mark it as dead"], facts)
     version = JobVersion(record.job, record.fingerprint)
     announced = last_announced(conn, db, version)
-    here, lively = version in program, announced is not None and now - announced <= LIVELY
+    here, lively = version in program, announced is not None and now - announced <= HEARTBEAT_TIMEOUT
     unknown = [] if here else _unknown(record, program, announced and now - announced, unknown_ms)
     if record.run_at > now:
         summary = f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}"
@@ -202,7 +202,7 @@ def _limited(conn: Connection, db: SqlContext, record: JobRecord) -> _Answer | N
 
 def _unknown(record: JobRecord, program: KnownVersions, silent: timedelta | None, unknown_ms: int) -> list[str]:
     """Return why the job may never run, and advice. Return an empty list if another application can run it."""
-    if silent is None or silent > LIVELY:
+    if silent is None or silent > HEARTBEAT_TIMEOUT:
         why = (
             f"no program has said {_silence(silent)} that it knows job {record.job!r} with its signature, and this one "
             f"doesn't know it"

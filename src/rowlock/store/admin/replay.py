@@ -27,7 +27,7 @@ DEAD_LETTERS = (State.DEAD, State.BLOCKED)
 
 # The last error stays visible until the job finishes again. The token is kept too: a worker that lost its connection
 # while settling uses it to see that its settlement was committed (L1).
-_ANEW = "attempt = 0, handed_back = 0, expires_at = NULL"
+_RESET_ATTEMPTS = "attempt = 0, handed_back = 0, expires_at = NULL"
 
 
 class RunAgain(Change):
@@ -65,7 +65,7 @@ class Replay(RunAgain):
 
     @override
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, _ANEW, held, dry_run=dry_run).run(conn, rows)
+        return Requeue(self.db, _RESET_ATTEMPTS, held, dry_run=dry_run).run(conn, rows)
 
 
 class Restore(RunAgain):
@@ -77,7 +77,7 @@ class Restore(RunAgain):
 
     @override
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        return Requeue(self.db, f"{_ANEW}, error_category = NULL", held, dry_run=dry_run).run(conn, rows)
+        return Requeue(self.db, f"{_RESET_ATTEMPTS}, error_category = NULL", held, dry_run=dry_run).run(conn, rows)
 
 
 class Purge(Change):

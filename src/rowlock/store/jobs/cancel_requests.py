@@ -32,7 +32,7 @@ Put it after assignments that read `state`, because MySQL applies them in order.
 """
 
 
-class Carried(NamedTuple):
+class CancelledPage(NamedTuple):
     """A page of newly cancelled jobs, and the cursor for the next page (None on the last page)."""
 
     records: list[Rescued]
@@ -51,7 +51,7 @@ def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
         conn.execute(text(f"DELETE FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"))
 
 
-def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Carried:
+def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> CancelledPage:
     """Apply and delete one page of cancel requests, for jobs that no worker owns. Locked rows are skipped.
 
     A job that succeeded, or whose handler returned `Dead`, keeps its state. All others become cancelled.
@@ -62,19 +62,19 @@ def apply_cancels(conn: Connection, db: SqlContext, after: int = 0) -> Carried:
     ids = [row.id for row in page]
     following = ids[-1] if len(ids) == PAGE else None
     if not ids:
-        return Carried([], None)
+        return CancelledPage([], None)
     # Select the lease check as a column. In the WHERE clause, it could make the optimizer scan all running jobs.
     statement = f"SELECT id, {_held(db)} AS is_held FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
     held: dict[int, bool | None] = {row.id: row.is_held for row in fetch(conn, text(statement), db.now_params())}
     loose = [id_ for id_ in ids if not held.get(id_)]
     if not loose:
-        return Carried([], following)
+        return CancelledPage([], following)
     with db.transaction(conn):
-        moved = _carry_out(conn, db, loose, set(held))
-    return Carried(moved, following)
+        moved = _cancel_unlocked(conn, db, loose, set(held))
+    return CancelledPage(moved, following)
 
 
-def _carry_out(conn: Connection, db: SqlContext, loose: Sequence[int], there: set[int]) -> list[Rescued]:
+def _cancel_unlocked(conn: Connection, db: SqlContext, loose: Sequence[int], there: set[int]) -> list[Rescued]:
     # Lock the requests with SKIP LOCKED, so that the DELETE can't block on a concurrent cancel. Lock the jobs too, so
     # that they can't be replayed meanwhile.
     skip, in_ids = db.dialect.skip_locked(), db.dialect.in_ids

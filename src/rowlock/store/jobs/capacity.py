@@ -27,7 +27,7 @@ NEVER = datetime(9999, 12, 31, tzinfo=UTC)
 """The `opens_at` for a limit set to 0. Changing the limit reopens its wait lists."""
 
 
-class InWork(NamedTuple):
+class RunningJob(NamedTuple):
     """A running record that has a lock or a limit."""
 
     id: int
@@ -36,7 +36,7 @@ class InWork(NamedTuple):
     limit: str | None
 
 
-def in_work(conn: Connection, db: SqlContext) -> list[InWork]:
+def in_work(conn: Connection, db: SqlContext) -> list[RunningJob]:
     """Return the running records that have a lock or a limit."""
     hint = db.dialect.index_hints.by_state.get("running", "")
     rows = fetch(
@@ -46,7 +46,7 @@ def in_work(conn: Connection, db: SqlContext) -> list[InWork]:
             " AND (lock_name IS NOT NULL OR limit_name IS NOT NULL)"
         ),
     )
-    return [InWork(row.id, row.queue, row.lock_name, row.limit_name) for row in rows]
+    return [RunningJob(row.id, row.queue, row.lock_name, row.limit_name) for row in rows]
 
 
 class LimitValues(NamedTuple):

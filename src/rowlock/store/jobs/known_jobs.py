@@ -22,7 +22,7 @@ from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 from rowlock.store.types import JobVersion, Rescued
-from rowlock.store.workers import LIVELY
+from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -81,7 +81,11 @@ def possibly_unserved(
     `own` has the job names that this application runs. Their versions are returned even if another worker knows them,
     because a deploy will replace that worker.
     """
-    running = announced_since(conn, database_now(conn, db) - LIVELY, inclusive=True) if unknown else set[JobVersion]()
+    running = (
+        announced_since(conn, database_now(conn, db) - HEARTBEAT_TIMEOUT, inclusive=True)
+        if unknown
+        else set[JobVersion]()
+    )
     return {version for version in unknown if version.job in own or version not in running}
 
 

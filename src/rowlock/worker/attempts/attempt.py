@@ -20,7 +20,7 @@ from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
     Cancelled,
     End,
-    GivenBack,
+    Interrupted,
     Raised,
     Returned,
     TimedOut,
@@ -224,7 +224,7 @@ class Attempt:
             self.end = Cancelled(started=False)
             return False
         if self.owner.resources.draining:  # requeue without using up an attempt
-            self.end = GivenBack()
+            self.end = Interrupted()
             return False
         begun = monotonic()
         self.deadline = begun + self.record.timeout_ms / 1000
@@ -248,7 +248,7 @@ class Attempt:
             # If the handler didn't complete the work, the record is cancelled, whatever stopped the handler.
             return Cancelled() if late or self._stray is not None else _completed(value, error) or Cancelled()
         if self.stop is StopReason.SHUTDOWN and error is not None and not is_outcome(error):
-            return GivenBack(started=True)
+            return Interrupted(started=True)
         if late:
             self.transition(Trigger.TIME_OUT)
             self.report_failure(self._timeout_error(error), TimedOut())
@@ -261,7 +261,7 @@ class Attempt:
             return Returned(value)
         if not is_outcome(error):  # includes a CancelledError that Rowlock didn't cause
             if self.aborted_by_outage(error) or (self.owner.resources.draining and _child_was_stopped(error)):
-                return GivenBack(started=True)
+                return Interrupted(started=True)
             self.report_failure(error)
         else:
             self._cause = Cause(error)
@@ -370,13 +370,13 @@ class Attempt:
 
         The slot stays taken during the pause, which acts as a backoff. Other slots keep working.
         """
-        self.end = GivenBack()
+        self.end = Interrupted()
         self._timer = self.owner.resources.loop.call_later(RETRY_S, self.on_loop)
 
     def abandon_unstarted(self) -> None:
         """Requeue the record if its task was cancelled before it started."""
         if self.begun is None and self.task is not None and self.task.done():
-            self.end = GivenBack()
+            self.end = Interrupted()
             self.on_loop()
 
     def fail_from_task(self, error: BaseException) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, cast
 
 from rowlock.model.context import StopReason
-from rowlock.model.settlement import End, GivenBack, Returned, Settlement, is_outcome
+from rowlock.model.settlement import End, Interrupted, Returned, Settlement, is_outcome
 from rowlock.worker.attempts.attempt import Attempt
 from rowlock.worker.attempts.states import Trigger
 
@@ -124,4 +124,4 @@ class MultiRowAttempt(Attempt):
 
     def undone(self) -> None:
         """Requeue the records that are still claimed, because the whole batch was rolled back."""
-        self.abort_commit(GivenBack())
+        self.abort_commit(Interrupted())

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import TYPE_CHECKING, Protocol, cast
 
 from rowlock.errors import MissingDriver
-from rowlock.model.settlement import Cancelled, GivenBack, Raised, Returned, Settlement, is_outcome
+from rowlock.model.settlement import Cancelled, Interrupted, Raised, Returned, Settlement, is_outcome
 from rowlock.store.types import SettleResult
 from rowlock.worker import fault_points
 from rowlock.worker.attempts.states import Trigger
@@ -100,7 +100,7 @@ class TransactionalRun:
                 settlements = self._committed_with()
                 if settlements and transaction.dropped:
                     # The handler finished despite being cancelled, but a statement may have been interrupted.
-                    attempt.abort_commit(Cancelled() if attempt.cancelled else GivenBack(started=True))
+                    attempt.abort_commit(Cancelled() if attempt.cancelled else Interrupted(started=True))
                 elif settlements:
                     # Without a timeout, a lost response would block the slot forever.
                     left_s = max(0.0, attempt.limit - monotonic())
@@ -165,7 +165,7 @@ class TransactionalRun:
             return 0.0
         # With a missing driver, the record would be requeued forever.
         if attempt.begun is None and not isinstance(error, MissingDriver):
-            attempt.abort_commit(GivenBack())
+            attempt.abort_commit(Interrupted())
             health = self._transactions.health
             if isinstance(error, DATABASE_FAILURES):
                 return health.failed(error)
@@ -178,7 +178,7 @@ class TransactionalRun:
     def _fail(self, error: BaseException) -> None:
         attempt = self._attempt
         if attempt.aborted_by_outage(error):
-            attempt.abort_commit(GivenBack(started=True))
+            attempt.abort_commit(Interrupted(started=True))
         else:
             attempt.report_failure(error)
             attempt.abort_commit(Raised(error))

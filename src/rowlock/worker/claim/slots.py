@@ -14,7 +14,7 @@ from rowlock.model.context import StopReason
 from rowlock.model.settlement import (
     Cancelled,
     End,
-    GivenBack,
+    Interrupted,
     Raised,
     Returned,
     Settlement,
@@ -241,7 +241,7 @@ class Slots:
         self.running[attempt.token] = attempt
 
     def _give_back(self, attempt: Attempt, delay_ms: int | None = None) -> None:
-        settlement = self.settlement(attempt, GivenBack())
+        settlement = self.settlement(attempt, Interrupted())
         if delay_ms is not None:
             settlement = msgspec.structs.replace(settlement, delay_ms=delay_ms)
         self._settle_unstarted(attempt, settlement)

@@ -18,7 +18,7 @@ SUCCEEDED = ("succeeded", "drop")
 FAILED = ("failed", "timed_out", "dead", "blocked", "exhausted")
 
 
-class Historian(Service):
+class HistoryWriter(Service):
     """A service that writes attempt counts once a minute, if they have changed."""
 
     def __init__(self, db: Database, health: ServiceHealth, tally: Tally) -> None:
