@@ -95,7 +95,7 @@ def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:
 
 
 def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[FailedAttempt]:
-    """Return the last attempts of a job that didn't succeed, newest first."""
+    """Return up to `limit` of a job's unsuccessful attempts, newest first."""
     c = schema.attempt.c
     rows = conn.execute(select(*_SHOWN).where(c.job_id == id).order_by(c.id.desc()).limit(limit))
     return [FailedAttempt(**row) for row in rows.mappings()]

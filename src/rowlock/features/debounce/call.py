@@ -19,7 +19,7 @@ class Status(StrEnum):
     COMMIT = "commit"
     """A marker. Its id gives the call with the same token its place in the order of commits."""
     APPLIED = "applied"
-    """The call whose arguments job `job_id` has. At `check_at`, that job is due."""
+    """This call's arguments were copied to the pending job `job_id`. The job becomes due at `check_at`."""
     SUCCESSOR = "successor"
     """A call that waits until job `job_id` has ended."""
 

@@ -85,7 +85,8 @@ class ProcessPool:
         self._all.add(process)
         self._watch()
         try:
-            with attempt.forwarding_stop(lambda _: process.kill()):  # a shutdown doesn't wait for an import
+            # Kill the process if the attempt is asked to stop, so that a slow import can't delay a shutdown.
+            with attempt.forwarding_stop(lambda _: process.kill()):
                 await process.import_(self._modules)
         except BaseException:
             self._end(process)
