@@ -30,7 +30,7 @@ from bench import (
 )
 from bench.everyday import report, scenarios
 from bench.everyday.libraries import PEERS
-from bench.places import Place, place
+from bench.places import Place, persistent_place, place
 from bench.results import Results, read
 
 NOT_ON_MYSQL = ("drain", "enqueue", "claims", "sweep", "tables", "pages")
@@ -81,6 +81,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--backlog", type=int, default=20_000, help="due rows of one sweep")
     parser.add_argument("--quick", action="store_true", help="a minute's look: small numbers, one round, asyncio alone")
     parser.add_argument("--resume", action="store_true", help="leave out what stands in the results' file already")
+    parser.add_argument("--keep", action="store_true", help="keep the database of the pages part, or reuse a kept one")
     parser.add_argument("--database", action="append", choices=KINDS)
     parser.add_argument("--records", type=int, help="of one drain: 20,000")
     parser.add_argument("--rounds", type=int, help="bare and Rowlock in turn, 3; the medians count")
@@ -307,6 +308,10 @@ def _pages(here: Place, options: argparse.Namespace, results: Results) -> None:
     records = options.history * (1 if here.kind == "sqlite" else 5)
     if results.has(here.kind, "pages", {"path": "/", "records": records}):
         return
+    if options.keep:
+        name = f"rowlock_pages_{records}"
+        here = persistent_place(here.kind, name)
+        print(f"{here.kind}: the database {name} is kept; drop it when you are done", file=sys.stderr)
     for path, ms in pages.measure(here, records).items():
         text = f"{ms:>6.1f} ms with {records:,} records   {path}"
         results.add(here.kind, "pages", {"path": path, "records": records}, {"ms": ms}, text)

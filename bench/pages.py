@@ -39,6 +39,9 @@ PATHS = (
     "/change?action=replay&state=dead",
     "/jobs?state=due", "/jobs?state=retrying", "/jobs?state=scheduled", "/jobs?state=due&job=shop.nothing",
     "/jobs?lock=customer:7", "/jobs?since=1m", "/jobs?worker=host:3", "/jobs?worker=host:3&state=running",
+    "/jobs?state=due&key=order:1010", "/jobs?state=pending&lock=customer:7", "/jobs?state=due&since=1m",
+    "/jobs?state=due&queue=queue1", "/jobs?state=due&job=shop.job11", "/jobs?state=retrying&job=shop.job1",
+    "/jobs?state=cancelled&key=order:1010", "/change?action=cancel&state=due",
     "/batches/1", "/jobs?batch=1", "/jobs?batch=1&state=dead",
     "/charts", "/charts?job=shop.job7", "/charts?queue=queue2", "/charts?period=7d", "/charts?job=shop.job7&period=7d",
     "/jobs?search=order+4750",
@@ -48,10 +51,11 @@ PATHS = (
 def measure(place: Place, records: int, times: int = 7) -> dict[str, float]:
     """Median milliseconds of each page, with `records` records of all states."""
     app, _ = program.application(place.url)
-    app.migrate()
-    fill(place, records)
-    app.databases["default"].run(fill_history_and_batches, records)
-    settle_down(place)
+    if not _is_loaded(place):
+        app.migrate()
+        fill(place, records)
+        app.databases["default"].run(fill_history_and_batches, records)
+        settle_down(place)
     browser = TestClient(app.dashboard(authorize=lambda _request: Access("ada", act=True, payloads=True)))
     [newest] = re.findall(r'id="record-(\d+)"', browser.get("/jobs").text)[:1]
     took: dict[str, float] = {}
@@ -64,6 +68,20 @@ def measure(place: Place, records: int, times: int = 7) -> dict[str, float]:
         took[path.replace(newest, "ID")] = statistics.median(found)
     app.close()
     return took
+
+
+def _is_loaded(place: Place) -> bool:
+    """Return whether an earlier run filled the database. Exit if its data is incomplete."""
+    engine = place.engine()
+    try:
+        with engine.connect() as conn:
+            if not sa.inspect(conn).has_table(schema.job.name):
+                return False
+            if not all(conn.execute(table.select().limit(1)).first() for table in (schema.job, schema.batch_job)):
+                raise SystemExit(f"The database {engine.url.database} is only partly loaded. Drop it, and run again.")
+            return True
+    finally:
+        engine.dispose()
 
 
 def fill(place: Place, records: int) -> None:

@@ -78,6 +78,19 @@ def place(kind: str, suffix: str = "") -> Generator[Place]:
         server.execute(f"DROP DATABASE IF EXISTS {name}" + (" WITH (FORCE)" if kind == "postgresql" else ""))
 
 
+def persistent_place(kind: str, name: str) -> Place:
+    """Return the database `name`, and create it if it is missing. SQLite's file is in the current directory."""
+    if kind == "sqlite":
+        return Place(kind, f"sqlite:///{Path(name).resolve()}.db")
+    engine = Place(kind, DEFAULTS[kind]).engine()
+    with engine.connect() as conn:
+        databases = "SELECT datname FROM pg_database" if kind == "postgresql" else "SHOW DATABASES"
+        if name not in conn.exec_driver_sql(databases).scalars().all():
+            conn.exec_driver_sql(f"CREATE DATABASE {name}")
+    engine.dispose()
+    return Place(kind, make_url(DEFAULTS[kind]).set(database=name).render_as_string(hide_password=False))
+
+
 @contextmanager
 def _redis() -> Generator[str]:
     """Start a private Redis without persistence. A server that is already running is never touched."""
