@@ -177,9 +177,10 @@ class DjangoApp(App):
 
     def configure_connections(self) -> None:
         """Adjust `DATABASES` for the connections that tasks open in this process."""
-        for entry in connections.settings.values():
+        entries: Any = connections.settings
+        for entry in entries.values():
             entry["CONN_HEALTH_CHECKS"] = True  # otherwise each slot fails one task after a database restart
-        self.database.vendor.configure_for_worker(connections.settings[self.database.alias])
+        self.database.vendor.configure_for_worker(entries[self.database.alias])
 
     def _django_connections(self, ctx: Context) -> Any:
         job = self.declared_jobs.get(ctx.job) or next(each for each in self.subscriptions if each.name == ctx.job)

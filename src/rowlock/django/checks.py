@@ -8,7 +8,7 @@ from typing import Any
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DEFAULT_DB_ALIAS, connections, router
+from django.db import DEFAULT_DB_ALIAS, router
 
 from rowlock.declare.checks import findings
 from rowlock.django import registry
@@ -102,7 +102,7 @@ def _check_backends(app: DjangoApp) -> Iterator[Any]:
     if any(backend.options.get("INLINE") for backend in app.config.backends.values()):
         hint = "Move it to the settings of your tests, and start `manage.py rowlock run` here."
         yield checks.Warning("The option INLINE only works in tests.", hint, id="rowlock.W005")
-    if pool := connections.settings[app.database.alias]["OPTIONS"].get("pool"):
+    if pool := app.database.wrapper.settings_dict["OPTIONS"].get("pool"):
         size = 4 if pool is True else pool.get("max_size") or pool.get("min_size", 4)  # psycopg's defaults
         slots = sum(slots_of(app, queue) for queue in queues_of(app).get("default", ()))
         if size < slots:

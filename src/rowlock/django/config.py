@@ -25,7 +25,7 @@ _TYPES: dict[str, tuple[Any, str]] = {
     "INLINE": (bool, "True or False"),
     "TASKS": (Mapping, "a dict of dicts"),
     "LIMITS": (Mapping, "a dict of dicts"),
-    "IMPORTS": (list | tuple, "a list of module names"),
+    "IMPORTS": ((list, tuple), "a list of module names"),
     "ERRORS": (str, '"safe" or "full"'),
     "DATABASE": (str, "an alias of DATABASES"),
     "URL": (str, "a string"),

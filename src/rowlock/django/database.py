@@ -66,6 +66,9 @@ class DjangoDatabase(Database):
         """Django's connection of the current thread."""
         return connections[self.alias]
 
+    def _atomic(self) -> Any:
+        return atomic(using=self.alias)
+
     def now(self) -> datetime:
         """Return the current time in UTC."""
         return self.clock.host_now()
@@ -122,7 +125,7 @@ class DjangoDatabase(Database):
     @override
     @contextmanager
     def begin(self) -> Generator[Connection]:
-        with atomic(using=self.alias), self.joined() as conn:
+        with self._atomic(), self.joined() as conn:
             yield conn
 
     def attempt_scope(self, *, is_async: bool = False) -> Any:
@@ -143,7 +146,7 @@ class DjangoDatabase(Database):
     def _begin_atomic(self, source: Any, block: ExitStack) -> AtomicTransaction:
         wrapper = self.wrapper
         try:
-            block.enter_context(atomic(using=self.alias))
+            block.enter_context(self._atomic())
             conn = self.borrow()
         except django.db.Error as error:  # the worker recognizes outages by SQLAlchemy's classes
             cause: Any = error.__cause__ or error

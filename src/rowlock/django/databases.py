@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from django.db import connections
 from typing_extensions import override
@@ -32,7 +33,8 @@ class DjangoDatabases(Databases):
         """Return the database that Django's settings name now. Raises `SettingsError` and `UnsupportedDatabase`."""
         config = get_config()
         alias, is_test = config.database_alias(), in_test_environment()
-        identity = (alias, connections.settings[alias]["NAME"], is_test)
+        entries: Any = connections.settings
+        identity = (alias, entries[alias]["NAME"], is_test)
         if identity not in self._by_identity:
             wrapper = connections[alias]
             if is_test or vendor_of(wrapper).is_in_memory(wrapper):

@@ -74,7 +74,7 @@ class TaskRunner:
             result = await sync_to_async(self._start)(task_job, args, kwargs)
             return outcome_of(result, await call(result))
 
-        handler = arun if iscoroutinefunction(task.func) else run
+        handler = arun if iscoroutinefunction(task.func) else run  # pyright: ignore[reportDeprecated]
         handler.__qualname__ = task.func.__qualname__
         return handler
 

@@ -14,7 +14,6 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
 from asgiref.sync import sync_to_async
-from django.db.transaction import atomic
 from sqlalchemy import Connection, select
 from typing_extensions import override
 
@@ -56,7 +55,7 @@ class SharedDatabase(DjangoDatabase):
     @override
     @contextmanager
     def joined(self) -> Generator[Connection]:
-        with nullcontext() if self.wrapper.in_atomic_block else atomic(using=self.alias), super().joined() as conn:
+        with nullcontext() if self.wrapper.in_atomic_block else self._atomic(), super().joined() as conn:
             if self._has_functions is not (raw := self.wrapper.connection):
                 with closing(raw.cursor()) as cursor:
                     self.dialect.connector.add_functions(cursor)

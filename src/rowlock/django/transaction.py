@@ -48,9 +48,9 @@ class AtomicTransaction(HandlerTransaction):
 
     @override
     def aborted_by_outage(self, error: BaseException) -> bool:
-        driver_error = self._wrapper.Database.Error
-        cause = next((each for each in causes(error) if isinstance(each, driver_error)), None)
-        if not isinstance(cause, Exception):
+        driver_error: Any = self._wrapper.Database.Error
+        cause: Any = next((each for each in causes(error) if isinstance(each, driver_error)), None)
+        if cause is None:
             return False
         wrapped, errors = DBAPIError.instance(None, None, cause, driver_error), self.db.dialect.errors
         # An error without a code comes from the client. A statement timeout has one, and is the task's own failure.
