@@ -1,6 +1,7 @@
 """Run Django's own task tests against Rowlock: `python -P django_suite.py SOURCE_DISTRIBUTION`.
 
 In a temporary copy, Rowlock replaces the dummy backend, and its inline mode the immediate one.
+Where a test counts the dummy backend's results, it counts Rowlock's jobs.
 """
 
 import sys
@@ -58,6 +59,8 @@ def extract(archive: str, package: Path) -> None:
                 text = source.extractfile(member).read().decode()
                 text = text.replace("SimpleTestCase", "TestCase").replace("default_task_backend.clear()", "pass")
                 text = text.replace('"django.tasks.backends.dummy.DummyBackend"', BACKEND)
+                text = text.replace("len(default_task_backend.results)", "len(app.jobs.list().items)")
+                text += "\nfrom rowlock.django import app\n"
                 if "immediate" in member.name:
                     text = text.replace('"django.tasks.backends.immediate.ImmediateBackend"', INLINE)
                 (package / Path(member.name).name).write_text(text)

@@ -41,6 +41,7 @@ def test_other_test_runners(command: str, tmp_path: Path) -> None:  # contract: 
     real = f"sqlite:///{tmp_path}/real.db"
     Site(tmp_path, real, settings=f"OPTIONS['URL'] = {real!r}; USE_TZ = False").python(*command.split())
     assert not (tmp_path / "real.db").exists()
+    assert not list(tmp_path.rglob("*-rowlock-*"))  # no lock file is left in the project
 
 
 def test_each_migration_has_a_django_migration() -> None:  # contract: G3

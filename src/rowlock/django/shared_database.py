@@ -122,6 +122,10 @@ class SharedDatabase(DjangoDatabase):
         return False
 
     @override
+    def handler_lock_file(self) -> None:
+        """Create no file, because all handlers run on one thread."""
+
+    @override
     def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
         return nullcontext()
 

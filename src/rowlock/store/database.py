@@ -10,6 +10,7 @@ import asyncio
 import os
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from sqlalchemy import Engine
@@ -239,6 +240,10 @@ class Database(SqlContext):
         await engines.drop(conn)
 
     # --- transactions for application code ------------------------------------------------------------------
+
+    def handler_lock_file(self) -> Path | None:
+        """Return the lock file that serializes handlers' transactions, or None if they need none."""
+        return self.dialect.connector.handler_lock_file(self)
 
     def ambient_connection(self) -> AbstractContextManager[Connection | None]:
         """Yield the connection of a web framework's open transaction, for operations that were given none."""

@@ -34,7 +34,7 @@ class TransactionSlots:
         self.health = health
         health.rests()
         self.handlers = handlers
-        path = db.dialect.connector.handler_lock_file(db)
+        path = db.handler_lock_file()
         self._place = None if path is None else FileLock(path)
 
     def writes_wait(self) -> bool:

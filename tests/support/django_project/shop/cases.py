@@ -121,7 +121,7 @@ class Tasks(TestCase):  # contract: G1
         assert drain(task=tasks.leap_day) == 1
 
     def test_schedules_by_name_and_at_run_time(self):
-        with with_options(TASKS={"shop.tasks.echo": {"schedule": [Every("1h"), "@daily"], "catch_up": "latest"}}):
+        with with_options(TASKS={"shop.tasks.echo": {"schedule": [Every("1h"), "0 0 29 2 *"], "catch_up": "latest"}}):
             app.schedules.put("kept", tasks.write.prepare("kept"), Every("1h"))
             with suppress(KeyError), transaction.atomic():
                 app.schedules.put("lost", tasks.write.prepare("lost"), Every("1h"))
@@ -178,7 +178,8 @@ class Tasks(TestCase):  # contract: G1
         assert out.getvalue() == "[]"
         call_command("rowlock", "jobs", "list", "--json", stdout=out)
         assert "shop.tasks.echo" in out.getvalue()
-        call_command("makemigrations", "rowlock", "--check", stdout=out)
+        with override_settings(MIGRATION_MODULES={}):  # undoes --no-migrations
+            call_command("makemigrations", "rowlock", "--check", stdout=out)
 
 
 class TransactionCases:  # contract: G2
