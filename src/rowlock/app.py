@@ -205,8 +205,8 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     @property
     def declared_queues(self) -> Mapping[str, int | None]:
-        """The concurrency of each queue declared with `app.queue(…)`. None means that the settings apply."""
-        return self._declared.queues
+        """The concurrency of each queue that `app.queue` or `app.schedule` names. None means the settings apply."""
+        return {**dict.fromkeys(self._schedules.queues), **self._declared.queues}
 
     @property
     def declared_limits(self) -> Mapping[str, Limit]:

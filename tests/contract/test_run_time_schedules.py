@@ -98,6 +98,16 @@ def test_a_job_has_several_schedules(shop: Shop) -> None:
     assert shop.after(360) == [*(("all", at) for at in (120, 180, 240, 350, 360)), ("eu", 300)]
 
 
+@pytest.mark.databases("sqlite", reason="T11: the served queues don't depend on the database")
+def test_workers_serve_the_queue_of_a_declared_schedule(shop: Shop) -> None:
+    # contract: T11
+    for queue in ("periodic", "reports"):
+        shop.app.schedule(queue, shop.digest.using(queue=queue).prepare(queue), Every(10))
+    shop.app.queue("reports", workers=2)
+    assert shop.after(10) == [("periodic", 10), ("reports", 10)]
+    assert shop.app.declared_queues["reports"] == 2
+
+
 def test_put_and_delete_join_a_bound_transaction(shop: Shop) -> None:
     # contract: T10
     with Session(shop.engine) as session, shop.app.bind(session):
@@ -203,6 +213,17 @@ def test_an_uncommitted_edit_or_key_delays_only_its_own_schedule(shop: Shop) -> 
         shop.digest.using(session, key="keyed").enqueue()
         assert shop.after(10) == [("other", 10)]
     assert shop.after(0) == [("edited", 10), ("keyed", 10)]
+
+
+@pytest.mark.databases("mariadb", "mysql", reason="T10: only they have gap locks")
+def test_deleting_a_missing_schedule_blocks_no_other_put(app: App, ping: Any, engine: sa.Engine) -> None:
+    # contract: T10
+    repeatable = engine.execution_options(isolation_level="REPEATABLE READ")
+    with repeatable.begin() as first, repeatable.begin() as second:
+        second.exec_driver_sql("SET innodb_lock_wait_timeout = 1")
+        assert not app.schedules.delete("a", connection=first)
+        assert app.schedules.put("b", ping, "@daily", connection=second)
+    assert [info.name for info in app.schedules.list()] == ["b"]
 
 
 # --- other versions of the program ------------------------------------------------------------------------------------

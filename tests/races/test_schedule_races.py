@@ -167,11 +167,25 @@ def test_the_cursors_of_name_and_alias_are_locked_together(table: JobTable) -> N
     assert dispatch(table.db, new) is None
     first.commit()
     assert future.result(BOUND) is not None
-    assert dispatch(table.db, new) is None
+    dispatch(table.db, new)  # only moves the new name's cursor up to the alias's
+    assert minutes(table) == [1, 2, 3]
     table.clock.move(minutes=1)
     assert dispatch(table.db, new) is not None
     assert dispatch(table.db, old) is None
     assert minutes(table) == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize(("alias", "name"), [("a", "b"), ("b", "a")])
+def test_overlap_sees_the_last_run_under_an_alias(table: JobTable, alias: str, name: str) -> None:
+    # contract: J4, T6
+    old, new = job(name=alias, overlap="skip"), job(name=name, aliases=(alias,), overlap="skip")
+    begun(table, old)
+    register(table.db, new._app())
+    dispatch(table.db, old)
+    dispatch(table.db, new)
+    table.clock.move(minutes=1)
+    dispatch(table.db, new)
+    assert minutes(table) == [1]
 
 
 def run_time(table: JobTable) -> tuple[Any, Definition]:

@@ -63,6 +63,7 @@ REFUSED = [
     ("* * * *", "4 fields"),
     ("* * * * * *", "6 fields"),
     ("0 0 12 * * 2030", "6 fields"),
+    ("0, 30 * * * *", "remove the spaces"),
     ("@REBOOT", "macro"),
     ("TZ=Europe/Berlin 0 9 * * *", 'give it separately: Cron.*timezone="Europe/Berlin"'),
     ("*/90 * * * *", "minute is '\\*/90'.*60 values has no step of 90; write 0 alone"),

@@ -77,12 +77,14 @@ def put(conn: Connection, db: Database, definition: Definition) -> bool:
 
 def delete(conn: Connection, db: Database, name: str, by: str | None) -> bool:
     """Delete a run-time schedule. Return False if there is none."""
-    if sql.delete(conn, name, declared=False):
-        audit.note(conn, db, audit.Action.DELETE, detail={"schedule": name}, by=by)
-        return True
-    if any(row.declared for row in sql.read(conn, db, [name]).values()):
+    # In MySQL's REPEATABLE READ, deleting a missing row would take a gap lock, and block the puts of other names.
+    row = sql.lock_or_create(conn, db, name)
+    if row is not None and row.declared:
         raise declared_error(name)
-    return False
+    sql.delete(conn, name, declared=False)
+    if row is not None:
+        audit.note(conn, db, audit.Action.DELETE, detail={"schedule": name}, by=by)
+    return row is not None
 
 
 def declared_error(name: str) -> InvalidState:

@@ -79,8 +79,8 @@ class Parsed(NamedTuple):
     """Whether the minute or the hour begins with `*`."""
 
 
-def parse(text: str) -> Parsed:
-    """Parse five fields or a macro. Raises `CronError`."""
+def _split(text: str) -> list[str]:
+    """Return the five fields of an expression or a macro. Raises `CronError`."""
     quoted = _quoted(text)
     # Every legal character is ASCII, so a string with too many characters has too many bytes.
     if len(text) > TEXT_BYTES or len(text.encode("utf-8", "surrogatepass")) > TEXT_BYTES:
@@ -96,9 +96,17 @@ def parse(text: str) -> Parsed:
         raise CronError(
             f'cron {quoted} names a time zone; give it separately: Cron("0 9 * * *", timezone="Europe/Berlin")'
         )
+    if len(parts) > len(FIELDS) and any(part.strip(",") != part for part in parts):
+        raise CronError(f"cron {quoted} has spaces inside a list; remove the spaces around its commas")
     if len(parts) != len(FIELDS):
         names = ", ".join(field.name for field in FIELDS)
         raise CronError(f"cron {quoted} has {len(parts)} fields, not five; write {names}, for example 0 9 * * 1-5")
+    return parts
+
+
+def parse(text: str) -> Parsed:
+    """Parse five fields or a macro. Raises `CronError`."""
+    quoted, parts = _quoted(text), _split(text)
     fields: list[frozenset[int]] = []
     last_day, nth_weekdays = False, set[tuple[int, int]]()
     for field, part in zip(FIELDS, parts, strict=True):

@@ -42,6 +42,8 @@ class DeclaredSchedules:
         self.follow = changes == "follow"
         self._jobs = jobs
         self._named: dict[str, Definition] = {}
+        self.queues: set[str] = set()
+        """The queues that scheduled calls name with `using(queue=…)`, other than those of their jobs."""
 
     def add(self, name: str, given: object, when: object, options: Mapping[str, object], site: Site) -> None:
         """Validate and add a schedule. See `App.schedule`."""
@@ -58,6 +60,8 @@ class DeclaredSchedules:
                 f"use app.schedules.put"
             )
         self._named[name] = Definition((name,), call.job, schedule_of(when, options, where=where), lambda: call, where)
+        if call.request.queue != call.job.queue:
+            self.queues.add(call.request.queue)
 
     def check_job(self, job: Job[Any, Any]) -> None:
         """Raise `DeclarationError` if a new job's schedule would have the name of another schedule."""

@@ -37,6 +37,8 @@ MAX_JOBS = 2_000
 GRACE = timedelta(seconds=30)
 """How long a worker leaves a due schedule that it can't run to other workers, before it suspends the schedule."""
 
+_EnqueuedByJob = dict[Job[Any, Any], tuple[list[EnqueueRequest], list[Enqueued]]]
+
 
 class InsertError(Exception):
     """The database refused a job of one of these schedules, and the transaction was rolled back."""
@@ -50,7 +52,7 @@ class InsertError(Exception):
 class Dispatched:
     """The result of one transaction."""
 
-    jobs: dict[Job[Any, Any], tuple[list[EnqueueRequest], list[Enqueued]]] = field(default_factory=dict)
+    jobs: _EnqueuedByJob = field(default_factory=_EnqueuedByJob)
     missed: dict[str, int] = field(default_factory=dict[str, int])
     """The number of runs that `catch_up` skipped, by schedule."""
     overlapped: dict[str, int] = field(default_factory=dict[str, int])
@@ -94,7 +96,7 @@ class Dispatcher:
         """Process the due schedules after a position, or `only` the one with this name. Raises `InsertError`."""
         with db.transaction(conn):
             now = database_now(conn, db)
-            rows = sql.lock(conn, [only], skip_locked=True) if only else sql.lock_due(conn, now, after, BATCH_SIZE)
+            rows = sql.lock(conn, [only], skip_locked=True) if only else sql.lock_due(conn, db, now, after, BATCH_SIZE)
             if rows:  # if this process stalled before the lock, newer runs are due
                 now = database_now(conn, db)
             payload_schemas.load(conn, db, {row.signature for row in rows})

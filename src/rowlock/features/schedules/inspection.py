@@ -179,12 +179,13 @@ def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
     groups = sql.versions(conn, suspended=False)
     payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
     announced = sql.announced(conn, now) if groups else ()
-    for (suspended, version), count in groups.items():
+    for suspended, version in groups:
         fault = suspended or resolver.check_version(*version)
         if not fault or (row := sql.example(conn, suspended, version)) is None:
             continue
         # The job may belong to another program. That program's workers would keep the schedule on time.
         if suspended or version not in announced or now - (row.next_at or now) > OVERDUE:
+            count = sql.count(conn, suspended, version)
             summary = f"can't run, because {reason(fault, row.job)}"
             found.append(_problem(ProblemKind.BROKEN_SCHEDULE, row, count, summary, f"{ADVICE.capitalize()}."))
     if late := sql.overdue(conn, now - LATE, resolver.by_name):

@@ -1,6 +1,6 @@
 """Read, lock and write the rows of `rowlock_schedule`.
 
-A row has a schedule's definition and its cursor. Every write locks the row first, and binds all values. A renamed job
+A row has a schedule's definition and its cursor. Every write locks the row first. A renamed job
 has a row for each of its names. They change together, because programs with both names may run at the same time.
 """
 
@@ -105,8 +105,8 @@ def id_of(name: str) -> str:
 
 
 def furthest(rows: Iterable[Row]) -> Row:
-    """Return the row of a renamed job whose cursor has got furthest."""
-    return max(rows, key=lambda row: row.cursor_at)
+    """Return the row of a renamed job whose cursor has got furthest. Of equal ones, return that with the newest run."""
+    return max(rows, key=lambda row: (row.cursor_at, row.last_id or 0))
 
 
 def _string(value: str | bytes) -> str:
@@ -162,20 +162,24 @@ def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tu
     return (conn.execute(select(func.count()).where(*where)).scalar_one(), oldest[0]) if oldest else None
 
 
-def versions(conn: Connection, *, suspended: bool) -> dict[tuple[str, JobVersion], int]:
-    """Count the run-time schedules, or only the suspended ones, by stored problem and job version."""
-    columns = (c.problem, c.job, c.signature)
-    statement = select(*columns, func.count().label("schedules")).group_by(*columns)
+def versions(conn: Connection, *, suspended: bool) -> list[tuple[str, JobVersion]]:
+    """Group the run-time schedules, or only the suspended ones, by stored problem and job version."""
+    statement = select(c.problem, c.job, c.signature).distinct()  # a count would rule out a loose index scan
     rows = fetch(conn, statement.where(c.problem > "") if suspended else statement)
-    return {(row.problem, JobVersion(_string(row.job), row.signature)): row.schedules for row in rows if row.signature}
+    return [(row.problem, JobVersion(_string(row.job), row.signature)) for row in rows if row.signature]
 
 
 def _of_version(problem: str, version: JobVersion) -> Select[Any]:
     return _SELECT.where(c.problem == problem, c.job == version.job, c.signature == version.fingerprint)
 
 
+def count(conn: Connection, problem: str, version: JobVersion) -> int:
+    """Return the number of rows in a group from `versions`."""
+    return conn.execute(_of_version(problem, version).with_only_columns(func.count())).scalar_one()
+
+
 def example(conn: Connection, problem: str, version: JobVersion) -> Row | None:
-    """Return one row of a group that `versions` has counted."""
+    """Return one row of a group from `versions`."""
     return next(iter(_rows(conn, _of_version(problem, version).limit(1))), None)
 
 
@@ -203,7 +207,7 @@ def lock(conn: Connection, names: Iterable[str], *, skip_locked: bool = False) -
 
 
 def lock_or_create(conn: Connection, db: SqlContext, name: str) -> Row | None:
-    """Lock and return a row. If there is none, insert an empty one that the caller must fill, and return None."""
+    """Lock and return a row. If there is none, return None and insert an empty one for the caller to fill or delete."""
     # On MySQL, two callers deadlock if they lock a missing row and then insert, or update after a failed insert.
     upsert = text(
         "INSERT INTO rowlock_schedule (id, request, timing, backlog, cursor_at, updated_at)"
@@ -214,13 +218,13 @@ def lock_or_create(conn: Connection, db: SqlContext, name: str) -> Row | None:
     return row if row.name else None
 
 
-def lock_due(conn: Connection, now: datetime, after: Position | None, limit: int) -> list[Row]:
+def lock_due(conn: Connection, db: SqlContext, now: datetime, after: Position | None, limit: int) -> list[Row]:
     """Lock and return due rows, oldest first. Rows that others have locked are skipped."""
     statement = _SELECT.where(c.next_at <= now).order_by(c.next_at, c.id).limit(limit)
     if after is not None:
         statement = statement.where(c.next_at >= after.next_at, or_(c.next_at > after.next_at, c.id > after.id))
-    for dialect in ("mysql", "mariadb"):  # a filesort would lock all due rows
-        statement = statement.with_hint(schema.schedule, "FORCE INDEX (rowlock_schedule_due)", dialect)
+    if hint := db.dialect.index_hints.by_name:  # a filesort would lock all due rows
+        statement = statement.with_hint(schema.schedule, hint.format(index="rowlock_schedule_due"))
     return _rows(conn, statement.with_for_update(skip_locked=True))
 
 
@@ -245,7 +249,7 @@ def reactivate(conn: Connection, rows: Iterable[Row]) -> None:
 
 
 def reactivate_version(conn: Connection, db: SqlContext, problem: str, version: JobVersion) -> bool:
-    """Reactivate some rows of a group that `versions` has counted. Return whether there may be more."""
+    """Reactivate some rows of a group from `versions`. Return whether there may be more."""
     with db.transaction(conn):
         rows = _rows(conn, _of_version(problem, version).limit(_CHUNK).with_for_update(skip_locked=True))
         reactivate(conn, rows)
