@@ -317,6 +317,7 @@ def test_state_and_category_values() -> None:
         "timed_out",
         "attempts_exhausted",
         "cancelled",
+        "expired",
         "rejected",
         "unknown_job",
         "schema_mismatch",
