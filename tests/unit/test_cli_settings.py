@@ -120,6 +120,7 @@ def test_no_part_of_the_library_reads_the_environment_but_for_references_and_the
     supervised = {"worker/process_name.py", "worker/process/supervision/child.py"}  # what a supervisor tells a process
     libpq = {"store/dialects/postgresql/connecting.py"}  # picks a driver that obeys PGSSLMODE and the like
     assert readers <= supervised | libpq | {
+        "django/management/commands/rowlock.py",
         "model/settings/url.py",
         "model/settings/reader.py",
         "cli/lookup.py",
@@ -134,7 +135,14 @@ def test_flags_choose_what_runs_and_configure_nothing(cli: Cli) -> None:
     options = set(re.findall(r"--[a-z][a-z-]*", told))
     chosen = {"--mode", "--queue", "--processes", "--wait", "--no-wait", "--uvloop", "--no-uvloop", "--help"}
     chosen.add("--concurrency")  # only where the settings are silent
-    assert options <= chosen | {"--debug", "--log-format", "--max-jobs", "--max-memory", "--reload"}  # K1, K7
+    assert options <= chosen | {
+        "--schema",
+        "--debug",
+        "--log-format",
+        "--max-jobs",
+        "--max-memory",
+        "--reload",
+    }  # K1, K7
     assert {"--mode", "--queue"} <= options
 
 

@@ -25,6 +25,7 @@ Actions = Literal[
     "pause",
     "resume",
     "accept",
+    "delete",
     "forget",
     "run",
     "limit",
