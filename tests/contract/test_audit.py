@@ -146,7 +146,22 @@ def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
     found = table.db.run(audit.list_).items
     assert [(each.action, each.count, each.detail) for each in reversed(found)] == [
         (word, 2, {"queue": "a", "for": 90.0})
-        for word in ("replay", "purge", "release", "cancel", "pause", "resume", "accept", "forget", "run", "limit")
+        for word in (
+            "replay",
+            "purge",
+            "release",
+            "cancel",
+            "run_now",
+            "restore",
+            "rerun",
+            "pause",
+            "resume",
+            "accept",
+            "delete",
+            "forget",
+            "run",
+            "limit",
+        )
     ]
     assert isinstance(found[0], AuditEntry)
     assert FINGERPRINT not in repr(found)

@@ -58,7 +58,8 @@ class Shop:
         app.schedules.pause("changed")
         app.schedules.pause("removed")
         app.schedules.put("stored", ping, "@daily")
-        pending, dead, blocked = (each.id for each in ping.enqueue_many([None] * 3))
+        pending, dead, blocked, cancelled, succeeded = (each.id for each in ping.enqueue_many([None] * 5))
+        scheduled = ping.using(delay="1h").enqueue().id
         with engine.begin() as conn:
             conn.execute(
                 schema.schedule.update().where(schema.schedule.c.name == "changed").values(fingerprint="f" * 64)
@@ -68,7 +69,12 @@ class Shop:
                 .where(schema.schedule.c.name == "removed")
                 .values(name="gone", id=id_of("gone"))
             )
-            for id, state, category in ((dead, "dead", "failed"), (blocked, "blocked", "unknown_job")):
+            for id, state, category in (
+                (dead, "dead", "failed"),
+                (blocked, "blocked", "unknown_job"),
+                (cancelled, "cancelled", "cancelled"),
+                (succeeded, "succeeded", None),
+            ):
                 ended = {"state": state, "error_category": category, "finished_at": schema.job.c.created_at}
                 conn.execute(schema.job.update().where(schema.job.c.id == id).values(ended))
         self.calls: dict[str, Callable[[Any, Any], Any]] = {
@@ -83,6 +89,9 @@ class Shop:
             "app.jobs.cancel": given(pending),
             "app.jobs.replay": given(dead),
             "app.jobs.purge": given(dead),
+            "app.jobs.run_now": given(scheduled),
+            "app.jobs.restore": given(cancelled),
+            "app.jobs.rerun": given(succeeded),
             "app.jobs.release": given(blocked),
             "app.schedules.put": given("new", ping, "@daily"),
             "app.schedules.delete": given("stored"),

@@ -245,7 +245,8 @@ async def test_a_loop_stuck_in_an_await_is_unhealthy(
         return job
 
     async def watched(live: Live) -> None:
-        await wait_until_async(lambda: live.app.health()["status"] == "failing")
+        await wait_until_async(lambda: not live.app.health()["loops"]["claim:default"]["working"])
+        assert live.app.health()["status"] == "failing"
         claims = live.app.health()["loops"]["claim:default"]
         assert (claims["working"], claims["error"], claims["failures"]) == (False, None, 0)
         assert claims["beat"]

@@ -10,10 +10,12 @@ SOURCE = sorted((ROOT / "src").rglob("*.py"))
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
 # The kits that stand for the world outside: they poll, delay, and hold handlers.
 MAY_SLEEP = (
+    "tests/chaos/",
     "tests/kill/",
     "tests/support/waiting.py",
     "tests/support/proxy.py",
     "tests/support/effects.py",
+    "tests/support/django_project/shop/tasks.py",  # the handlers of a kill test
     "tests/support/schedulers.py",
 )
 
