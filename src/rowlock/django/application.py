@@ -10,6 +10,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.core.signals import setting_changed
 from django.db import connections
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from typing_extensions import override
 
 from rowlock.app import App
@@ -139,6 +140,11 @@ class DjangoApp(App):
         if self._database_to_join(calls, connection, detached) is None:
             return await super().aenqueue_many(calls, connection=connection, detached=detached)
         return await sync_to_async(self.enqueue_many)(calls)
+
+    @property
+    def has_async_binding(self) -> bool:
+        """Whether enqueues join a connection that only the event loop can use, as in `async with app.batch(…)`."""
+        return isinstance(self._binding.current(), AsyncConnection | AsyncSession)
 
     def _database_to_join(self, calls: Sequence[Call], connection: object, detached: bool) -> DjangoDatabase | None:
         """Return the database if the calls belong on Django's connection, or None if the caller chose another."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+from asgiref.sync import async_to_sync, sync_to_async
 from django.apps import apps
 from django.core import checks
 
@@ -17,6 +18,7 @@ from rowlock.django.compat import BaseTaskBackend, TaskResultDoesNotExist, signa
 from rowlock.django.task import Task
 from rowlock.django.task_job import TaskJob, new_result
 from rowlock.errors import NotFound
+from rowlock.model.enqueue_options import Enqueued
 from rowlock.model.job import Call
 from rowlock.worker.monitoring.error_log import log
 
@@ -43,10 +45,20 @@ class Backend(BaseTaskBackend):
             TypeError: The arguments aren't JSON or don't fit the function, or an option is invalid.
             NotMigrated: `manage.py migrate` hasn't run.
         """
+        return self._enqueue(task, args, kwargs, get_app().enqueue_many)
+
+    async def aenqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """`enqueue` for async code, with the same result and errors. It also joins `async with app.batch(…)`."""
+        app = get_app()
+        if not app.has_async_binding:
+            return await sync_to_async(self.enqueue)(task, args, kwargs)
+        return await sync_to_async(self._enqueue)(task, args, kwargs, async_to_sync(app.aenqueue_many))
+
+    def _enqueue(self, task: Any, args: Any, kwargs: Any, write: Callable[[list[Call]], list[Enqueued]]) -> Any:
         app = get_app()
         args, kwargs = to_json_value([args, kwargs])
         now = app.database.now()
-        [enqueued] = app.enqueue_many([self._job_of(task).prepare(task, args, kwargs, now)])
+        [enqueued] = write([self._job_of(task).prepare(task, args, kwargs, now)])
         result = new_result(task, enqueued.id, args, kwargs, enqueued_at=now)
         if enqueued.created:
             signals.task_enqueued.send(type(self), task_result=result)

@@ -13,6 +13,7 @@ from django.db import DEFAULT_DB_ALIAS, router
 from rowlock.declare.checks import findings
 from rowlock.django import registry
 from rowlock.django.application import DjangoApp, get_app
+from rowlock.django.compat import InvalidTask
 from rowlock.django.config import in_test_environment
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.errors import RowlockError
@@ -33,6 +34,8 @@ def check_configuration(**_kwargs: object) -> list[Any]:
     except ImportError as error:
         hint = "Fix the module, or its name in OPTIONS['IMPORTS']."
         return [checks.Error(f"A module with tasks can't be imported: {error}", hint, id="rowlock.E003")]
+    except InvalidTask as error:
+        return [_error(error, "E004", "Correct its @task(…), or add its queue to QUEUES in TASKS.")]
     return [*messages, *_check_tasks(app), *_check_backends(app)]
 
 
@@ -40,15 +43,21 @@ def check_deployment(**_kwargs: object) -> list[Any]:
     """Check what only matters in production, for `check --deploy`."""
     try:
         db, skipped = get_app().database, registry.discover()
-    except (RowlockError, ImproperlyConfigured, TypeError, ImportError):  # `check_configuration` reports it
+    except (
+        RowlockError,
+        ImproperlyConfigured,
+        TypeError,
+        ImportError,
+        InvalidTask,
+    ):  # `check_configuration` reports it
         return []
     messages = [
         checks.Warning(
-            f"Workers skip {module}, because it imports the missing {missing!r}.",
-            "Install that package if you need the module's tasks.",
+            f"Workers skip {module}, because it can't be imported: {reason}",
+            "Install its dependencies if you need its tasks.",
             id="rowlock.W007",
         )
-        for module, missing in skipped.items()
+        for module, reason in skipped.items()
     ]
     if warning := db.vendor.warning(db.wrapper.settings_dict):
         messages.append(checks.Warning(*warning, id="rowlock.W008"))

@@ -92,6 +92,8 @@ class PostgreSQL(Vendor):
             return self.engine(wrapper)
         # With a URL, Rowlock can choose an async driver.
         params.pop("client_encoding", None)
+        if (port := str(params.get("port", ""))).isdigit():  # unlike libpq, SQLAlchemy needs a port for each host
+            params["port"] = ",".join(port for _ in params.get("host", "").split(","))
         return URL.create(
             self.url(wrapper).drivername,
             username=params.pop("user", None),

@@ -37,17 +37,19 @@ def register(task: Any) -> None:
 def discover() -> dict[str, str]:
     """Import the `tasks` module of each app, and the modules of `IMPORTS`.
 
-    Return the third-party modules that were skipped, each with the package that it misses. Many apps ship a `tasks`
-    module for an optional Celery.
+    Return the third-party modules that were skipped, each with its import error. Many apps ship a `tasks` module for
+    an optional Celery, or for an older one. Raises ImportError and `InvalidTask`.
     """
     skipped: dict[str, str] = {}
     for name, is_optional in _roots():
         try:
             _import_with_submodules(name)
-        except ModuleNotFoundError as error:
+        except InvalidTask as error:
+            raise InvalidTask(f"A task in {name} is invalid: {error}") from error
+        except ImportError as error:
             if not is_optional:
                 raise
-            skipped[name] = str(error.name)
+            skipped[name] = str(error)
     return skipped
 
 

@@ -85,7 +85,10 @@ class TaskJob:
 
     def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: datetime | None) -> Call:
         """Return a call of `task`, which may differ from the declared one by `using`. The arguments must be JSON."""
-        options = {**self._enqueue_defaults, **getattr(task, "enqueue_options", {})}
+        options = dict(self._enqueue_defaults)
+        if task.run_after is not None:
+            options.pop("delay", None)
+        options |= getattr(task, "enqueue_options", {})
         if self._key is not None and "key" not in options:
             payload = self.job.prepare(*args, **kwargs).request.payload
             options["key"] = fill(self._key.text, self.job._parameters.template_values(payload))

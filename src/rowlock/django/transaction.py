@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 import django.db
@@ -55,7 +55,18 @@ class AtomicTransaction(HandlerTransaction):
         wrapped, errors = DBAPIError.instance(None, None, cause, driver_error), self.db.dialect.errors
         # An error without a code comes from the client. A statement timeout has one, and is the task's own failure.
         is_disconnect = self.sync.dialect.is_disconnect(cause, None, None) or errors.code(wrapped) is None
-        return errors.is_failing(wrapped) or (is_disconnect and is_outage(self.db, wrapped))
+        return errors.is_failing(wrapped) or (is_disconnect and is_outage(self.db, wrapped) and not self._is_open())
+
+    def _is_open(self) -> bool:
+        """Return whether the transaction's connection responds. If so, a disconnect was that of another connection."""
+        if self._raw is None:
+            return False
+        try:
+            with closing(self._raw.cursor()) as cursor:
+                cursor.execute("SELECT 1")
+        except self._wrapper.Database.Error:
+            return False
+        return True
 
     @override
     def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:

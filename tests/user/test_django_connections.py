@@ -1,0 +1,100 @@
+"""Django's tasks with other databases, async connections, and the modules of other packages."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from support.databases import Database
+from support.django_site import DRIVERS, Site
+
+pytestmark = pytest.mark.rest
+
+DISCONNECT = """
+from django.db import connections
+
+@task(transactional=True, max_attempts=1)
+def disconnect(alias):
+    if not Path(alias).exists():
+        Path(alias).touch()
+        is_mysql = connections[alias].vendor == "mysql"
+        with connections[alias].cursor() as cursor:
+            with suppress(Exception):
+                cursor.execute("KILL CONNECTION_ID()" if is_mysql else "SELECT pg_terminate_backend(pg_backend_pid())")
+            cursor.execute("SELECT 1")
+"""
+
+
+@pytest.mark.parametrize(("dialect", "driver"), DRIVERS[1:])
+def test_outage_of_another_database_spends_an_attempt(database: Database, driver: str, tmp_path: Path) -> None:
+    # contract: G2, K2
+    site = Site(tmp_path, database.url, driver, "DATABASES['other'] = dict(DB)")
+    with (site.folder / "shop/tasks.py").open("a") as file:
+        file.write(DISCONNECT)
+    site.run(
+        """
+        with app.worker_thread():
+            assert finished(tasks.disconnect.enqueue("default")).status == "SUCCESSFUL"
+            other = finished(tasks.disconnect.enqueue("other"))
+        assert other.status == "FAILED"
+        assert issubclass(other.errors[0].exception_class, django.db.Error)
+        """,
+        migrate=True,
+    )
+
+
+@pytest.mark.databases("postgresql", reason="G1: only it takes several hosts")
+def test_several_hosts_with_one_port(database: Database, tmp_path: Path) -> None:  # contract: G1
+    settings = "DB.update(HOST=','.join([DB['HOST']] * 2), PORT=DB.get('PORT', 5432))"
+    Site(tmp_path, database.url, settings=settings).run("assert not app.jobs.list().items", migrate=True)
+
+
+@pytest.mark.databases("postgresql", "mariadb", reason="G1: the project has no async driver for SQLite")
+def test_aenqueue_joins_an_async_batch(database: Database, tmp_path: Path) -> None:  # contract: G1
+    Site(tmp_path, database.url).run(
+        """
+        import asyncio, contextlib
+
+        async def main():
+            with contextlib.suppress(KeyError):
+                async with app.batch(then=tasks.echo.prepare()) as batch:
+                    await tasks.write.using(batch=batch).aenqueue("rolled back")
+                    raise KeyError
+            async with app.batch(then=tasks.echo.prepare()) as batch:
+                return await tasks.write.using(batch=batch).aenqueue("kept")
+
+        kept = asyncio.run(main())
+        assert [str(job.id) for job in app.jobs.list().items] == [kept.id]
+        """,
+        migrate=True,
+    )
+
+
+def test_run_after_overrides_the_declared_delay(tmp_path: Path) -> None:  # contract: G1
+    Site(tmp_path, "sqlite:///site.db", settings="OPTIONS['TASKS']['shop.tasks.echo'] = {'delay': 5}").run(
+        """
+        from datetime import UTC, datetime, timedelta
+        later = datetime.now(UTC).replace(microsecond=0) + timedelta(days=1)
+        assert app.jobs.get(int(tasks.echo.using(run_after=later).enqueue().id)).run_at == later
+        """,
+        migrate=True,
+    )
+
+
+def test_package_for_another_version_of_a_library_is_skipped(tmp_path: Path) -> None:  # contract: G5
+    site = Site(tmp_path, "sqlite:///site.db")
+    package = tmp_path / "site-packages/legacy"
+    package.mkdir(parents=True)
+    (package / "tasks.py").write_text("from json import removed_name")
+    site.configure(f"sys.path.append({str(package.parent)!r}); INSTALLED_APPS += ['legacy']")
+    output = site.manage("check", "--deploy", "--tag", "rowlock")
+    assert "rowlock.W007" in output
+    assert "removed_name" in output
+
+
+def test_unlisted_queue_is_a_system_check(tmp_path: Path) -> None:  # contract: G5
+    site = Site(tmp_path, "sqlite:///site.db", settings="TASKS['default']['QUEUES'] = ['mail']")
+    output = site.manage("check", code=1)
+    assert "(rowlock.E004) A task in shop.tasks is invalid" in output
+    assert "Traceback" not in output
