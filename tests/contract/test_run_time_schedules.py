@@ -13,8 +13,10 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Cron, Dead, Every, RowlockError
 from rowlock.errors import DeclarationError, InvalidState
-from rowlock.features.schedules import dispatch, inspection, sql
+from rowlock.features.schedules import dispatch, heartbeats, inspection, sql
 from rowlock.store import schema
+from rowlock.store.jobs.known_jobs import announce
+from rowlock.store.types import JobVersion
 from rowlock.testing import TestApp
 from support import schedulers
 from support.databases import Database
@@ -260,6 +262,23 @@ async def test_broken_schedules_are_reported_stop_no_other_and_recover(
     assert await shop.step(5, schedulers.scheduler(shop.db, shop.app)) == [55, 55]  # the rollback
     shop.case.advance(600)
     assert [(each.kind, each.count) for each in shop.db.run(inspection.problems, shop.app)] == [("late_schedule", 5)]
+
+
+@rest
+async def test_schedules_of_another_program_are_suspended_only_when_it_has_no_worker(shop: Shop) -> None:
+    # contract: T12
+    shop.put("stored", shop.digest, Every(5))
+    shop.app.schedule("declared", shop.digest, Every(5))
+    schedulers.register(shop.db, shop.app)
+    other = schedulers.scheduler(shop.db, new_app())
+    await shop.step(5, other)
+    shop.case.advance(60)
+    shop.db.run(announce, [JobVersion("digest", shop.digest._parameters.fingerprint)])
+    shop.db.run(heartbeats.write, "shop", shop.app._schedules.in_database("default"))
+    await shop.step(0, other)
+    assert [row.problem for row in schedulers.rows(shop.db).values()] == ["", ""]
+    await shop.step(3_600, other)
+    assert [row.problem for row in schedulers.rows(shop.db).values()] == ["undeclared", "unknown_job"]
 
 
 async def test_a_followed_change_waits_for_old_workers_and_rolls_back(shop: Shop) -> None:

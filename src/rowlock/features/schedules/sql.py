@@ -21,6 +21,7 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
+from rowlock.store.jobs.known_jobs import announced_since
 from rowlock.store.types import JobVersion
 from rowlock.store.workers import HEARTBEAT_TIMEOUT
 
@@ -185,9 +186,7 @@ def example(conn: Connection, problem: str, version: JobVersion) -> Row | None:
 
 def announced(conn: Connection, now: datetime) -> set[JobVersion]:
     """Return the job versions that live workers of any program can run."""
-    known = schema.known_job.c
-    rows = fetch(conn, select(known.job, known.fingerprint).where(known.announced_at > now - HEARTBEAT_TIMEOUT))
-    return {JobVersion(row.job, row.fingerprint) for row in rows}
+    return announced_since(conn, now - HEARTBEAT_TIMEOUT, inclusive=False)
 
 
 def job_states(conn: Connection, db: SqlContext, job_ids: Iterable[int | None]) -> dict[int | None, State]:
