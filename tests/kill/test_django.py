@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import time
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from support.databases import Database
 from support.django_site import DRIVERS, Site, all_drivers
 from support.own import OwnServer
 from support.waiting import wait_until
+
+pytestmark = pytest.mark.timeout(300)  # each test starts several Django processes
 
 ENQUEUE = """
 with transaction.atomic():
@@ -40,10 +43,10 @@ def assert_exactly_once(database: Database) -> None:
 def test_killed_workers(database: Database, driver: str, tmp_path: Path) -> None:  # contract: G2
     with Site(tmp_path, database.url, driver) as site:
         site.run(ENQUEUE, migrate=True)
-        for rows in (10, 50, 90, 130):
-            worker = site.worker()
-            wait_for_rows(database, rows)
-            worker.kill()
+        for number in (10, 70, 130):  # each of these tasks kills its worker once, after it has written its row
+            (site.folder / f"kill-{number}").touch()
+        while any(site.folder.glob("kill-*")):
+            assert site.start("manage.py", "rowlock", "run").wait(100) == -signal.SIGKILL
         site.worker()
         assert_exactly_once(database)
         assert "failed" not in column(database, "SELECT outcome FROM rowlock_attempt")

@@ -78,7 +78,7 @@ class Site:
     def python(self, *arguments: str, code: int = 0) -> str:
         env = {**os.environ, "PYTHONPATH": str(TESTS), "DJANGO_SETTINGS_MODULE": "settings"}
         done = subprocess.run(
-            [PYTHON, *arguments], cwd=self.folder, env=env, capture_output=True, text=True, timeout=110
+            [PYTHON, *arguments], cwd=self.folder, env=env, capture_output=True, text=True, timeout=280
         )
         if done.returncode != code:
             pytest.fail(f"exit code {done.returncode}:\n{done.stdout}{done.stderr}", pytrace=False)

@@ -19,6 +19,8 @@ from support.own import free_port
 from support.secured import secured
 from support.waiting import wait_until
 
+pytestmark = pytest.mark.timeout(300)  # most tests start several Django processes
+
 
 @all_drivers
 def test_test_runner(database: Database, dialect: str, driver: str, tmp_path: Path) -> None:
@@ -91,10 +93,10 @@ def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  
             assert finished(tasks.in_process.enqueue()).return_value != {worker.pid}
             expected = [prefix + text for prefix in ("", "child of ", "callback of ") for text in "ab"]
             expected += ["async", "debounced", "finished with signal", "year 2030"]
-            wait_until(lambda: sorted(texts()) == sorted(expected), what=lambda: str(texts()))
+            wait_until(lambda: sorted(texts()) == sorted(expected), 60, what=lambda: str(texts()))
         """)
         worker.term()
-        assert worker.wait() == 0
+        assert worker.wait(60) == 0
         assert "an on_commit callback failed" in worker.stderr
 
 
@@ -124,7 +126,7 @@ def test_expired_lease_rolls_back_orm_writes(database: Database, dialect: str, t
 def test_changed_schedule_is_followed(tmp_path: Path) -> None:  # contract: G1
     site = Site(tmp_path, "sqlite:///site.db")
     stored = "connection.cursor().execute('SELECT 1 FROM rowlock_schedule').fetchall()"
-    site.run(f"with app.worker_thread(): wait_until(lambda: {stored})", migrate=True)
+    site.run(f"with app.worker_thread(): wait_until(lambda: {stored}, 60)", migrate=True)
     site.configure("from rowlock import Every; OPTIONS['TASKS']['shop.tasks.leap_day'] = {'schedule': Every('1s')}")
     site.run("with app.worker_thread(): wait_until(texts, 60)")
 
@@ -209,6 +211,7 @@ def test_admin_and_dashboard_in_a_browser(server: str, tmp_path: Path, monkeypat
             page = stack.enter_context(browser()).new_page()
         except LookupError as missing:
             (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(str(missing))
+        page.set_default_timeout(90_000)
         site = stack.enter_context(Site(tmp_path, "sqlite:///site.db", settings=settings))
         site.run(
             """

@@ -1,5 +1,6 @@
 import functools
 import os
+import signal
 import threading
 import time
 from contextlib import suppress
@@ -77,6 +78,9 @@ def book(text, then=None):
 def count(number):
     Note.objects.exists()
     Note.objects.create(text=str(number))
+    with suppress(FileNotFoundError):
+        Path(f"kill-{number}").unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
     time.sleep(0.01)
 
 
