@@ -135,6 +135,20 @@ def test_one_record_with_its_attempts(ada: Visitor, jobs: JobGroup, shop: App) -
     assert "4711" in ada.text(f"/jobs/{id}?show=arguments")
 
 
+def test_viewing_arguments_is_audited(shop: App, ada: Visitor, eve: Visitor, table: JobTable) -> None:
+    # contract: D3, O6
+    [id] = letters(shop, table)
+    ada.get(f"/jobs/{id}")
+    for visitor in (ada, eve):
+        visitor.get(f"/jobs/{id}?show=arguments")
+    assert [(each.action, each.by, each.detail) for each in shop.audit.list().items] == [("view", ADA, {"id": id})]
+
+
+def test_lone_surrogates_are_shown_escaped(shop: App, ada: Visitor, table: JobTable) -> None:  # contract: D3
+    [id] = letters(shop, table, payload=r'{"letter":"\ud800"}', headers=r'{"a":"\ud801"}')
+    assert re.search(r"\\ud801.*\\ud800", ada.text(f"/jobs/{id}?show=arguments"))
+
+
 def test_a_record_says_why_it_does_not_run(ada: Visitor, shop: App, table: JobTable) -> None:  # contract: D1, H4
     id = shop.declared_jobs["post"].enqueue("a").id
     assert "It is due, but no worker has said in the last 30 days that it knows job 'post'" in ada.text(f"/jobs/{id}")

@@ -75,6 +75,7 @@ def marked_jobs(app: App) -> Iterator[None]:
     with app.batch(then=job("callback", callback).prepare(card=marker("argument"))) as batch:
         options = {"batch": batch, "headers": {"card": marker("header")}}
         ids = [each.using(**options).enqueue(marker(kind)).id for each, kind in calls]
+    app.schedules.put("runtime", succeeds.prepare(marker("argument")), "0 0 29 2 *")
     app.jobs.cancel(succeeds.enqueue(marker("argument")).id)
     reasons = ["held", "held", "locked", "limited", "succeeded", "dead", "not_due", "dead"]
     with app.worker_thread():

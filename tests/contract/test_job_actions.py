@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from rowlock.store import schema
 from rowlock.store.admin import bulk
 from rowlock.testing import TestApp
 from rowlock.types import BulkResult
+from support.cli import commands
 
 jobs = JobGroup()
 calls: list[str] = []
@@ -140,3 +142,24 @@ def test_a_job_that_stops_matching_during_a_change_is_skipped(
 
     done = getattr(app.jobs, action)(state=STATES[action], error="Timeout", progress=interfere)
     assert (done.ids, reported) == ((ids[0], ids[3]), [1, 1, 1, 2])
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("action", ["run_now", "restore", "rerun"])
+def test_the_command_changes_one_job_or_all_that_match(
+    app: App, action: str, database_url: str, tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:  # contract: O7
+    (tmp_path / "mailer.py").write_text(f"from rowlock import App\napp = App({database_url!r})")
+    monkeypatch.chdir(tmp_path)
+    delay = "1h" if action == "run_now" else None
+    ids = [send.using(queue=queue, delay=delay).enqueue("hi").id for queue in "abbc"]
+    update(app, state=STATES[action])
+    command, matching = ("jobs", action.replace("_", "-")), ("mailer:app", "--queue", "b")
+    with commands(capsys, tmp_path) as cli:
+        assert "no job has the id" in cli(*command, str(ids[-1] + 99), "mailer:app").sentence
+        assert "give --yes" in cli(*command, *matching).sentence
+        assert cli(*command, *matching, "--dry-run").out.startswith("2 jobs would be")
+        assert cli(*command, str(ids[0]), "mailer:app").out.startswith("1 job ")
+        assert cli(*command, *matching, "--yes", "--json").json["count"] == 2
+    assert sorted(each.queue for each in app.jobs.list(state="due").items) == ["a", "b", "b"]
+    assert [each.count for each in app.audit.list(action=action).items] == [2, 1]

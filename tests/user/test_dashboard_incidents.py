@@ -221,3 +221,17 @@ def test_the_badge_refreshes_and_a_purge_continues_by_itself(
     ann.page.get_by_role("button", name="Purge 5 jobs").click()
     ann.sees(r"^5 jobs purged\.")
     assert app.jobs.list().items == []
+
+
+def test_a_double_click_submits_once(deploy: Deploy, ann: Operator) -> None:  # contract: D2
+    app = deploy()
+
+    @app.job(name="bill", schedule="0 0 29 2 *")
+    def bill() -> None: ...
+
+    ann.opens(app)
+    ann.clicks("Schedules")
+    # Count the submissions and hold the page in place, as a slow response does.
+    ann.page.evaluate("sent = 0; addEventListener('submit', e => { sent += !e.defaultPrevented; e.preventDefault() })")
+    ann.page.get_by_role("button", name="Run now").dblclick()
+    assert ann.page.evaluate("sent") == 1

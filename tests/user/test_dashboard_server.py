@@ -162,7 +162,9 @@ def test_the_demo_has_traffic_and_failures_until_ctrl_c(tmp_path: Path) -> None:
             states = {("succeeded",), ("running",), ("pending",), ("dead",), ("blocked",)}
             wait_until(lambda: set(db.execute("SELECT state FROM rowlock_job")) == states, 60)
             wait_until(lambda: db.execute("SELECT 1 FROM rowlock_job WHERE key = 'invoice:4761'").fetchall())
-        assert "mial" in httpx2.get(url, follow_redirects=True, timeout=BOUND, trust_env=False).text
+        overview = httpx2.get(url, follow_redirects=True, timeout=BOUND, trust_env=False).text
+        assert "mial" in overview
+        assert "demo/shop.py:" in overview  # where an error was raised
         process.send_signal(signal.SIGINT)
         assert process.wait(BOUND) == 0
     assert "Traceback" not in (tmp_path / "output").read_text()

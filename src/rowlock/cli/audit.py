@@ -29,6 +29,7 @@ Actions = Literal[
     "forget",
     "run",
     "limit",
+    "view",
 ]
 ActionOption = Annotated[Actions | None, typer.Option("--action", help="Only this action.", show_default=False)]
 ByOption = Annotated[

@@ -88,10 +88,7 @@ def full_summary(error: BaseException) -> str:
 def full_text(error: BaseException) -> str:
     """Return the traceback including exception messages. A long traceback is truncated at the start."""
     first = error.__traceback__
-    while first is not None and _package(first.tb_frame) in {
-        "rowlock",
-        "contextlib",
-    }:  # the frames that call the handler
+    while first is not None and _is_internal(first.tb_frame):  # the frames that call the handler
         first = first.tb_next
     parts = traceback.format_exception(type(error), error, first or error.__traceback__)
     text = _storable("".join(part if len(part) <= PART_LIMIT else f"{part[:PART_LIMIT]}…\n" for part in parts))
@@ -121,7 +118,7 @@ def place(error: BaseException) -> str | None:
     if isinstance(told := getattr(error, PLACE, None), str):
         return told
     steps = [step for each in _down(error) for step in traceback.walk_tb(each.__traceback__)]
-    frames = [(frame, line) for frame, line in steps if _package(frame) not in {"rowlock", "contextlib"}]
+    frames = [(frame, line) for frame, line in steps if not _is_internal(frame)]
     own = [
         f"{_file(frame)}:{line} {frame.f_code.co_name}"
         for frame, line in frames
@@ -144,6 +141,11 @@ def _module(frame: FrameType) -> str:
 
 def _package(frame: FrameType) -> str:
     return _module(frame).partition(".")[0]
+
+
+def _is_internal(frame: FrameType) -> bool:
+    """Return whether a frame is part of running a handler. The demo's jobs count as the user's code."""
+    return _package(frame) in {"rowlock", "contextlib"} and not _module(frame).startswith("rowlock.demo.")
 
 
 def is_library(file: str) -> bool:

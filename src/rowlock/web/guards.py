@@ -54,8 +54,7 @@ class PasswordGuard:
 
     @property
     def _db(self) -> Database:
-        databases = self._program.databases
-        return pick(databases, "default" if "default" in databases else min(databases, default=None))
+        return pick(self._program.databases, main_database(self._program))
 
     def __call__(self, request: Request) -> Access | None:
         """Return the logged-in user's permissions, or None without a valid login."""
@@ -92,6 +91,11 @@ class PasswordGuard:
         cookie = request.cookies.get(kind, "")
         expected = self._signed(kind, cookie.partition(".")[0])
         return cookie if hmac.compare_digest(cookie.encode(), expected.encode()) else None
+
+
+def main_database(program: AppView) -> str | None:
+    """Return the name of the database that stores the logins, and that the dashboard opens with."""
+    return "default" if "default" in program.databases else min(program.databases, default=None)
 
 
 def _digest(cookie: str) -> str:

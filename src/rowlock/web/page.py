@@ -23,7 +23,8 @@ from rowlock.model.settlement import State
 from rowlock.store.admin.counts import total
 from rowlock.store.database import Database
 from rowlock.web.access import Access
-from rowlock.web.guards import TOKEN, is_https, token_of
+from rowlock.web.guards import TOKEN, is_https, main_database, token_of
+from rowlock.web.status_cache import StatusCache
 from rowlock.worker.application import AppView
 
 SAID = "rowlock_said"
@@ -46,6 +47,7 @@ class Views:
         self.jobs, self.queues = StoredJobs(program), Queues(program)
         self.schedules, self.audit = Schedules(program), Audit(program)
         self.limits, self.workers = Limits(program), Workers(program)
+        self.status = StatusCache(program)
 
 
 class Page:
@@ -61,10 +63,14 @@ class Page:
         self.base: str = request.scope.get("root_path", "").rstrip("/")
         """The prefix of the dashboard inside another application."""
         self.path: Mapping[str, Any] = request.path_params
-        self.database: str | None = self.path.get("database")
         self.by = self.access.name
 
     # --- request values -----------------------------------------------------------------------------------
+
+    @property
+    def database(self) -> str | None:
+        """The name of the database that the page is about."""
+        return self.path.get("database") or main_database(self.views.program)
 
     def asked(self, name: str, *, strip: bool = True) -> str | None:
         """Return a request parameter from the form, or else from the URL. Blank values count as missing."""
@@ -80,9 +86,10 @@ class Page:
 
     # --- addresses ----------------------------------------------------------------------------------------
 
-    def url(self, path: str = "/", **query: object) -> str:
-        """Return the URL of a page, for the same database."""
-        inside = "" if self.database is None else f"/in/{quote(self.database, safe='')}"
+    def url(self, path: str = "/", *, database: str | None = None, **query: object) -> str:
+        """Return the URL of a page, by default for the same database."""
+        database = database or self.path.get("database")
+        inside = "" if database is None else f"/in/{quote(database, safe='')}"
         given = {name: value for name, value in query.items() if value not in {None, ""}}
         return f"{self.base}{inside}{path}{'?' if given else ''}{urlencode(given, doseq=True)}"
 
@@ -94,14 +101,14 @@ class Page:
         said = self._request.cookies.get(SAID)
         frame = {"page": self, "url": self.url, "token": token, "notice": unquote(said or "")}
         text = self.views.environment.get_template(template).render(**frame, **values)
-        response = HTMLResponse(text, status)
+        response = HTMLResponse(text.encode("utf-8", "backslashreplace"), status)  # JSON can have lone surrogates
         if token != self._request.cookies.get(TOKEN):
             self.set_cookie(response, TOKEN, token, None)
         if said and "hx-request" not in self._request.headers:
             self.set_cookie(response, SAID, "", 0)
         return response
 
-    def back(self, path: str, said: str, **query: object) -> Response:
+    def back(self, path: str, said: str, **query: Any) -> Response:
         """Redirect after a change, with a flash message."""
         response = RedirectResponse(self.url(path, **query), 303)
         self.set_cookie(response, SAID, quote(said), 60)
@@ -130,7 +137,7 @@ class Page:
     def databases(self) -> list[tuple[str, str]]:
         """The names and URLs of the databases, if there are several."""
         names = list(self.views.program.databases)
-        return [(name, f"{self.base}/in/{quote(name, safe='')}/") for name in names] if len(names) > 1 else []
+        return [(name, self.url(database=name)) for name in names] if len(names) > 1 else []
 
     @property
     def source(self) -> tuple[str, str]:

@@ -134,7 +134,7 @@ def short_arguments(stored: bytes) -> str:
         text = ", ".join(
             f"{name}={_cut(json.dumps(value, ensure_ascii=False), 80)}" for name, value in json.loads(text).items()
         )
-    return _cut(text, 200).encode("utf-8", "backslashreplace").decode()  # JSON can contain lone surrogates
+    return _cut(text, 200)
 
 
 def _cut(text: str, length: int) -> str:

@@ -50,6 +50,8 @@ class Action(StrEnum):
     """Enqueue a schedule's job once, outside its schedule."""
     LIMIT = "limit"
     """Override a limit's concurrency or rate, or remove the override."""
+    VIEW = "view"
+    """Open a job's full arguments and result in the dashboard."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,8 +8,10 @@ from datetime import UTC, datetime, timedelta
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
+from rowlock.admin.filters import checked_by
 from rowlock.features.batches import sql as batch_store
 from rowlock.model.settlement import State
+from rowlock.store.admin import audit
 from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
@@ -55,6 +57,7 @@ def job(page: Page) -> Response:
     if page.asked("show") and not page.access.payloads:
         raise HTTPException(403, f"{page.access.name} may not see arguments and results.")
     if page.asked("show"):
+        page.db.run(audit.note, audit.Action.VIEW, detail={"id": id}, by=checked_by(page.by))
         stored["Arguments"] = readable(records.payload(id, database=page.database))
         if (result := records.result(id, database=page.database)) is not None:
             stored["Result"] = readable(result)

@@ -25,6 +25,7 @@ def overview(page: Page) -> Response:
         chart=throughput(quarters),
         found=found,
         problems=[(each, _address(page, each)) for each in found.problems],
+        elsewhere=_problems_elsewhere(page),
         failures=[visible_failure(page.access, each) for each in found.failures],
         queues=found.queues,
         slots=live_slots(page),
@@ -32,6 +33,15 @@ def overview(page: Page) -> Response:
         due_rows=sum(each.pending.due for each in found.queues if each.table),
         badge=found.dead + found.blocked,
     )
+
+
+def _problems_elsewhere(page: Page) -> list[Problem] | None:
+    """Return the problems that need attention in other databases, or None if they aren't known yet."""
+    if len(page.views.program.databases) == 1:
+        return []
+    if (problems := page.views.status.problems()) is None:
+        return None
+    return [each for each in problems if each.needs_attention and each.database != page.db.name]
 
 
 def _address(page: Page, problem: Problem) -> str:

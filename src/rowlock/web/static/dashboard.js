@@ -36,3 +36,12 @@ document.addEventListener("submit", (event) => {
   if (event.target.id !== "filters") return;
   for (const each of event.target.elements) if (each.name && !each.value) each.disabled = true;
 });
+
+// A double click would enqueue a rerun, or a schedule's job, twice.
+const submitted = new Set();
+window.addEventListener("pageshow", () => submitted.clear());
+document.addEventListener("submit", (event) => {
+  if (event.target.method !== "post") return;
+  if (submitted.has(event.target)) event.preventDefault();
+  submitted.add(event.target);
+});

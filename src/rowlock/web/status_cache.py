@@ -1,0 +1,46 @@
+"""A recent diagnosis of all databases, for the overview."""
+
+from __future__ import annotations
+
+import math
+import threading
+from time import monotonic
+
+from rowlock.admin.status import MAX_WAIT, status
+from rowlock.model.problems import Problem
+from rowlock.worker.application import AppView
+
+REFRESH_S = 10
+MAX_AGE_S = 60
+WAIT_S = 1.0
+"""How long a request waits if there is no recent diagnosis."""
+
+
+class StatusCache:
+    """A diagnosis that is refreshed on demand, on a thread. An unreachable database or many schemas make it slow."""
+
+    def __init__(self, program: AppView) -> None:
+        self._program = program
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._problems: tuple[Problem, ...] = ()
+        self._refreshed_at = -math.inf
+
+    def problems(self) -> tuple[Problem, ...] | None:
+        """Return the problems of all databases, or None if no diagnosis has finished recently."""
+        with self._lock:
+            if self._thread is None or (not self._thread.is_alive() and self._age_s > REFRESH_S):
+                self._thread = threading.Thread(target=self._refresh, name="rowlock-status", daemon=True)
+                self._thread.start()
+            thread = self._thread
+        if self._age_s > MAX_AGE_S:
+            thread.join(WAIT_S)
+        return None if self._age_s > MAX_AGE_S else self._problems
+
+    @property
+    def _age_s(self) -> float:
+        return monotonic() - self._refreshed_at
+
+    def _refresh(self) -> None:
+        self._problems = status(self._program, None, MAX_WAIT).problems
+        self._refreshed_at = monotonic()
