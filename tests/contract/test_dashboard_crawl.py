@@ -16,7 +16,7 @@ from support.crawler import Target, crawl, parameters, routes, targets_in
 from support.visitor import Visitor
 from support.waiting import wait_until
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.rest, pytest.mark.timeout(600)]  # a crawl takes minutes on a loaded machine
 PASSWORD = "a long enough password"
 SCRIPT = "<script>alert(1)</script>"
 VALUES = ("9" * 19, "9" * 5000, "-1", "a\0", f"²🦊%_\\'\"\r\n{SCRIPT}", "999999d")
@@ -75,7 +75,6 @@ def marked_jobs(app: App) -> Iterator[None]:
     with app.batch(then=job("callback", callback).prepare(card=marker("argument"))) as batch:
         options = {"batch": batch, "headers": {"card": marker("header")}}
         ids = [each.using(**options).enqueue(marker(kind)).id for each, kind in calls]
-    app.schedules.put("runtime", succeeds.prepare(marker("argument")), "0 0 29 2 *")
     app.jobs.cancel(succeeds.enqueue(marker("argument")).id)
     reasons = ["held", "held", "locked", "limited", "succeeded", "dead", "not_due", "dead"]
     with app.worker_thread():

@@ -270,6 +270,7 @@ def test_commands_and_the_dashboard_cover_the_schemas(
         record.using(schema="b", queue="of-b").enqueue()
         assert ["of-b" in cli("jobs", "list", "--json", "--schema", name).out for name in "ab"] == [False, True]
     visitor = Visitor(app.dashboard(authorize=by_name))
+    monkeypatch.setattr("rowlock.web.status_cache.WAIT_S", 600)  # the diagnosis must not outlive the test
     assert "/in/default.b/" in visitor.get("/").text
     assert ["of-b" in visitor.text(f"/in/default.{name}/queues") for name in "ab"] == [False, True]
 
