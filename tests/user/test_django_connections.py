@@ -98,3 +98,16 @@ def test_unlisted_queue_is_a_system_check(tmp_path: Path) -> None:  # contract: 
     output = site.manage("check", code=1)
     assert "(rowlock.E004) A task in shop.tasks is invalid" in output
     assert "Traceback" not in output
+
+
+def test_catch_all_route_is_not_a_login_page(tmp_path: Path) -> None:  # contract: G6
+    Site(tmp_path, "sqlite:///site.db", settings="INSTALLED_APPS += WEB_APPS").run("""
+        from django.test import Client
+        from django.urls import path, re_path
+        from urls import urlpatterns
+
+        urlpatterns.append(re_path("^(.*/)$", lambda request, page: None))
+        assert Client().get("/ops/jobs/").url == "/admin/login/?next=/ops/jobs/"
+        urlpatterns.insert(0, path("accounts/login/", lambda request: None))
+        assert Client().get("/ops/jobs/").url == "/accounts/login/?next=/ops/jobs/"
+    """)

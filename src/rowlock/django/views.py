@@ -71,10 +71,16 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
 
 def _login_url() -> str:
     """Return `LOGIN_URL`, or the admin's login if the project has no other."""
-    if settings.LOGIN_URL == global_settings.LOGIN_URL and not is_valid_path(settings.LOGIN_URL):
+    if settings.LOGIN_URL == global_settings.LOGIN_URL and not _has_own_route(settings.LOGIN_URL):
         with suppress(NoReverseMatch):
             return reverse("admin:login")
     return settings.LOGIN_URL
+
+
+def _has_own_route(path: str) -> bool:
+    """Return whether a URL pattern names this path. A catch-all pattern, such as Wagtail's, only captures it."""
+    match: Any = is_valid_path(path)
+    return bool(match) and not match.args and not match.captured_kwargs
 
 
 @cache
