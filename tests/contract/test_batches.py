@@ -40,7 +40,7 @@ class Work:
                     work.using(batch=ctx.batch).enqueue(part)
             if what == "fail":
                 raise ConnectionError
-            return Dead() if what == "dead" else None
+            return Dead("rejected") if what == "dead" else None
 
         @jobs.job(**ONCE, name="last", queue="reports", priority=7)
         def last(ended: BatchEnded) -> None:

@@ -265,7 +265,8 @@ def test_a_successor_outlives_an_uncommitted_job_of_its_key(t: TestApp, index: I
     index.enqueue(1)
     t.advance(5)
     t.drain(1)
-    index.enqueue("other", key="another")  # sorts first: InnoDB locks the index entry after a reused key
+    index.enqueue("other", key="other")
+    index.enqueue("adjacent", key="e", debounce=None, delay="1h")  # InnoDB locks the entry next to a reused key
     with engine.connect() as conn:
         assert index.enqueue("rolled back", conn).created
         db = t.databases["default"]

@@ -32,7 +32,7 @@ def work(depth: int, ctx: Context) -> Dead | None:
         work.enqueue_many([depth - 1] * random.randint(1, 3), batch=ctx.batch)
     if random.random() < 0.15:
         raise ConnectionError
-    return Dead() if random.random() < 0.15 else None
+    return Dead("rejected") if random.random() < 0.15 else None
 
 @jobs.job(name="last", max_attempts=50, timeout=1, queue="last")
 def last(ended: BatchEnded) -> None: ...

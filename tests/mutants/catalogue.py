@@ -264,7 +264,7 @@ MUTANTS: list[Mutant] = [
         EVERY,
         ENQUEUE,
         (
-            Change(f"{STORE}/schema.py", 'mysql="active_key",\n        unique=True', 'mysql="active_key"'),
+            Change(f"{STORE}/schema.py", 'mysql="active_key DESC",\n        unique=True', 'mysql="active_key"'),
             Change(
                 PG,
                 "    ON CONFLICT (job, key) WHERE state IN ('pending', 'running') AND key IS NOT NULL DO NOTHING",

@@ -73,7 +73,15 @@ def _postgresql(conn: sa.Connection, act: Callable[[], Any]) -> Read:
 
 
 WATCHED = frozenset(
-    {"rowlock_job", "rowlock_version_set", "rowlock_cancel", "rowlock_schedule", "rowlock_batch", "rowlock_batch_job"}
+    {
+        "rowlock_job",
+        "rowlock_version_set",
+        "rowlock_cancel",
+        "rowlock_schedule",
+        "rowlock_batch",
+        "rowlock_batch_job",
+        "rowlock_debounce",
+    }
 )
 
 

@@ -24,9 +24,8 @@ from rowlock.store import schema
 from rowlock.store.database import Arguments, StoreFunction
 from rowlock.store.migrations import meta
 from rowlock.store.qualify import qualifying
-from rowlock.store.sessions.handler_transaction import JOINED
 from rowlock.store.sqlite_writer import Kind
-from rowlock.store.types import Clock
+from rowlock.store.types import JOINED, Clock
 
 P = ParamSpec("P")
 T = TypeVar("T")

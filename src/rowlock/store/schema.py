@@ -373,7 +373,8 @@ INDEXES = (
         "active_key",
         "job, key",
         where="state IN ('pending', 'running') AND key IS NOT NULL",
-        mysql="active_key",
+        # InnoDB locks the gaps around a reused key. In ascending order, one could be where new jobs without a key go.
+        mysql="active_key DESC",
         unique=True,
     ),
     Index(

@@ -235,6 +235,11 @@ class LeaseRef(NamedTuple):
     lease_ms: int
 
 
+JOINED = "rowlock_transaction"
+"""The `Connection.info` key that makes `Database.transaction` join the open transaction."""
+WHOLE = "whole"
+"""The `Connection.info[JOINED]` value that means settlements must commit atomically with a handler's writes."""
+
 PARAMETERS = {
     "lease_ms": "bigint",
     "delay_ms": "bigint",

@@ -148,13 +148,16 @@ class Settler(Service):
             fault_points.hit("settling")
             settlements = [entry.settlement for entry in batch]
             verdicts = await self.ask(self.db.arun(self.source.settle, settlements, repeated=repeated))
-        except BaseException:
+        except BaseException as error:
             # The statement may have committed, so mark these as unsure. Retry them last and in smaller batches, so that
             # one bad settlement can't block the rest.
             self._under_way = []
             self._unsure.update(entry.settlement.token for entry in batch)
             self._size = max(1, len(batch) // 2)
             self._waiting.extend(batch)
+            if self.db.dialect.errors.is_lock_timeout(error):
+                for entry in self._waiting:
+                    entry.attempt.extend_renewal()
             raise
         self._under_way = []
         self._size = min(self._max_batch, self._size * 2)
@@ -253,6 +256,7 @@ class Settler(Service):
         if entry.attempt.lost and token not in self._unsure:
             self._answer(entry, SettleResult.LOST)
             return
+        entry.attempt.extend_renewal()
         waits = self._single(entry) if len(self._singles) < self._max_singles else self._later(entry)
         task = self._singles[token] = asyncio.create_task(waits, name="rowlock settle one")
 
@@ -286,4 +290,5 @@ class Settler(Service):
             if verdict is not SettleResult.BUSY:
                 self._answer(entry, verdict)
                 return
+            entry.attempt.extend_renewal()
             await asyncio.sleep(RETRY_S)

@@ -15,6 +15,8 @@ from rowlock.store.db import SqlContext, database_now
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
 
+MIN_WAIT_S = 0.05
+"""Jobs that fall due within this time share a poll. Otherwise every worker would poll once for each job."""
 MAX_POLL_S = 5.0
 UNUSED_POLL_FACTOR = 4
 """How much longer the poll interval is until this worker has seen a debounced call."""
@@ -44,7 +46,7 @@ class Debouncer(Service):
                 return 0.0
         self._skipped = 0
         poll_s = self._context.app.settings.job.poll_ms / 1000 * (1 if self._is_used else UNUSED_POLL_FACTOR)
-        return max(0.001, min(MAX_POLL_S, poll_s, *(wait - (monotonic() - began) for wait in waits)))
+        return min(MAX_POLL_S, poll_s, *(max(MIN_WAIT_S, wait - (monotonic() - began)) for wait in waits))
 
     async def catch_up(self) -> None:
         """Handle all calls that are due."""
@@ -69,7 +71,7 @@ class Debouncer(Service):
 
 def _poll(conn: Connection, db: SqlContext, offset: int) -> tuple[list[Any], list[float]]:
     """Return a page's rows that are due, and the seconds until each of its others is."""
-    if not (rows := sql.next_rows(conn, offset)):
+    if not (rows := sql.next_rows(conn, db, offset)):
         return [], []
     now = database_now(conn, db)
     waits = [(row.check_at - now).total_seconds() for row in rows if row.check_at > now]

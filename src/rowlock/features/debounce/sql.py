@@ -49,10 +49,10 @@ VALUES (:key_hash, :job_names, :status, :token, :request, :job_id, :now, :now)""
     conn.execute(text(statement), rows)
 
 
-def next_rows(conn: Connection, offset: int) -> list[Any]:
+def next_rows(conn: Connection, db: SqlContext, offset: int) -> list[Any]:
     """Return a page of the rows to check next, without the successors of active jobs."""
     statement = f"""
-SELECT d.id, d.key_hash, d.check_at FROM rowlock_debounce d
+SELECT d.id, d.key_hash, d.check_at FROM rowlock_debounce d {db.dialect.force_index("rowlock_debounce_check_at")}
  WHERE {_NO_PREDECESSOR} ORDER BY d.check_at LIMIT {PAGE} OFFSET {offset}"""
     return fetch(conn, text(statement).columns(check_at=Instant))
 

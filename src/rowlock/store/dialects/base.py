@@ -155,6 +155,10 @@ class Dialect(ABC):
         `name`. Locked rows are skipped unless `wait` is set.
         """
 
+    def force_index(self, name: str) -> str:
+        """Return the hint to read a table by this index, if the planner needs one."""
+        return ""
+
     def quoted(self, name: str) -> str:
         """Return an identifier as this database quotes it."""
         return '"' + name.replace('"', '""') + '"'

@@ -25,16 +25,12 @@ from rowlock.store.driver_errors import aborted_by_outage
 from rowlock.store.qualify import set_verbatim
 from rowlock.store.sessions.protocols import RecordSource
 from rowlock.store.sockets import shut
-from rowlock.store.types import SettleResult
+from rowlock.store.types import JOINED, WHOLE, SettleResult
 
 _OWNER = "rowlock_handler"
 """The entry in an ORM session's `info` for its `HandlerTransaction`."""
-JOINED = "rowlock_transaction"
-"""The `Connection.info` key that makes `Database.transaction` join the open transaction."""
 INITIAL_STATE = "rowlock_initial_state"
 """The entry in a connection's `info` for its session's state before the first handler."""
-WHOLE = "whole"
-"""The `Connection.info[JOINED]` value that means settlements must commit atomically with a handler's writes."""
 
 
 class HandlerTransaction:

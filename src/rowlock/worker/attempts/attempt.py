@@ -389,6 +389,10 @@ class Attempt:
         """Record when the last successful lease renewal was sent. Called on the lease renewal thread."""
         self.renewed_at = max(self.renewed_at, sent)
 
+    def extend_renewal(self) -> None:
+        """Keep renewing the lease while the settlement waits for a lock. Otherwise the finished job would run again."""
+        self.limit = max(self.limit, monotonic() + self.lease_s)
+
     def is_held(self) -> bool:
         """Return whether the record still belongs to this attempt. Thread-safe.
 

@@ -22,9 +22,8 @@ from rowlock.features.queue_tables.sql.time_precision import aware, rounded_up
 from rowlock.model.settlement import Settlement
 from rowlock.store.db import SqlContext, database_now
 from rowlock.store.dialects.time_columns import accepted
-from rowlock.store.sessions.handler_transaction import JOINED, WHOLE
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult, at_most
+from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult, at_most
 
 
 class _Own(NamedTuple):

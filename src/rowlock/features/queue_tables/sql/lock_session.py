@@ -24,10 +24,10 @@ from rowlock.store import engines
 from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage, translated
 from rowlock.store.sessions.handler_pool import Handlers
-from rowlock.store.sessions.handler_transaction import JOINED, HandlerTransaction
+from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.store.sessions.protocols import Skip
 from rowlock.store.sockets import is_cut, shut
-from rowlock.store.types import Claimed, Rescued, SettleResult
+from rowlock.store.types import JOINED, Claimed, Rescued, SettleResult
 
 NUMBER = "rowlock_session"
 """The `Connection.info` key for the server's session id."""

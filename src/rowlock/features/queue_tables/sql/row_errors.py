@@ -17,9 +17,8 @@ from rowlock.features.queue_tables.sql.table_queue import TableQueue
 from rowlock.model.settlement import REFUSED_MS, Settlement, retry_later
 from rowlock.store.db import SqlContext
 from rowlock.store.driver_errors import is_outage
-from rowlock.store.sessions.handler_transaction import JOINED, WHOLE
 from rowlock.store.sessions.protocols import Skip
-from rowlock.store.types import Claimed
+from rowlock.store.types import JOINED, WHOLE, Claimed
 
 T = TypeVar("T")
 LONG_S = 3_600.0

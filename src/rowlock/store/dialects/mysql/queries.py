@@ -70,9 +70,9 @@ SELECT id, job, fingerprint, pending_version FROM rowlock_job FORCE INDEX (rowlo
 
 
 def hold_running(in_ids: str, *, wait: bool) -> str:
-    """Lock the given running jobs, and read their tokens."""
+    """Lock the given running jobs, and read their tokens and keys."""
     return (
-        f"SELECT id, token FROM rowlock_job {ID_HINT} WHERE id {in_ids} AND state = 'running'"
+        f"SELECT id, token, active_key FROM rowlock_job {ID_HINT} WHERE id {in_ids} AND state = 'running'"
         f" ORDER BY id FOR UPDATE{'' if wait else ' SKIP LOCKED'}"
     )
 

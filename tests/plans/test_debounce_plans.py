@@ -1,0 +1,31 @@
+"""The debouncer and the expirer read a page, however many jobs are waiting."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rowlock import App
+from rowlock.features.debounce import sql
+from rowlock.features.debounce.merge import Merge
+from rowlock.features.expiry import sql as expiry
+from rowlock.store.db import database_now
+from support.plans import measure
+
+WAITING = 1_000
+
+
+@pytest.mark.rest
+def test_polls_and_merges_do_not_read_all_waiting_jobs(app: App, ping: Any) -> None:
+    # contract: E10, E11
+    app.enqueue_many([ping.using(key=n, debounce="1h", expires="2h").prepare() for n in range(WAITING)])
+    db = app.databases["default"]
+    with db.engine().connect() as conn, db.transaction(conn):
+        poll = measure(conn, lambda: sql.next_rows(conn, db, 0))
+        expire = measure(conn, lambda: expiry.cancel_expired(conn, db))
+        merge = measure(conn, lambda: Merge(conn, db, database_now(conn, db)).run([sql.key_hash("7")]))
+    assert (len(poll.answer), len(merge.answer.merged)) == (sql.PAGE, 1)
+    assert poll.rows <= 2 * sql.PAGE, poll.plans
+    assert expire.rows <= 2 * expiry.PAGE, expire.plans
+    assert merge.rows <= 50, merge.plans
