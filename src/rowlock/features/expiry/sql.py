@@ -30,7 +30,9 @@ class ExpiredPage(NamedTuple):
 
 def cancel_expired(conn: Connection, db: SqlContext, offset: int = 0) -> ExpiredPage:
     """Cancel one page of expired pending jobs, after skipping the `offset` earliest. This waits for no row lock."""
-    earliest = f"SELECT id, expires_at FROM rowlock_job WHERE {db.dialect.by_expiry()} LIMIT {PAGE} OFFSET {offset}"
+    earliest = f"""
+SELECT id, expires_at FROM rowlock_job {db.dialect.force_index("rowlock_job_expiry")}
+ WHERE {db.dialect.by_expiry()} LIMIT {PAGE} OFFSET {offset}"""
     rows = fetch(conn, text(earliest).columns(expires_at=Instant))
     if not rows:
         return ExpiredPage([], 0, math.inf)
