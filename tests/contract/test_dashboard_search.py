@@ -37,7 +37,7 @@ def ada(app: App) -> Visitor:
 @pytest.fixture
 def no_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every scan stops after three jobs."""
-    for name in ("FILTER_WINDOW", "FILTER_SAMPLE", "SEARCH_WINDOW"):
+    for name in ("FILTER_WINDOW", "STATE_WINDOW", "FILTER_SAMPLE", "SEARCH_WINDOW"):
         monkeypatch.setattr(scan, name, 3)
     for name in ("SEARCH_S", "FILTER_S"):
         monkeypatch.setattr(f"rowlock.web.pages.jobs.{name}", 0)
@@ -68,9 +68,10 @@ def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> 
 @pytest.mark.usefixtures("no_time")
 def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> None:  # contract: O1
     for n in range(40):
-        table.add(job="hit" if n % 11 < 4 else "miss", state=("pending", "dead", "succeeded")[n % 3])
+        name = "hit" if n % 11 < 4 else "miss"
+        table.add(job=name, lock_name=name, state=("pending", "dead", "succeeded")[n % 3])
     filters: list[Any] = [{"search": "HIT", "state": each} for each in (None, "due", "dead", "succeeded")]
-    for filter in (*filters, {"job": "hit"}):
+    for filter in (*filters, {"job": "hit"}, {"state": "due", "lock": "hit"}):
         for timeout, limit in ((0, 2), (0, 50), (600, 3)):
             pages = [app.jobs.list(timeout=timeout, limit=limit, **filter)]
             while pages[-1].next:

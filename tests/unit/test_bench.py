@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 import shutil
+import sqlite3
 import subprocess
+import sys
 import xml.etree.ElementTree as ET
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -114,6 +117,19 @@ def test_one_command_measures_everything(tmp_path: Path) -> None:
     assert name == "Rowlock, SQLite"
     assert float(figure.replace(",", "")) == pytest.approx(found[1]["jobs_per_s"], abs=0.5)
     assert f"| {title} | {figure} |" in page.read_text()
+
+
+@pytest.mark.rest
+def test_a_kept_database_is_loaded_once(tmp_path: Path) -> None:
+    script = (
+        "import sys; from bench import pages, places; pages.PATHS = ()\n"
+        "for _ in range(2): pages.measure(places.persistent_place('sqlite', sys.argv[1]), 100, times=1)"
+    )
+    command = [sys.executable, "-c", script, tmp_path / "kept"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    with closing(sqlite3.connect(tmp_path / "kept.db")) as conn:
+        assert conn.execute("SELECT count(*) FROM rowlock_job").fetchone() == (100,)
 
 
 @pytest.mark.rest

@@ -64,6 +64,7 @@ class Page:
         """The prefix of the dashboard inside another application."""
         self.path: Mapping[str, Any] = request.path_params
         self.by = self.access.name
+        self._totals: dict[State, tuple[int, bool]] = {}
 
     # --- request values -----------------------------------------------------------------------------------
 
@@ -153,4 +154,10 @@ class Page:
     def failed(self) -> int:
         """The number of dead and blocked jobs and rows, for the menu. A view that knows it passes it as `badge`."""
         rows = sum(each.dead for each in self.db.run(table_queues, self.views.program, FAILED))
-        return rows + sum(count for count, _ in (self.db.run(total, state) for state in FAILED))
+        return rows + sum(count for count, _ in map(self.total, FAILED))
+
+    def total(self, state: State) -> tuple[int, bool]:
+        """Return the number of jobs in a state, and whether it is estimated. A request counts each state once."""
+        if state not in self._totals:
+            self._totals[state] = self.db.run(total, state)
+        return self._totals[state]

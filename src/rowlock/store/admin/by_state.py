@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 NEAR = 5_000
 """How many ids past the cursor are scanned by primary key before switching to the state's index."""
+_MAX_RANGES = 4
+"""`newest` stays with the primary key while matches are frequent enough to fill the page in this many such ranges."""
 
 _id: ColumnElement[int] = column("id", BigInteger)
 _sorted = _id + literal_column("0")
@@ -36,11 +38,15 @@ def newest(
     top = _end(conn, _id < before, _id.desc())
     if top is None:
         return []
-    floor = top - NEAR
-    ids = _ids(conn, _by_id(db, state), [_id <= top, _id > floor, *wanted], _id.desc(), limit)
-    if len(ids) < limit:
-        ids += _ids(conn, by_index(db, state), [_sorted <= floor, *wanted], _sorted.desc(), limit - len(ids))
-    return ids
+    ids: list[int] = []
+    while True:
+        near = _ids(conn, _by_id(db, state), [_id <= top, _id > top - NEAR, *wanted], _id.desc(), limit - len(ids))
+        ids += near
+        top -= NEAR
+        if len(ids) == limit:
+            return ids
+        if len(near) * _MAX_RANGES < limit:
+            return ids + _ids(conn, by_index(db, state), [_sorted <= top, *wanted], _sorted.desc(), limit - len(ids))
 
 
 def oldest(

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from sqlalchemy import column, text
@@ -124,16 +125,13 @@ def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
     chance = random.Random(high)  # noqa: S311 - seeded, so that the estimate is repeatable
     part = size / RUNS
     starts = [low + int(part * (n + chance.random())) for n in range(RUNS)]
-    ids = sorted({id_ for start in starts for id_ in range(start, min(start + RUN, high + 1))})
-    found = Counter[str]()
-    for start in range(0, len(ids), db.dialect.max_batch):
-        chosen = db.dialect.in_ids(ids[start : start + db.dialect.max_batch])
-        still = db.dialect.is_still(state)
-        rows = fetch(
-            conn, text(f"SELECT queue, COUNT(*) AS n FROM rowlock_job WHERE id {chosen} AND {still} GROUP BY queue")
-        )
-        found.update({row.queue: int(row.n) for row in rows})
-    total = size * found.total() / len(ids)
+    runs = [range(start, min(start + RUN, end)) for start, end in pairwise([*starts, high + 1]) if start < end]
+    rows = conn.exec_driver_sql(
+        f"SELECT queue, COUNT(*) AS n FROM ({db.dialect.jobs_in_ranges('queue, state', runs)}) AS sampled"
+        f" WHERE {db.dialect.is_still(state)} GROUP BY queue"
+    )
+    found = Counter[str]({row.queue: int(row.n) for row in rows})
+    total = size * found.total() / sum(map(len, runs))
     if found.total() < _FEW:  # the sample is too small; use the newest jobs' queue distribution
         found = _of_newest(conn, db, state)
     each = max(total, EXACT + 1) / max(found.total(), 1)

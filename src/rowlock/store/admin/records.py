@@ -15,7 +15,7 @@ from rowlock.model.context import headers_of
 from rowlock.model.progress import Progress
 from rowlock.model.settlement import ErrorCategory, Phase, State
 from rowlock.store import schema
-from rowlock.store.admin.by_state import newest, oldest
+from rowlock.store.admin.by_state import among, newest, oldest
 from rowlock.store.admin.text_search import TextSearch
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
@@ -152,12 +152,21 @@ def list_(
         following = rows[limit - 1].id if len(rows) > limit else None
     else:
         rest = conditions(conn, db, replace(filter, state=None))
-        if filter.state is State.PENDING and filter.job is not None:
+        # Only the `due` index can tell retrying jobs from scheduled ones.
+        if filter.state is State.PENDING and filter.job is not None and filter.phase is not Phase.RETRYING:
             rest.append(literal_column(f"({BY_VERSION})"))  # lets the planner use the index by job name
         ids = newest(conn, db, filter.state, newer + rest, before=before, limit=limit + 1)
         following = ids[limit - 1] if len(ids) > limit else None
         rows = _shown(conn, db, ids[:limit], wanted)
     return Page(_told(conn, rows[:limit]), following)
+
+
+def list_among(conn: Connection, db: SqlContext, filter: Filter, state: State, ids: Sequence[int], limit: int) -> Page:
+    """Return a page as `list_` does, but search only the jobs of this state that have these ids."""
+    wanted = conditions(conn, db, replace(filter, state=None))
+    found = among(conn, db, state, wanted, ids)[::-1] if ids else []
+    rows = _shown(conn, db, found[:limit], [literal_column(db.dialect.is_still(state)), *wanted])
+    return Page(_told(conn, rows), found[limit - 1] if len(found) > limit else None)
 
 
 def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, limit: int) -> list[int]:

@@ -16,7 +16,7 @@ from rowlock.model.settlement import Phase, State
 from rowlock.store import schema
 from rowlock.store.admin.by_state import newest
 from rowlock.store.admin.counts import table_of
-from rowlock.store.admin.records import MAX_ID, Filter, JobRecord, Page, conditions, in_phase, list_
+from rowlock.store.admin.records import MAX_ID, Filter, JobRecord, Page, conditions, in_phase, list_, list_among
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 FILTER_WINDOW = 10_000
 """How many ids one statement reads for a filter without text search."""
+STATE_WINDOW = 1_000
+"""How many jobs of one state the first statement reads for such a filter. They can be spread over the whole table."""
 FILTER_SAMPLE = 2_500
 """How many jobs of each state are always read to count the matches of such a filter."""
 SEARCH_WINDOW = 200
@@ -43,16 +45,23 @@ class Matches(NamedTuple):
 
 def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after: int | None, timeout_s: float) -> Page:
     """Return a page as `list_` does, but stop at the time limit. Every call reads at least one window of jobs."""
-    indexed_state = None if filter.state is State.SUCCEEDED else filter.state
-    if filter.search is None and (indexed_state or filter.batch is not None or filter == Filter(filter.state)):
+    if _is_indexed(filter):
         return list_(conn, db, filter, limit=limit, after=after)
     c, deadline = schema.job.c, monotonic() + timeout_s
-    before, size = MAX_ID if after is None else after, SEARCH_WINDOW if filter.search else FILTER_WINDOW
+    state = None if filter.state is State.SUCCEEDED else filter.state
+    before, size = MAX_ID if after is None else after, STATE_WINDOW if state else FILTER_WINDOW
+    if filter.search is not None:
+        size = SEARCH_WINDOW
     items: list[JobRecord] = []
     while True:
-        floor = _window_floor(conn, db, indexed_state, before, size)
-        started = monotonic()
-        page = list_(conn, db, filter, limit=limit - len(items), after=before, above=floor)
+        if state is None:
+            floor, started = _window_floor(conn, before, size), monotonic()
+            page = list_(conn, db, filter, limit=limit - len(items), after=before, above=floor)
+        else:
+            phase = conditions(conn, db, Filter(phase=filter.phase))
+            ids = newest(conn, db, state, phase, before=before, limit=size + 1)
+            floor, started = ids[-1] if len(ids) > size else 0, monotonic()
+            page = list_among(conn, db, filter, state, ids[:size], limit - len(items))
         items += page.items
         if page.next is not None or not floor:
             return Page(items, page.next)
@@ -62,16 +71,23 @@ def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after:
         if monotonic() >= deadline:
             reached = conn.scalar(select(c.created_at).where(c.id >= before).order_by(c.id).limit(1))
             return Page(items, before, searched_to=reached or database_now(conn, db))
-        if filter.search is not None:
+        if filter.search is not None or state is not None:
             fast = monotonic() - started < _STATEMENT_S
             size = min(size * 2, MAX_SEARCH_WINDOW) if fast else max(size // 2, SEARCH_WINDOW)
 
 
-def _window_floor(conn: Connection, db: SqlContext, state: State | None, before: int, size: int) -> int:
+def _is_indexed(filter: Filter) -> bool:
+    """Return whether an index narrows this filter enough to list its jobs without a time limit."""
+    if filter.search is not None:
+        return False
+    if filter.batch is not None or filter == Filter(filter.state):
+        return True
+    unindexed = (filter.key, filter.lock, filter.worker, filter.since)
+    return filter.state not in {None, State.SUCCEEDED} and all(each is None for each in unindexed)
+
+
+def _window_floor(conn: Connection, before: int, size: int) -> int:
     """Return the id of the newest job that the next window leaves out, or 0 if the window reaches the oldest job."""
-    if state is not None:
-        ids = newest(conn, db, state, [], before=before, limit=size + 1)
-        return ids[-1] if len(ids) > size else 0
     id = schema.job.c.id
     highest = select(id).order_by(id.desc()).limit(1)
     top = conn.scalar(highest.where(id < before)) or 0

@@ -208,6 +208,11 @@ class Dialect(ABC):
         """Return an `IN (ids)` condition that uses the primary key for any number of ids."""
         return f"IN ({','.join(map(str, ids))})"
 
+    def jobs_in_ranges(self, columns: str, ranges: Sequence[range]) -> str:
+        """Return a query for the jobs whose ids are in these short, disjoint ranges."""
+        ids = self.in_ids([id for each in ranges for id in each])
+        return f"SELECT {columns} FROM rowlock_job {self.index_hints.by_id} WHERE id {ids}"
+
     def delete_by_id(self, conn: Connection, table: str, ids: Sequence[int]) -> None:
         """Delete these rows without waiting for other rows, such as uncommitted ones."""
         conn.exec_driver_sql(f"DELETE FROM {table} WHERE id {self.in_ids(ids)}")

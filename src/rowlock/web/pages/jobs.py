@@ -12,7 +12,6 @@ from starlette.responses import Response
 from rowlock.admin.filters import checked_after, checked_filter
 from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import records
-from rowlock.store.admin.counts import total
 from rowlock.store.admin.records import Filter, JobRecord
 from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
@@ -98,7 +97,7 @@ def _queue_counts(page: Page, queue: str | None) -> dict[str, str]:
     counts = [
         each for each in page.views.jobs.counts(states=by_queue, database=page.database) if queue in {None, each.queue}
     ]
-    totals: dict[str, tuple[int, bool]] = {state: page.db.run(total, state) for state in State if state not in by_queue}
+    totals: dict[str, tuple[int, bool]] = {state: page.total(state) for state in State if state not in by_queue}
     totals |= {each.state: (each.count, each.estimated) for each in counts if each.state is not State.PENDING}
     totals |= {phase: (sum(getattr(each, phase) for each in counts), False) for phase in Phase}
     return {state: number(count, estimated) for state, (count, estimated) in totals.items() if count}
