@@ -175,7 +175,7 @@ class Tasks(TestCase):  # contract: G1
     def test_commands(self):  # contract: G3
         tasks.echo.enqueue()
         call_command("dumpdata", "rowlock", "--all", stdout=(out := io.StringIO()))
-        assert out.getvalue() == "[]"
+        assert out.getvalue().strip() == "[]"
         call_command("rowlock", "jobs", "list", "--json", stdout=out)
         assert "shop.tasks.echo" in out.getvalue()
         with override_settings(MIGRATION_MODULES={}):  # undoes --no-migrations
