@@ -116,7 +116,7 @@ class _Dashboard:
             routes += [Route(prefix + path, endpoint, methods=methods) for prefix in ("", "/in/{database}")]
         application = Starlette(
             routes=routes,
-            middleware=[Middleware(_SafeHeaders), Middleware(_ErrorPages, self._failed)],
+            middleware=[Middleware(_SafeHeaders), Middleware(_ErrorPages, render=self._failed)],
             exception_handlers={HTTPException: self._failed},
         )
         application.router.redirect_slashes = False  # it redirects to the Host header, which a proxy may have changed
