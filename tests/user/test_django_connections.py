@@ -9,7 +9,7 @@ import pytest
 from support.databases import Database
 from support.django_site import DRIVERS, Site
 
-pytestmark = pytest.mark.rest
+pytestmark = [pytest.mark.rest, pytest.mark.timeout(300)]
 
 DISCONNECT = """
 from django.db import connections
@@ -22,7 +22,11 @@ def disconnect(alias):
         with connections[alias].cursor() as cursor:
             with suppress(Exception):
                 cursor.execute("KILL CONNECTION_ID()" if is_mysql else "SELECT pg_terminate_backend(pg_backend_pid())")
-            cursor.execute("SELECT 1")
+            try:
+                cursor.execute("SELECT 1")
+            finally:
+                if alias == "default":  # as when Django reconnects after a failed commit
+                    raise connections[alias].Database.OperationalError(2002, "Can't connect")
 """
 
 

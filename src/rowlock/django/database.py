@@ -153,5 +153,9 @@ class DjangoDatabase(Database):
             raise DBAPIError.instance("BEGIN", None, cause, wrapper.Database.Error) from error
         self.vendor.before_task(wrapper.connection)
         transaction = AtomicTransaction(self, source, conn, wrapper, block)
-        transaction.begin()
+        try:
+            transaction.begin()
+        except BaseException:
+            transaction.abandon()  # otherwise Django's failure to reconnect would replace this error
+            raise
         return transaction

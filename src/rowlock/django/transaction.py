@@ -49,10 +49,11 @@ class AtomicTransaction(HandlerTransaction):
     @override
     def aborted_by_outage(self, error: BaseException) -> bool:
         driver_error: Any = self._wrapper.Database.Error
-        cause: Any = next((each for each in causes(error) if isinstance(each, driver_error)), None)
-        if cause is None:
-            return False
-        wrapped, errors = DBAPIError.instance(None, None, cause, driver_error), self.db.dialect.errors
+        # Django reconnects after a failed commit, so the last error may only say that it couldn't.
+        return any(self._is_outage(each) for each in causes(error) if isinstance(each, driver_error))
+
+    def _is_outage(self, cause: Any) -> bool:
+        wrapped, errors = DBAPIError.instance(None, None, cause, self._wrapper.Database.Error), self.db.dialect.errors
         # An error without a code comes from the client. A statement timeout has one, and is the task's own failure.
         is_disconnect = self.sync.dialect.is_disconnect(cause, None, None) or errors.code(wrapped) is None
         return errors.is_failing(wrapped) or (is_disconnect and is_outage(self.db, wrapped) and not self._is_open())
