@@ -243,7 +243,8 @@ async def test_async_calls_get_past_a_silent_host(dialect: str, monkeypatch: pyt
 @pytest.mark.parametrize("dialect", ["postgresql"])
 async def test_a_prerelease_server_is_accepted(database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "rowlock.store.dialects.postgresql.connector.greeting", lambda _: StartupParameters(1, "19beta1", False)
+        "rowlock.store.dialects.postgresql.connector.startup_parameters",
+        lambda _: StartupParameters(1, "19beta1", False),
     )
     async with opened(database.url) as app:
         assert app.databases["default"].run(lambda conn, _: conn.scalar(sa.select(7))) == 7
