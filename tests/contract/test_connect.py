@@ -351,7 +351,7 @@ async def test_a_worker_listens_with_each_driver(dialect: str, driver: str, monk
     engine = engine_of(server.new_url("strict"), driver, connect_args=tls_arguments(server, driver, server.ca))
     heard: list[Any] = []
     init = Listener.__init__
-    monkeypatch.setattr(Listener, "__init__", lambda self, *args: init(self, *args[:-1], heard.append))
+    monkeypatch.setattr(Listener, "__init__", lambda self, *args: init(self, *args[:-1], {args[0]: heard.append}))
     async with opened(engine) as app:
 
         @app.job(name="ping", max_attempts=1, timeout=30)
