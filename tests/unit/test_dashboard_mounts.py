@@ -73,6 +73,7 @@ log_in()
 page = client.get(f"/jobs/jobs/{id}").text
 links = re.findall(r'(?:href|src|action|hx-get)="([^"]*)"', page)
 assert links and all(link.startswith("/jobs/") for link in links), links
+page = client.get(f"/jobs/change?action=cancel&id={id}").text
 [token] = set(re.findall(r'name="token" value="([^"]*)"', page))
 form = {"action": "cancel", "id": id}
 assert client.post("/jobs/change", data=form).status_code == 403
