@@ -35,17 +35,22 @@ class Zygote:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._line: TextIO | None = None
+        self._requests = 0
 
     def ask(self, **request: Any) -> Any:
         with self._lock:
             if self._line is None:
                 self._start()
             assert self._line
-            self._line.write(json.dumps(request) + "\n")
+            self._requests += 1
+            self._line.write(json.dumps(request | {"id": self._requests}) + "\n")
             self._line.flush()
-            answer = self._line.readline()
-            assert answer, "the zygote has ended"
-            return json.loads(answer)
+            while True:  # skip the reply to a request that Ctrl+C interrupted
+                line = self._line.readline()
+                assert line, "the zygote has ended"
+                id, answer = json.loads(line)
+                if id == self._requests:
+                    return answer
 
     def split_off(self) -> None:
         """Fork the zygote from this process, which has already imported everything."""
@@ -140,20 +145,23 @@ def serve() -> None:
     """Serve fork requests until stdin closes, then kill all children."""
     _import_everything()
     pids: set[int] = set()
+    exit_codes: dict[int, int | None] = {}  # two threads can poll the same child
     for line in os.fdopen(0, closefd=False):
         request = json.loads(line)
         answer: int | None = None
         if "poll" in request:
-            pid, status = os.waitpid(request["poll"], os.WNOHANG)
-            if pid:
-                pids.discard(pid)
-                answer = os.waitstatus_to_exitcode(status)
+            pid = request["poll"]
+            if pid in pids:
+                reaped, status = os.waitpid(pid, os.WNOHANG)
+                exit_codes[pid] = os.waitstatus_to_exitcode(status) if reaped else None
+                pids.discard(reaped)
+            answer = exit_codes[pid]
         else:
             answer = os.fork()
             if answer == 0:
                 return _become(request)
             pids.add(answer)
-        os.write(1, json.dumps(answer).encode() + b"\n")
+        os.write(1, json.dumps([request["id"], answer]).encode() + b"\n")
     for pid in pids:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(pid, signal.SIGKILL)

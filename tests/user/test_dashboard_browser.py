@@ -73,14 +73,14 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         assert page.get_by_role("heading", level=1).inner_text() == "1 problem needs you"
 
         # One of them: read its error, look at its input, run it again, and see it succeed without a reload.
-        page.get_by_role("link", name="Jobs").click()
+        page.get_by_role("link", name="Jobs", exact=True).click()
         page.get_by_text("Filters", exact=True).click()
         page.get_by_label("Key").fill(HOSTILE)
         page.get_by_role("button", name="Filter").click()
         assert "queue=" not in page.url
         page.get_by_role("link", name="shop.charge").click()
         assert f"the bank is down {HOSTILE}" in page.locator(".why").inner_text()
-        page.get_by_role("link", name="Show").click()
+        page.get_by_role("link", name="Show", exact=True).click()
         assert HOSTILE in page.locator("pre.stored").inner_text()
         bank[0] = "open"
         page.get_by_role("button", name="Replay").click()
@@ -89,7 +89,7 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         assert shop.jobs.get(first).state == "succeeded"
 
         # The others: chosen on their page, counted, then run.
-        page.get_by_role("link", name="Jobs").click()
+        page.get_by_role("link", name="Jobs", exact=True).click()
         page.get_by_role("link", name=re.compile("Dead")).click()
         page.get_by_label("Choose all on this page").check()
         page.get_by_role("button", name="Replay…").click()
@@ -97,7 +97,7 @@ def test_find_out_what_failed_and_run_it_again(shop: App, chromium: Any) -> None
         page.get_by_role("button", name="Replay 2 jobs").click()
         wait_until(lambda: not shop.jobs.list(state="dead").items)
 
-        page.get_by_role("link", name="Queues").click()
+        page.get_by_role("link", name="Queues", exact=True).click()
         page.get_by_role("button", name="Pause").click()
         page.get_by_role("button", name="Resume").wait_for()
         assert {entry.by for entry in shop.audit.list().items} == {"ann"}
