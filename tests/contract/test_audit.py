@@ -161,6 +161,7 @@ def test_each_action_has_a_name(table: JobTable) -> None:  # contract: O6
             "forget",
             "run",
             "limit",
+            "view",
         )
     ]
     assert isinstance(found[0], AuditEntry)
