@@ -54,7 +54,7 @@ def test_a_rowlock_without_its_fence_is_caught(own_server: OwnServer, dialect: s
 def test_an_interrupted_run_leaves_a_given_server_unchanged(own_database, dialect: str, tmp_path: Path) -> None:
     engine = sa.create_engine(own_database.sync_url, poolclass=sa.NullPool, isolation_level="AUTOCOMMIT")
     databases = sa.text("SELECT datname FROM pg_database")
-    with engine.connect() as connection:  # this session must survive
+    with engine.connect() as connection:  # this connection must survive
         before = set(connection.scalars(databases))
         with chaos(tmp_path / "out", f"--url={own_database.url}", "--duration=10m", "--rate=400") as run:
             assert any(re.search(r"[1-9]\d* faults", line) for line in run.stdout)

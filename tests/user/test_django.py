@@ -104,7 +104,7 @@ def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  
 def test_expired_lease_rolls_back_orm_writes(database: Database, dialect: str, tmp_path: Path) -> None:
     # contract: G2
     with Site(tmp_path, database.url) as site:
-        if dialect != "postgresql":  # by this session's local time, the lease would still be valid
+        if dialect != "postgresql":  # by the connection's local time, the lease would still be valid
             site.configure("""DB['OPTIONS']['init_command'] = "SET time_zone = '-08:00'" """)
         site.run(
             """
