@@ -1,7 +1,7 @@
 """Fixtures of the whole suite.
 
-Databases: `dialect`, `database`, `database_url`, `engine`, `async_engine`, `app_factory`, `table`; for tests that stop
-a server `own_server` and `own_database`; for tests with real worker processes `kill_kit`.
+Databases: `dialect`, `database`, `migrated_database`, `database_url`, `engine`, `async_engine`, `app_factory`, `table`;
+for tests that stop a server `own_server` and `own_database`; for tests with real worker processes `kill_kit`.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ import asyncio
 import gc
 import inspect
 import os
+import shutil
+import tempfile
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +22,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from support import citus, own, ready, servers
+from support import citus, own, ready, reuse, servers
 from support.databases import Database, SQLite, make_database
 from support.jobtable import JobTable
 from support.kill import KillKit
@@ -49,6 +51,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=("cluster", "statements"),
         help=f"run PostgreSQL's tests on the cluster in ${citus.VARIABLE}, or with its statements on plain PostgreSQL",
     )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config: pytest.Config) -> None:
+    """Put `tmp_path` on a RAM disk, so that SQLite doesn't wait for fsync. Pass `--basetemp` to keep the files."""
+    if config.option.basetemp is None:
+        folder = config.option.basetemp = tempfile.mkdtemp(prefix="rl-tests-", dir=own.scratch())
+        config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -86,10 +96,15 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("rest")
 
 
-def pytest_collection_finish() -> None:
-    """Keep thousands of collected tests out of every later garbage collection."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep thousands of collected tests out of garbage collections."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -121,13 +136,33 @@ def server(dialect: str) -> servers.Server:
 
 
 @pytest.fixture
-def database(dialect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Database]:
-    """An empty database for this test."""
+def database(
+    request: pytest.FixtureRequest, dialect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Database]:
+    """A database for this test. It is empty, unless the test also uses `migrated_database` or `app_factory`."""
     if dialect in {"mariadb", "mysql"}:  # PyMySQL would parse the system's CA bundle for each connection: 30 ms
         monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
-    made = SQLite(tmp_path / "test.db") if dialect == "sqlite" else make_database(server(dialect), dialect)
-    yield made
-    made.clear()
+    # Query plans depend on a table's history, and kill tests let their workers migrate.
+    needs_new_tables = {"plans", "kill"} & set(request.path.parts)
+    if dialect == "sqlite":
+        yield SQLite(tmp_path / "test.db")
+    elif {"migrated_database", "app_factory"} & set(request.fixturenames) and not needs_new_tables:
+        with reuse.migrated(server(dialect), dialect) as lent:
+            yield lent
+    else:
+        made = make_database(server(dialect), dialect)
+        yield made
+        made.clear()
+
+
+@pytest.fixture
+def migrated_database(database: Database) -> Database:
+    """The test's database, with Rowlock's tables. This is much faster than a migration."""
+    from rowlock import App
+
+    with closing(App(database.url)) as app:
+        ready.migrate(database, app.migrate)
+    return database
 
 
 @pytest.fixture
@@ -163,7 +198,7 @@ def async_engine(database: Database) -> Callable[..., AbstractAsyncContextManage
 def app_factory(database: Database) -> Iterator[Callable[..., Any]]:
     """`app_factory(*groups, migrate=True, url=None, **options)`: an App on the test's database, closed after it.
 
-    Where a test looks at the migration itself, it calls `app.migrate()`; see support/ready.py.
+    Where a test looks at the migration itself, it passes `migrate=False`; see support/ready.py.
     """
     from rowlock import App
 
@@ -175,9 +210,11 @@ def app_factory(database: Database) -> Iterator[Callable[..., Any]]:
         for group in groups:
             group.app = None  # each test includes a module-level group in a new application
             app.include(group)
-        if migrate and url is None and list(app.databases) == ["default"]:
+        if migrate and url is None and list(app.databases) == ["default"] and not app.databases["default"].schema:
             ready.migrate(database, app.migrate)
-        elif migrate:
+            return app
+        ready.drop_prepared(database)
+        if migrate:
             app.migrate()
         return app
 
@@ -187,9 +224,9 @@ def app_factory(database: Database) -> Iterator[Callable[..., Any]]:
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
+def table(migrated_database: Database) -> Iterator[JobTable]:
     """A `JobTable` on the test's database, with the real clock."""
-    with JobTable(database, real_time=True) as opened:
+    with JobTable(migrated_database, real_time=True) as opened:
         yield opened
 
 
@@ -241,23 +278,20 @@ def own_database(own_server: own.OwnServer, dialect: str) -> Iterator[Database]:
 
 
 @pytest.fixture
-def kill_kit(
-    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Callable[..., KillKit]]:
+def kill_kit(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., KillKit]:
     """`kill_kit(source, database=None, **settings)`: worker processes of a generated application; see support/kill.py.
 
     On the test's `database`, or on the one given (`own_database`).
     """
-    kits = []
 
     def make(source: str, database: Database | None = None, **settings: Any) -> KillKit:
         database = database or request.getfixturevalue("database")
-        kits.append(KillKit(source, tmp_path, database, monkeypatch, **settings))
-        return kits[-1]
+        kit = KillKit(source, tmp_path, database, monkeypatch, **settings)
+        # The workers must end before their database is cleared, whatever the order of the test's fixtures.
+        request.node.addfinalizer(kit.close)
+        return kit
 
-    yield make
-    for kit in kits:
-        kit.close()
+    return make
 
 
 # --- discipline ----------------------------------------------------------------------------------------------
@@ -314,6 +348,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
+    reuse.close()
     for dialect, found in _servers.items():
         if isinstance(found, servers.NoServer):
             _told[dialect] = f"NOT TESTED on {dialect}: {found}"

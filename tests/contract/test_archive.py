@@ -36,7 +36,7 @@ def case(
         app = App(databases={"default": engine, "old": other})
         engines: Any = {"default": engine, "old": other}
     else:
-        app, engines = app_factory(migrate=False), engine
+        app, engines = app_factory(), engine
     with TestApp(app, engine=engines, now=NOW) as made:
         yield made, engine, other
     app.close()

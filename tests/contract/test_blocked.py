@@ -72,6 +72,12 @@ class Post:
 
 
 @pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
+@pytest.fixture
 def post(engine: sa.Engine) -> Iterator[Post]:
     made = Post(engine)
     with made.case:
@@ -196,10 +202,10 @@ def test_a_blocked_record_frees_its_key(post: Post) -> None:
 # --- S7: who claims what ----------------------------------------------------------------------------------------------
 
 
-def test_a_worker_claims_only_job_versions_that_it_knows(database: Database) -> None:
+def test_a_worker_claims_only_job_versions_that_it_knows(migrated_database: Database) -> None:
     # contract: S7
     new = "e" * 64
-    with JobTable(database) as jobs:
+    with JobTable(migrated_database) as jobs:
         theirs = jobs.add(200, priority=0, fingerprint=new) + jobs.add(200, priority=0, job="b")
         crossed = jobs.add(1, job="b", fingerprint=FINGERPRINT)
         ours = jobs.add(3)
@@ -219,9 +225,9 @@ def test_a_worker_claims_only_job_versions_that_it_knows(database: Database) -> 
 @pytest.mark.databases("sqlite", reason="W5: servers refuse text that is not UTF-8")
 @pytest.mark.parametrize("kind", ["TEXT", "BLOB"])
 @pytest.mark.parametrize("column", ["payload", "headers", "key", "job", "queue", "fingerprint", "error_class"])
-def test_undecodable_bytes_do_not_affect_other_jobs(database: Database, column: str, kind: str) -> None:
+def test_undecodable_bytes_do_not_affect_other_jobs(migrated_database: Database, column: str, kind: str) -> None:
     # contract: W5
-    with JobTable(database) as jobs:
+    with JobTable(migrated_database) as jobs:
         bad = jobs.add(3)
         good = jobs.add(1, priority=200)
         [spent] = jobs.add(attempt=5, max_attempts=5)

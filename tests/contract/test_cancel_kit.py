@@ -18,14 +18,11 @@ Opened = Callable[[App], AbstractContextManager[TestApp]]
 
 
 @pytest.fixture(params=["file", "engine", "connection"])
-def opened(request: pytest.FixtureRequest, engine: sa.Engine, database_url: str) -> Opened:
+def opened(request: pytest.FixtureRequest, engine: sa.Engine, migrated_database: object) -> Opened:
     """A case on a file of its own, with the test's engine, or in one connection of it."""
 
     @contextlib.contextmanager
     def in_connection(app: App) -> Iterator[TestApp]:
-        own = App(database_url)
-        own.migrate()  # where DDL commits, the tables have to be there
-        own.close()
         with engine.connect() as connection, TestApp(app, connection=connection, allow_failures=True) as t:
             yield t
 

@@ -40,8 +40,8 @@ COMPLETE = [
 
 
 @pytest.fixture
-def jobs(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def jobs(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

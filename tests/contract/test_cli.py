@@ -77,12 +77,11 @@ def cli(folder: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Cli]:
 
 
 @pytest.fixture
-def news(cli: Cli, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+def news(migrated_database: Database, cli: Cli, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     """The program in this process, its tables made."""
     monkeypatch.syspath_prepend(folder)
     import news  # type: ignore[import-not-found]
 
-    news.app.migrate()
     yield news
     news.app.close()
 

@@ -39,6 +39,12 @@ class Case:
 
 
 @pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
+@pytest.fixture
 def case(engine: sa.Engine) -> Iterator[Case]:
     made = Case(engine)
     with made.kit:
@@ -304,9 +310,9 @@ async def test_every_path_writes_fixed_width_timestamps(app_factory: AppFactory,
 
 
 @pytest.mark.databases("sqlite", reason="the other databases have a native time type")
-def test_timestamps_with_and_without_fractions_sort_chronologically(database: Database) -> None:
+def test_timestamps_with_and_without_fractions_sort_chronologically(migrated_database: Database) -> None:
     # contract: S5, C2
-    with JobTable(database) as jobs:
+    with JobTable(migrated_database) as jobs:
         parts = [0, 1, 10, 100_000, 999_999]
         due = [
             jobs.add(run_at=NOON - timedelta(seconds=1) + timedelta(microseconds=part))[0] for part in reversed(parts)

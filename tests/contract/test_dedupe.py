@@ -72,6 +72,12 @@ class Case:
 
 
 @pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
+@pytest.fixture
 def case(engine: sa.Engine) -> Iterator[Case]:
     made = Case(engine)
     with made.kit:

@@ -21,8 +21,8 @@ from support.live import Live
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def table(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

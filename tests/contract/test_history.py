@@ -18,8 +18,8 @@ from support.visitor import Visitor, by_name
 from support.waiting import wait_until
 
 
-def test_counters_add_up_by_quarter_queue_and_job(database: Database) -> None:  # contract: D6
-    with JobTable(database) as table:
+def test_counters_add_up_by_quarter_queue_and_job(migrated_database: Database) -> None:  # contract: D6
+    with JobTable(migrated_database) as table:
         for minutes in (1, 13, 1, 30):
             table.db.run(add, {("q", "a"): Counters(5, 1), ("r", "ü:%"): Counters(1)})
             table.clock.move(minutes=minutes)

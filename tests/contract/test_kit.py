@@ -60,7 +60,7 @@ Opened = Callable[..., AbstractContextManager[TestApp]]
 
 
 @pytest.fixture(params=["engine", "connection"])
-def opened(request: pytest.FixtureRequest, news: News, engine: sa.Engine, database_url: str) -> Opened:
+def opened(request: pytest.FixtureRequest, news: News, engine: sa.Engine, migrated_database: object) -> Opened:
     """`with opened() as t:`, a case on the test's database: with its engine, or in one connection of it."""
 
     @contextlib.contextmanager
@@ -70,9 +70,6 @@ def opened(request: pytest.FixtureRequest, news: News, engine: sa.Engine, databa
 
     @contextlib.contextmanager
     def in_connection(**options: Any) -> Iterator[TestApp]:
-        app = App(database_url)
-        app.migrate()  # where DDL commits, the tables have to be there
-        app.close()
         with engine.connect() as connection, news.case(connection=connection, **options) as t:
             yield t
 

@@ -44,6 +44,12 @@ class Shop:
 
 
 @pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
+@pytest.fixture
 def shop(engine: sa.Engine) -> Iterator[Shop]:
     jobs = JobGroup()
     with TestApp(App("sqlite:////nowhere/at/all.db", include=[jobs]), engine=engine) as t:

@@ -30,7 +30,6 @@ from rowlock import (
 )
 from rowlock.features.queue_tables.model.claim_forms import Form
 from rowlock.testing import KitError, TestApp
-from support import ready
 
 NOON = datetime(2027, 3, 1, 12, tzinfo=UTC)
 FORMS = {"row lock": RowLock(), "lease": Lease(60), "advisory": AdvisoryLock("accounts-{account}")}
@@ -123,14 +122,11 @@ Opened = Callable[..., AbstractContextManager[TestApp]]
 
 
 @pytest.fixture
-def opened(request: pytest.FixtureRequest, post: Post, place: str, dialect: str) -> Opened:
+def opened(request: pytest.FixtureRequest, post: Post, place: str, migrated_database: object) -> Opened:
     """`with opened() as t:`, with the tables of the queue made."""
     if place == "file":
         return lambda **options: _on_file(post, options)
-    engine, database = request.getfixturevalue("engine"), request.getfixturevalue("database")
-    app = App(database.url)
-    ready.migrate(database, app.migrate)
-    app.close()
+    engine = request.getfixturevalue("engine")
     post.metadata.create_all(engine)
     if place == "engine":
         return lambda **options: TestApp(post.app, engine=engine, **options)

@@ -130,8 +130,8 @@ def test_a_name_that_nobody_knows_is_warned_of_once(
 
 
 @contextmanager
-def table(database: Any) -> Any:
-    with JobTable(database) as jobs:
+def table(migrated_database: Any) -> Any:
+    with JobTable(migrated_database) as jobs:
         yield jobs
 
 

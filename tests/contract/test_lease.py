@@ -28,8 +28,8 @@ ENDED = ("succeeded", "dead", "blocked", "cancelled")
 
 
 @pytest.fixture
-def jobs(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def jobs(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

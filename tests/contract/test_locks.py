@@ -47,8 +47,8 @@ def case(app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine) -> 
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def table(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

@@ -391,8 +391,8 @@ def _since(moment: Any) -> int | None:
 
 
 @pytest.fixture
-def jobs(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def jobs(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

@@ -174,6 +174,12 @@ def judge(record: JobRecord, expected: Expected, what: str) -> None:
     assert record.lease_expires_at is None
 
 
+@pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
 @pytest.mark.parametrize("which", ["an early attempt", "the last attempt"])
 def test_every_outcome_returned_or_raised_by_either_kind_of_handler(engine: sa.Engine, which: str) -> None:
     # contract: R6

@@ -170,6 +170,12 @@ class Bench:
 
 
 @pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
+@pytest.fixture
 def bench(engine: sa.Engine) -> Iterator[Callable[..., Bench]]:
     opened: list[Bench] = []
 

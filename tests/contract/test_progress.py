@@ -25,8 +25,8 @@ from support.waiting import wait_until_async
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def table(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

@@ -31,7 +31,7 @@ Make = Callable[..., TestApp]
 
 @pytest.fixture
 def case(app_factory: Callable[..., App], engine: sa.Engine) -> Iterator[TestApp]:
-    with TestApp(app_factory(migrate=False), engine=engine, now=NOW) as made:
+    with TestApp(app_factory(), engine=engine, now=NOW) as made:
         yield made
 
 

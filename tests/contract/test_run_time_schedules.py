@@ -77,6 +77,12 @@ class Shop:
 
 
 @pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
+@pytest.fixture
 def shop(engine: sa.Engine) -> Iterator[Shop]:
     made = Shop(engine)
     with made.case:

@@ -78,6 +78,12 @@ class Office:
 
 
 @pytest.fixture
+def engine(engine: sa.Engine, migrated_database: object) -> sa.Engine:
+    """Spare `TestApp` the migration."""
+    return engine
+
+
+@pytest.fixture
 def office(engine: sa.Engine) -> Iterator[Office]:
     made = Office(engine)
     with made.case:

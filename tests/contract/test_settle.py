@@ -21,8 +21,8 @@ SETTLED, LOST, BUSY = SettleResult.SETTLED, SettleResult.LOST, SettleResult.BUSY
 
 
 @pytest.fixture
-def jobs(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def jobs(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

@@ -23,9 +23,9 @@ pytestmark = pytest.mark.core
 
 
 @pytest.mark.parametrize("due", [0, 3])
-def test_one_commit_claims_and_settles_only_what_is_held(database: Database, due: int) -> None:
+def test_one_commit_claims_and_settles_only_what_is_held(migrated_database: Database, due: int) -> None:
     # contract: L1, L6
-    with JobTable(database) as jobs:
+    with JobTable(migrated_database) as jobs:
         held, one, other = jobs.running(3)
         [expired] = jobs.running(lease=timedelta(0))
         pending = jobs.add(due)

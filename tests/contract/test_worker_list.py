@@ -55,8 +55,8 @@ async def test_a_worker_lists_its_queues_and_running_jobs(app_factory: Callable[
     assert live.app.workers.list() == ()  # it has said that it ends
 
 
-def test_a_worker_that_fell_silent_is_listed_for_an_hour(database: Database) -> None:  # contract: H7
-    with JobTable(database) as table:
+def test_a_worker_that_fell_silent_is_listed_for_an_hour(migrated_database: Database) -> None:  # contract: H7
+    with JobTable(migrated_database) as table:
         db = table.db
         for name in ("one:1", "two:2", "three:3"):
             db.run(write_alive, name, "0.9", {"mail": 5})
@@ -76,8 +76,10 @@ def test_a_worker_that_fell_silent_is_listed_for_an_hour(database: Database) -> 
         assert [worker.name for worker in db.run(list_)] == ["one:1"]
 
 
-def test_idle_workers_that_skip_a_job_are_reported_as_not_knowing_it(database: Database) -> None:  # contract: H4, H7
-    with JobTable(database) as table:
+def test_idle_workers_that_skip_a_job_are_reported_as_not_knowing_it(
+    migrated_database: Database,
+) -> None:  # contract: H4, H7
+    with JobTable(migrated_database) as table:
         pair = JobVersion("a", FINGERPRINT)
         table.db.run(announce, {pair})  # by a worker that has ended a moment ago
         table.db.run(write_alive, "one:1", "1.0", {"default": 2})

@@ -34,8 +34,8 @@ SHORT = timedelta(milliseconds=300)
 
 
 @pytest.fixture
-def jobs(database: Database) -> Iterator[JobTable]:
-    with JobTable(database, real_time=True) as made:
+def jobs(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database, real_time=True) as made:
         yield made
 
 

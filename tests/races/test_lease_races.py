@@ -31,9 +31,9 @@ LEASE_MS = 60_000
 
 
 @pytest.fixture
-def jobs(database: Database) -> Iterator[JobTable]:
+def jobs(migrated_database: Database) -> Iterator[JobTable]:
     # A statement waits for longer at a row than the longest lease that `ShortWait` tries.
-    with JobTable(database, real_time=True, wait_ms=60_000) as made:
+    with JobTable(migrated_database, real_time=True, wait_ms=60_000) as made:
         yield made
 
 
@@ -195,12 +195,12 @@ def test_a_holder_that_lost_the_job_while_waiting_changes_nothing(
 
 @pytest.mark.parametrize("act", [renewing, settling])
 def test_a_wait_for_a_row_is_bounded_and_distinguished_from_an_outage(
-    database: Database, act: Callable[[JobTable, LeaseRef], bool]
+    migrated_database: Database, act: Callable[[JobTable, LeaseRef], bool]
 ) -> None:
     # contract: K2
-    with JobTable(database, real_time=True, wait_ms=200) as jobs:
+    with JobTable(migrated_database, real_time=True, wait_ms=200) as jobs:
         [hold] = jobs.running()
-        with Blocker(database) as blocker:
+        with Blocker(migrated_database) as blocker:
             blocker.lock_row("rowlock_job", id=hold.id)
             with pytest.raises(sa.exc.DBAPIError) as failure:
                 act(jobs, hold)

@@ -21,9 +21,9 @@ pytestmark = pytest.mark.core
 
 
 @pytest.fixture
-def jobs(database: Database) -> Iterator[JobTable]:
+def jobs(migrated_database: Database) -> Iterator[JobTable]:
     busy.watch()
-    with JobTable(database, real_time=True) as made:
+    with JobTable(migrated_database, real_time=True) as made:
         yield made
 
 

@@ -26,8 +26,8 @@ MINUTE = timedelta(minutes=1)
 
 
 @pytest.fixture
-def table(database: Database) -> Iterator[JobTable]:
-    with JobTable(database) as made:
+def table(migrated_database: Database) -> Iterator[JobTable]:
+    with JobTable(migrated_database) as made:
         yield made
 
 

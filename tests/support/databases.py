@@ -9,6 +9,9 @@ import os
 import re
 import secrets
 import sqlite3
+from collections.abc import Collection
+from contextlib import AbstractContextManager
+from functools import cached_property
 from pathlib import Path
 
 import sqlalchemy as sa
@@ -17,6 +20,7 @@ from sqlalchemy.engine import URL
 from support import busy, citus
 from support.servers import Server
 from support.urls import async_url, plain, sync_url
+from support.waiting import wait_until
 
 
 def new_name() -> str:
@@ -27,6 +31,10 @@ class Database:
     """One test's database. `url` is what a user would write; engines are the suite's own."""
 
     dialect: str
+    is_migrated = False
+    """Whether a fixture has migrated the database in this test."""
+    prepared_tables: frozenset[str] = frozenset()
+    """The tables that support/reuse.py provided, until the test accepts or drops them; see support/ready.py."""
 
     def __init__(self, url: URL, server: Server | None = None) -> None:
         self.parsed = url
@@ -50,6 +58,27 @@ class Database:
 
     def waiting(self) -> int:
         """How many sessions wait for a lock at this moment."""
+        raise NotImplementedError
+
+    @cached_property
+    def _engine(self) -> sa.Engine:
+        return sa.create_engine(self.sync_url, poolclass=sa.NullPool)
+
+    def connect(self) -> AbstractContextManager[sa.Connection]:
+        """Open a connection that commits and closes at the end of the block."""
+        return self._engine.begin()
+
+    def table_names(self, conn: sa.Connection) -> frozenset[str]:
+        """Return the names of the tables in the default schema."""
+        return frozenset(sa.inspect(conn).get_table_names())
+
+    def drop_tables(self, conn: sa.Connection, names: Collection[str]) -> None:
+        if names:
+            quoted = ", ".join(map(conn.dialect.identifier_preparer.quote_identifier, names))
+            conn.exec_driver_sql(f"DROP TABLE {quoted} CASCADE")
+
+    def disconnect(self) -> None:
+        """Terminate the database's sessions, and wait until they are gone."""
         raise NotImplementedError
 
     def clear(self) -> None:
@@ -122,11 +151,17 @@ class PostgreSQL(Database):
         )
         return rows[0][0]
 
+    def disconnect(self) -> None:
+        """Also reset the defaults that the test has set for new sessions."""
+        name = self.parsed.database
+        terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = :name"
+        wait_until(lambda: not self.server.run(terminate, name=name))
+        self.server.run(f"ALTER DATABASE {name} RESET ALL")
+
     def clear(self) -> None:
         name = self.parsed.database
         assert name
-        self.server.run("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = :name", name=name)
-        self.server.run(f"ALTER DATABASE {name} RESET ALL")
+        self.disconnect()
         engine = sa.create_engine(self.sync_url, isolation_level="AUTOCOMMIT", poolclass=sa.NullPool)
         with engine.connect() as connection:
             query = r"SELECT nspname FROM pg_namespace WHERE nspname !~ '^pg_' AND nspname <> 'information_schema'"
@@ -192,12 +227,24 @@ class MariaDB(Database):
         }
         return len(in_engine | elsewhere)
 
-    def clear(self) -> None:
-        for row in self._processes():
+    def drop_tables(self, conn: sa.Connection, names: Collection[str]) -> None:
+        conn.exec_driver_sql("SET foreign_key_checks = 0")
+        super().drop_tables(conn, names)
+
+    def _kill_sessions(self) -> int:
+        found = self._processes()
+        for row in found:
             try:
                 self.server.run(f"KILL {row.id}")
             except sa.exc.OperationalError:  # it ended by itself meanwhile
                 continue
+        return len(found)
+
+    def disconnect(self) -> None:
+        wait_until(lambda: not self._kill_sessions())
+
+    def clear(self) -> None:
+        self._kill_sessions()
         self.server.run(f"DROP DATABASE IF EXISTS {self.parsed.database}")
 
 

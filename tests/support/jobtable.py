@@ -55,7 +55,8 @@ class JobTable:
         self.wait_ms = wait_ms
         self._others: list[Store] = []
         self.db = self.another()
-        ready.migrate(database, lambda: self.db.run(migrate))
+        if not database.is_migrated:
+            ready.migrate(database, lambda: self.db.run(migrate))
 
     def another(self) -> Store:
         """Simulate another process, with separate connections."""

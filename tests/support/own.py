@@ -39,7 +39,7 @@ def free_port() -> int:
         return probe.getsockname()[1]
 
 
-def _scratch() -> str:
+def scratch() -> str:
     """A RAM disk if there is one with room. The path is short, because a socket's has at most 100 characters."""
     return "/dev/shm" if os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 4 * 2**30 else "/tmp"
 
@@ -52,7 +52,7 @@ class OwnServer:
     in_memory = True
 
     def __init__(self) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="rl-", dir=_scratch() if self.in_memory else "/tmp"))
+        self.folder = Path(tempfile.mkdtemp(prefix="rl-", dir=scratch() if self.in_memory else "/tmp"))
         self.data = self.folder / "data"
         self.socket = self.folder / "s.sock"
         self.port = free_port()

@@ -1,7 +1,8 @@
 """Create Rowlock's tables quickly, for tests that aren't about migrations.
 
 A server's first database is migrated normally, and the resulting DDL is replayed for the others (50 ms instead of
-380 on MariaDB). On SQLite the first file is copied (2 ms instead of 80).
+380 on MariaDB). On SQLite the first file is copied (2 ms instead of 80). Most tests on a server find their tables
+prepared by support/reuse.py.
 """
 
 from __future__ import annotations
@@ -27,23 +28,38 @@ _files: list[bytes] = []  # a migrated SQLite file, once there is one
 
 def migrate(database: Database, migration: Callable[[], object]) -> None:
     """Migrate `database`, using the cached schema if the database is empty."""
+    database.is_migrated = True
     if isinstance(database, SQLite):
         _migrate_file(database, migration)
         return
+    if database.prepared_tables:
+        database.prepared_tables = frozenset()
+        return
     server = database.server
     assert server
-    engine = sa.create_engine(database.sync_url, poolclass=sa.NullPool)
-    with engine.begin() as conn:
+    with database.connect() as conn:
         empty = not conn.exec_driver_sql(ANY_TABLE[database.dialect]).all()
         if empty and server.tables:
             for statement in server.tables:
                 conn.exec_driver_sql(statement)
-            conn.execute(sa.text(META), {"name": "installation", "value": secrets.token_hex(16)})
+            conn.execute(sa.text(META), {"name": "installation", "value": new_installation()})
             return
     if empty:
         server.tables = _noted(database, migration)
     else:
         migration()
+
+
+def drop_prepared(database: Database) -> None:
+    """Drop the prepared tables for a test that starts without a migration."""
+    if database.prepared_tables:
+        with database.connect() as conn:
+            database.drop_tables(conn, database.prepared_tables)
+        database.prepared_tables = frozenset()
+
+
+def new_installation() -> str:
+    return secrets.token_hex(16)
 
 
 def _migrate_file(database: SQLite, migration: Callable[[], object]) -> None:
@@ -54,7 +70,7 @@ def _migrate_file(database: SQLite, migration: Callable[[], object]) -> None:
         path.write_bytes(_files[0])
         with closing(sqlite3.connect(path, isolation_level=None)) as conn:
             conn.execute("PRAGMA synchronous = OFF")
-            conn.execute("UPDATE rowlock_meta SET value = ? WHERE name = 'installation'", (secrets.token_hex(16),))
+            conn.execute("UPDATE rowlock_meta SET value = ? WHERE name = 'installation'", (new_installation(),))
     else:
         migration()
         # A copy is read, not the file itself: to close it would drop all locks that this process has on it, and the
