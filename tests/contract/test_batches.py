@@ -129,8 +129,8 @@ async def test_batches_work_in_coroutines(
 ) -> None:
     # contract: P3
     # Without polling, the batch ends only if the end of its jobs triggers a check.
-    monkeypatch.setattr("rowlock.features.batches.closer.LONGEST_PAUSE_S", 3600)
-    monkeypatch.setattr("rowlock.features.batches.closer.IDLE_FACTOR", 0)
+    monkeypatch.setattr("rowlock.features.batches.finalizer.LONGEST_PAUSE_S", 3600)
+    monkeypatch.setattr("rowlock.features.batches.finalizer.IDLE_FACTOR", 0)
     live = Live(app_factory, database)
     made = Work(live.jobs)
     async with live.worker():

@@ -13,7 +13,7 @@ from rowlock import App, Context, JobGroup
 from rowlock.store import schema
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.known_jobs import block_unknown, unknown_versions
-from rowlock.store.jobs.rescue import bury, rescue
+from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.types import JobVersion, Source, VersionSet
 from rowlock.testing import TestApp
 from rowlock.worker.monitoring.events import Event
@@ -240,7 +240,7 @@ def test_undecodable_bytes_do_not_affect_other_jobs(migrated_database: Database,
         claimed = jobs.claim(10)
         expected = bad + good if column in {"payload", "headers", "key", "error_class"} else good
         assert [record.id for record in claimed] == expected
-        assert [record.id for record in jobs.db.run(bury)] == [spent]
+        assert [record.id for record in jobs.db.run(fail_exhausted)] == [spent]
         assert [record.id for record in jobs.db.run(rescue)] == [held.id]
         known = {JobVersion("a", FINGERPRINT)}
         jobs.db.run(unknown_versions, known, 0)

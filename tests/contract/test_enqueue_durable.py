@@ -37,9 +37,9 @@ async def test_own_connections_commit_durably(store: Store) -> None:
     # contract: E8
     assert store.run(pragmas) == ("wal", 2, 2_000)
     assert await store.arun(pragmas) == await store.aread(pragmas) == ("wal", 2, 2_000)
-    twin = store.twin()
-    assert twin.run(pragmas) == ("wal", 2, 2_000)
-    twin.close()
+    clone = store.clone()
+    assert clone.run(pragmas) == ("wal", 2, 2_000)
+    clone.close()
 
 
 @SQLITE

@@ -377,7 +377,7 @@ def just_before(jobs: JobTable, words: str, change: Callable[[], object]) -> Ite
         sa.event.remove(engine, "before_cursor_execute", look)
 
 
-@pytest.mark.parametrize("step", ["rescue", "bury"])
+@pytest.mark.parametrize("step", ["rescue", "fail_exhausted"])
 def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Engine, step: str) -> None:
     # contract: L1
     if step == "rescue":
@@ -393,7 +393,7 @@ def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Eng
 
     words = "BEGIN IMMEDIATE" if jobs.db.dialect.one_writer else "FOR UPDATE"
     with just_before(jobs, words, change) as seen:
-        moved = jobs.rescue() if step == "rescue" else jobs.bury()
+        moved = jobs.rescue() if step == "rescue" else jobs.fail_exhausted()
     assert len(seen) == 1
     assert [record.id for record in moved] == [same]
     assert jobs.row(changed).state == ("running" if step == "rescue" else "pending")

@@ -244,8 +244,8 @@ class Machine(RuleBasedStateMachine):
         assert {record.id: record.state for record in self.jobs.rescue()} == self.model.rescue()
 
     @rule()
-    def bury(self) -> None:
-        assert {record.id: record.state for record in self.jobs.bury()} == self.model.bury()
+    def fail_exhausted(self) -> None:
+        assert {record.id: record.state for record in self.jobs.fail_exhausted()} == self.model.fail_exhausted()
 
     @rule()
     def carry_out(self) -> None:
@@ -377,7 +377,7 @@ class Machine(RuleBasedStateMachine):
                 break
             self._to(self.model.now + 3_600_000 * MS)
             self.rescue()
-            self.bury()
+            self.fail_exhausted()
             self.carry_out()
             while self.model.claimable("ab"):
                 self.claim("ab", 4)

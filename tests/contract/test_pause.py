@@ -88,7 +88,7 @@ def test_jobs_of_a_paused_queue_are_still_rescued(table: JobTable) -> None:  # c
     set_pause(table)
     table.clock.move(seconds=2)
     table.rescue()
-    table.bury()
+    table.fail_exhausted()
     assert (table.row(lost).state, table.row(spent).state) == ("pending", "dead")
     assert table.claim(10) == []
 

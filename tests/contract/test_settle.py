@@ -150,7 +150,7 @@ def test_the_tenth_requeue_spends_an_attempt(jobs: JobTable) -> None:
     [record] = jobs.claim()
     back = Settlement(id_, record.token, State.PENDING, "interrupted", refund=True, handed_back=True)
     assert jobs.db.run(settle, [back]) == [SETTLED]
-    assert [(buried.id, buried.state) for buried in jobs.bury()] == [(id_, "dead")]
+    assert [(exhausted.id, exhausted.state) for exhausted in jobs.fail_exhausted()] == [(id_, "dead")]
 
 
 def test_requeues_in_a_batch_are_counted_per_job(jobs: JobTable) -> None:

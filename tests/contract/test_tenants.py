@@ -184,7 +184,7 @@ def test_two_schemas_share_no_lock_and_no_channel(
             assert first.using(last, key="k").enqueue().created
             assert second.using(earlier, key="k").enqueue().created
             earlier.exec_driver_sql("NOTIFY rowlock, 'of another schema'")
-        assert wait_until(signals.heard) == {("one", "default")}
+        assert wait_until(signals.poll) == {("one", "default")}
 
 
 STATE = {

@@ -231,7 +231,7 @@ def test_a_stop_closes_a_connection_that_is_being_opened(
     asyncio.run(stop_early())
     [signal] = opened
     with pytest.raises((psycopg.OperationalError, sqlite3.ProgrammingError), match="closed"):
-        signal.heard()
+        signal.poll()
 
 
 @POSTGRESQL

@@ -197,7 +197,7 @@ MUTANTS: list[Mutant] = [
         (Change(_RESCUE, ", token = {mark}", ""),),
     ),
     Mutant(
-        "bury: the attempts are not looked at again",
+        "fail_exhausted: the attempts are not looked at again",
         EVERY,
         LEASE,
         (Change(_RESCUE, "is_still('pending')} AND attempt >= max_attempts\"", "is_still('pending')}\""),),
@@ -314,7 +314,7 @@ MUTANTS: list[Mutant] = [
         "limits: two claims judge at the same time",
         ("postgresql",),
         LIMITS,
-        (Change(f"{STORE}/dialects/postgresql/dialect.py", ' {self._turn(db)}"', ' 1"'),),
+        (Change(f"{STORE}/dialects/postgresql/dialect.py", ' {self._limit_lock_call(db)}"', ' 1"'),),
     ),
     Mutant(
         "limits: two claims judge at the same time",

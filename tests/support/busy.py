@@ -14,19 +14,19 @@ import sqlalchemy as sa
 from sqlalchemy.engine import Connection, Engine, ExceptionContext
 
 _WRITES = ("BEGIN IMMEDIATE", "BEGIN EXCLUSIVE", "INSERT", "UPDATE", "DELETE", "REPLACE", "CREATE", "DROP")
-_under_way: dict[int, str] = {}  # thread -> file; a thread runs one statement at a time
+_in_flight: dict[int, str] = {}  # thread -> file; a thread runs one statement at a time
 _lock = threading.Lock()
 
 
 def _before(connection: Connection, cursor: Any, statement: str, *others: Any) -> None:
     if connection.dialect.name == "sqlite" and statement.lstrip().upper().startswith(_WRITES):
         with _lock:
-            _under_way[threading.get_ident()] = str(connection.engine.url.database)
+            _in_flight[threading.get_ident()] = str(connection.engine.url.database)
 
 
 def _after(*_: Any) -> None:
     with _lock:
-        _under_way.pop(threading.get_ident(), None)
+        _in_flight.pop(threading.get_ident(), None)
 
 
 def _failed(context: ExceptionContext) -> None:
@@ -45,4 +45,4 @@ def waiting_on(path: Path) -> int:
     """Count the threads with a write in progress on this file. The caller holds the write lock."""
     me = threading.get_ident()
     with _lock:
-        return sum(1 for thread, file in _under_way.items() if file == str(path) and thread != me)
+        return sum(1 for thread, file in _in_flight.items() if file == str(path) and thread != me)

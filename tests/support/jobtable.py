@@ -20,7 +20,7 @@ from rowlock.features.installed import FEATURES
 from rowlock.store import schema
 from rowlock.store.database import Database as Store
 from rowlock.store.jobs.claim import claim, peek
-from rowlock.store.jobs.rescue import bury, rescue
+from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.migrations import migrate
 from rowlock.store.types import SYSTEM, Claimed, Clock, LeaseRef, Source, VersionSet
 from support import ready
@@ -174,8 +174,8 @@ class JobTable:
     def rescue(self, limit: int = 200) -> list[Any]:
         return self.db.run(rescue, limit)
 
-    def bury(self, limit: int = 200) -> list[Any]:
-        return self.db.run(bury, limit)
+    def fail_exhausted(self, limit: int = 200) -> list[Any]:
+        return self.db.run(fail_exhausted, limit)
 
 
 @contextmanager

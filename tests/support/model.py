@@ -144,7 +144,7 @@ class Model:
                 moved[id_] = record.state
         return moved
 
-    def bury(self) -> dict[int, str]:
+    def fail_exhausted(self) -> dict[int, str]:
         """End jobs that have no attempts left. Return each id with its new state."""
         moved: dict[int, str] = {}
         for id_, record in self.records.items():

@@ -271,8 +271,8 @@ class Hand:
 
     def set_aside(self, limit: int = 200) -> list[Rescued]:
         if self._held is not None:
-            return self._held.bury_exhausted(limit)
-        return self.db.run(_call, self.form.bury_exhausted, limit)
+            return self._held.fail_exhausted(limit)
+        return self.db.run(_call, self.form.fail_exhausted, limit)
 
 
 def _call(conn: sa.Connection, db: Store, function: Callable[..., Any], *args: Any) -> Any:

@@ -60,7 +60,7 @@ class ScriptedDatabase:
 
     aread = arun_if_due = arun
 
-    def twin(self) -> ScriptedDatabase:
+    def clone(self) -> ScriptedDatabase:
         return self
 
     async def aclose(self) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rowlock.features.batches import closer as closing
+from rowlock.features.batches import finalizer as closing
 from rowlock.features.batches.sql import EndedPage
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import Health
@@ -23,11 +23,11 @@ async def test_slow_batch_polls_run_less_often(monkeypatch: pytest.MonkeyPatch) 
     db: Any = ScriptedDatabase(end_batches=lambda _after: EndedPage([], 0))
     events, meter = Events(Hooks()), object()
     guard = ServiceHealth(Outage(db, events), Health().beat("batches"))
-    closer: Any = closing.Closer(db, guard, events, meter, on_made=lambda _: None)  # type: ignore[arg-type]
+    finalizer: Any = closing.BatchFinalizer(db, guard, events, meter, on_enqueued=lambda _: None)  # type: ignore[arg-type]
     loop, pauses = asyncio.get_running_loop(), list[float]()
     for _ in range(2):
-        closer.poll_soon()
-        pauses.append(closer._soon.when() - loop.time())
-        assert await closer.work() == 5.0
+        finalizer.poll_soon()
+        pauses.append(finalizer._soon.when() - loop.time())
+        assert await finalizer.work() == 5.0
     assert pauses[0] <= 0.1
     assert pauses[1] > 0.35

@@ -14,7 +14,7 @@ import pytest
 from rowlock import Context, Event
 from rowlock.cli import attempt_log, logs
 from rowlock.cli.attempt_log import AttemptLog
-from rowlock.cli.logs import JsonLines, Lines
+from rowlock.cli.logs import JsonFormatter, TextFormatter
 from rowlock.testing import TestApp
 
 
@@ -34,27 +34,29 @@ def failed() -> logging.LogRecord:
 def test_a_line_has_its_time_in_utc_and_the_handlers_record() -> None:
     # contract: H5
     start = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z WARNING "
-    assert re.fullmatch(start + "shop: 3 orders", Lines().format(record("%d orders", 3)))
+    assert re.fullmatch(start + "shop: 3 orders", TextFormatter().format(record("%d orders", 3)))
     fields = {"rowlock_job": "shop.pay", "rowlock_job_id": 42}
-    assert Lines().format(record("paid", **fields)).endswith(" shop: paid [job 42 ('shop.pay')]")
+    assert TextFormatter().format(record("paid", **fields)).endswith(" shop: paid [job 42 ('shop.pay')]")
 
 
 def test_an_exception_has_its_text_and_its_traceback() -> None:
     # contract: S6
-    said = Lines().format(failed())
+    said = TextFormatter().format(failed())
     assert "shop: it failed\nTraceback (most recent call last):\n" in said
     assert said.endswith("ValueError: 404")
 
 
 def test_json_is_one_object_per_line() -> None:
     # contract: H5
-    said = JsonLines().format(failed())
+    said = JsonFormatter().format(failed())
     assert "\n" not in said
     told = json.loads(said)
     assert (told["level"], told["logger"], told["message"]) == ("WARNING", "shop", "it failed")
     assert told["exception"].endswith("ValueError: 404")
     # A field of the program's own can't take the place of the job.
-    told = json.loads(JsonLines().format(record("a\nb", rowlock_job="pay", rowlock_job_id=7, job="x", order=object)))
+    told = json.loads(
+        JsonFormatter().format(record("a\nb", rowlock_job="pay", rowlock_job_id=7, job="x", order=object))
+    )
     assert (told["message"], told["job"], told["job_id"], told["order"]) == ("a\nb", "pay", 7, "<class 'object'>")
 
 

@@ -71,6 +71,6 @@ def test_methods_and_hosts(address: tuple[str, int], line: str, host: str, statu
 def test_a_supervisor_without_workers_doesnt_stay_live() -> None:
     supervisor = Supervisor([], 1)
     paths = answers(supervisor._read)
-    assert (paths[server.LIVE]().is_well, paths[server.READY]().is_well) == (True, False)
+    assert (paths[server.LIVE]().is_healthy, paths[server.READY]().is_healthy) == (True, False)
     supervisor._reported_at -= HUNG.total_seconds() + 1
-    assert not paths[server.LIVE]().is_well
+    assert not paths[server.LIVE]().is_healthy

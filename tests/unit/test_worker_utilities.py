@@ -18,7 +18,7 @@ from rowlock.worker import fault_points
 from rowlock.worker.attempts import stray_tasks
 from rowlock.worker.background_service import supervised
 from rowlock.worker.maintenance.announcer import Announcer
-from rowlock.worker.monitoring.error_log import brief
+from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.events import Event, Events, Hooks
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import LONGEST_PAUSE_S, Outage, Pauses, ServiceHealth
@@ -221,7 +221,7 @@ def test_a_foreign_error_is_described_without_its_message() -> None:
     try:
         raise ValueError("secret")
     except ValueError as error:
-        said = brief(error)
+        said = describe_error(error)
     assert said.startswith("ValueError at ")
     assert "secret" not in said
 

@@ -18,8 +18,8 @@ class Audit:
     `database` is as in `app.jobs`. If there is a database named `telemetry`, it has the entries of all databases.
     """
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
 
     def list(
         self,
@@ -62,7 +62,7 @@ class Audit:
         return await db.aread(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))
 
     def _home(self, name: str | None) -> Database:
-        db = pick(self._program.databases, name)
+        db = pick(self._app.databases, name)
         return db.telemetry or db
 
 

@@ -11,9 +11,9 @@ from rowlock.worker.feature import start_refusals
 from rowlock.worker.registry import KnownVersions
 
 
-def deployment_problems(program: AppView, db: Database) -> list[str]:
+def deployment_problems(app: AppView, db: Database) -> list[str]:
     """Return a message for each stuck job or refused start: what is wrong, and what to do. The tables must exist."""
     db.run(payload_schemas.load)
-    known = KnownVersions(program, db)
+    known = KnownVersions(app, db)
     left = db.run(left_behind, known, own_jobs(known))
-    return [*left.values(), *db.run(start_refusals, program)]
+    return [*left.values(), *db.run(start_refusals, app)]

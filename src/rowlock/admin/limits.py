@@ -23,8 +23,8 @@ _DECLARED = {"set_concurrency": None, "set_rate": None}
 class Limits:
     """The limits of an application, for operators."""
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
 
     def list(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
         """Return the limits of a database with their effective values. Workers store them when they start.
@@ -32,11 +32,11 @@ class Limits:
         Args:
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return pick(self._program.databases, database).run(in_snapshot(limits.list_))
+        return pick(self._app.databases, database).run(in_snapshot(limits.list_))
 
     async def alist(self, *, database: str | None = None) -> tuple[LimitInfo, ...]:
         """`list` for async code, with the same arguments, result and errors."""
-        return await pick(self._program.databases, database).aread(in_snapshot(limits.list_))
+        return await pick(self._app.databases, database).aread(in_snapshot(limits.list_))
 
     def set(
         self,
@@ -109,5 +109,5 @@ class Limits:
     def _change(
         self, name: str, numbers: Mapping[str, int | None], *, by: str | None = None, database: str | None = None
     ) -> tuple[Database, Operation[None]]:
-        db = pick(self._program.databases, database)
+        db = pick(self._app.databases, database)
         return db, limits.change(db, name, numbers, by=checked_by(by))

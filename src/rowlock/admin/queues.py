@@ -60,8 +60,8 @@ class QueueInfo:
 class Queues:
     """The queues of an application, for operators."""
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
 
     def pause(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:
         """Stop all workers from claiming jobs of a queue, until it is resumed. Running jobs finish.
@@ -110,45 +110,45 @@ class Queues:
             states: The states whose jobs are counted, by default all.
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return pick(self._program.databases, database).run(self._list, states)
+        return pick(self._app.databases, database).run(self._list, states)
 
     async def alist(
         self, *, states: Collection[State] = tuple(State), database: str | None = None
     ) -> tuple[QueueInfo, ...]:
         """`list` for async code, with the same arguments, result and errors."""
-        return await pick(self._program.databases, database).aread(self._list, states)
+        return await pick(self._app.databases, database).aread(self._list, states)
 
     def _change(
         self, change: Callable[..., Operation[bool]], name: str, *, by: str | None = None, database: str | None = None
     ) -> tuple[Database, Operation[bool]]:
-        db = pick(self._program.databases, database)
+        db = pick(self._app.databases, database)
         return db, change(db, checked_queue(name), by=checked_by(by))
 
     def _list(self, conn: Connection, db: Database, states: Collection[State]) -> tuple[QueueInfo, ...]:
         with db.snapshot(conn):
-            found = job_queues(conn, db, self._program, states)
-        found += table_queues(conn, db, self._program, states)
+            found = job_queues(conn, db, self._app, states)
+        found += table_queues(conn, db, self._app, states)
         return tuple(sorted(found, key=lambda info: (info.name, info.table or "")))
 
 
-def job_queues(conn: Connection, db: Database, program: AppView, states: Collection[State]) -> list[QueueInfo]:
+def job_queues(conn: Connection, db: Database, app: AppView, states: Collection[State]) -> list[QueueInfo]:
     """Return the queues that the program serves, that have jobs in these states, or that are paused."""
-    jobs = {job.queue for job in program.declared_jobs.values() if job.database == db.declared_name and job.has_handler}
-    consumed = {each.queue for each in consumed_tables(program)}
-    served = jobs | set(program.declared_queues) | (set(program.settings.job.queues) - consumed)
+    jobs = {job.queue for job in app.declared_jobs.values() if job.database == db.declared_name and job.has_handler}
+    consumed = {each.queue for each in consumed_tables(app)}
+    served = jobs | set(app.declared_queues) | (set(app.settings.job.queues) - consumed)
     paused = pause.paused(conn, db)
     of_queue: dict[str, tuple[Count, ...]] = {}
     for count in counts(conn, db, states):
         of_queue[count.queue] = (*of_queue.get(count.queue, ()), count)
     return [
-        QueueInfo(name, paused.get(name), slots_of(program, name) if name in served else None, of_queue.get(name, ()))
+        QueueInfo(name, paused.get(name), slots_of(app, name) if name in served else None, of_queue.get(name, ()))
         for name in sorted(served | (set(paused) - consumed) | set(of_queue))
     ]
 
 
-def table_queues(conn: Connection, db: Database, program: AppView, states: Collection[State]) -> list[QueueInfo]:
+def table_queues(conn: Connection, db: Database, app: AppView, states: Collection[State]) -> list[QueueInfo]:
     """Return the program's subscriptions, with their rows in these states."""
-    tables = {each: each.counts(conn, db, states) for each in consumed_tables(program) if each.database == db.name}
+    tables = {each: each.counts(conn, db, states) for each in consumed_tables(app) if each.database == db.name}
     paused = pause.paused(conn, db) if tables else {}
     return [
         QueueInfo(each.queue, paused.get(each.queue), each.slots, tuple(rows or ()), each.name, unreadable=rows is None)

@@ -67,8 +67,8 @@ class StoredJobs:
     first and 200 in a transaction.
     """
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
 
     def get(self, id: int, *, database: str | None = None) -> JobRecord:
         """Return one job, without its payload.
@@ -441,12 +441,12 @@ class StoredJobs:
     # --- helpers ------------------------------------------------------------------------------------------
 
     def _database(self, name: str | None) -> Database:
-        return pick(self._program.databases, name)
+        return pick(self._app.databases, name)
 
     def _known(self, db: Database) -> tuple[Mapping[JobVersion, Known], int]:
         """Return the job names and signatures that this program knows, and `job.unknown_ms`."""
-        program = self._program
-        return KnownVersions(program, db), program.settings.job.unknown_ms
+        app = self._app
+        return KnownVersions(app, db), app.settings.job.unknown_ms
 
     def _change(
         self,
@@ -478,10 +478,7 @@ class StoredJobs:
             if id is None:
                 return db, cancel_all(db, wanted, limit=limit, by=by, dry_run=dry_run, progress=progress)
             return db, cancel_one(db, checked_id(id), by=by, dry_run=dry_run)
-        if action in _CHANGES:
-            changing = _CHANGES[action](db)
-        else:
-            changing = _REQUEUES[action](db, KnownVersions(self._program, db))
+        changing = _CHANGES[action](db) if action in _CHANGES else _REQUEUES[action](db, KnownVersions(self._app, db))
         if id is None:
             operation = bulk.many(changing, wanted, limit=limit, dry_run=dry_run, by=by, progress=progress)
         else:

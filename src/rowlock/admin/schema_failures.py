@@ -8,7 +8,7 @@ from typing import Self
 
 from rowlock.errors import DatabaseError
 from rowlock.store.database import Database
-from rowlock.worker.monitoring.error_log import brief
+from rowlock.worker.monitoring.error_log import describe_error
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
 
@@ -23,7 +23,7 @@ class SchemaFailures:
 
     def __exit__(self, kind: object, *_: object) -> None:
         if kind is None and self._errors:
-            lines = [f"- {name}: {brief(error)}" for name, error in self._errors.items()]
+            lines = [f"- {name}: {describe_error(error)}" for name, error in self._errors.items()]
             message = "\n".join(["these schemas have failed, and the others are done:", *lines])
             raise DatabaseError(message) from next(iter(self._errors.values()))
 

@@ -21,7 +21,7 @@ from rowlock.store.admin.failures import Failure
 from rowlock.store.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
-from rowlock.worker.monitoring.error_log import brief
+from rowlock.worker.monitoring.error_log import describe_error
 
 MAX_WAIT = timedelta(minutes=5)
 
@@ -130,7 +130,7 @@ class _Results:
         if isinstance(error, DatabaseUnavailable):
             self._unavailable.add(db.name)
         summary = f"Database {db.name!r} can't be read"
-        advice = f"Check that it is reachable and migrated. The error was: {brief(error)}"
+        advice = f"Check that it is reachable and migrated. The error was: {describe_error(error)}"
         self._problems.append(Problem(ProblemKind.UNREADABLE, summary, advice, database=db.name))
 
     def status(self) -> Status:

@@ -12,8 +12,8 @@ from rowlock.worker.application import AppView
 class Workers:
     """The worker processes of all programs that use a database, for operators."""
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
 
     def list(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
         """Return the workers that are alive, and those whose heartbeat stopped within the last hour.
@@ -21,8 +21,8 @@ class Workers:
         Args:
             database: The name of a configured database. Optional if there is only one, or one named "default".
         """
-        return tuple(pick(self._program.databases, database).run(in_snapshot(workers.list_)))
+        return tuple(pick(self._app.databases, database).run(in_snapshot(workers.list_)))
 
     async def alist(self, *, database: str | None = None) -> tuple[WorkerInfo, ...]:
         """`list` for async code, with the same arguments, result and errors."""
-        return tuple(await pick(self._program.databases, database).aread(in_snapshot(workers.list_)))
+        return tuple(await pick(self._app.databases, database).aread(in_snapshot(workers.list_)))

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.records import After, Limit
@@ -37,7 +37,7 @@ ByOption = Annotated[
 ]
 
 
-@sentences
+@exit_on_error
 def audit(
     app: Application = None,
     action: ActionOption = None,
@@ -54,8 +54,8 @@ def audit(
       rowlock audit newsroom.main:app
       rowlock audit --action purge --by ann --json
     """
-    with closing(application(app)) as program:
-        page = program.audit.list(action=action, by=by, limit=limit, after=after, database=database)
+    with closing(application(app)) as loaded_app:
+        page = loaded_app.audit.list(action=action, by=by, limit=limit, after=after, database=database)
     if json:
         output.document({"items": [asdict(entry) for entry in page.items], "next": page.next})
         return

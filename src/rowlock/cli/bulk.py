@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, sentences
+from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.records import (
@@ -55,7 +55,7 @@ Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask before several
 def _command(verb: str, done: str, help: str) -> Callable[..., None]:
     """Create the command for `verb`. All have the same options. `done` is the verb's participle, for messages."""
 
-    @sentences
+    @exit_on_error
     def change(
         record: One = None,
         app: Application = None,
@@ -99,20 +99,20 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         if id is None and not filtered and verb != "release":
             raise CommandError("neither an ID nor a filter is given; give one, for example --job NAME")
 
-        with closing(application(app)) as program:
-            method: Callable[..., Any] = getattr(program.jobs, verb)
+        with closing(application(app)) as loaded_app:
+            method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
 
             run = partial(method, id, limit=limit, by=by, database=database, **filter)
             if id is None and not yes and not dry_run:
                 result = run(dry_run=True)
                 if result.count:
-                    _ask(verb, done, result.count)
+                    _confirm(verb, done, result.count)
                     changed = run(ids=result.ids, progress=_progress(done, result.count))  # by now, more may match
                     result = replace(changed, conflicts=changed.conflicts + result.conflicts)
             else:
                 result = run(dry_run=dry_run, progress=None if dry_run else _progress(done, None))
             if id is None and not result.count:
-                note_unknown(program, job)
+                note_unknown(loaded_app, job)
         if id is not None and verb == "cancel":
             _print_one(id, result, dry_run=dry_run, json=json)
         else:
@@ -244,7 +244,7 @@ def named(first: str | None, second: str | None) -> tuple[int | None, str | None
     return number, second
 
 
-def _ask(verb: str, done: str, count: int) -> None:
+def _confirm(verb: str, done: str, count: int) -> None:
     if not sys.stdin.isatty():
         raise CommandError(
             f"{counted(count, 'job')} would be {done}, and there is no terminal to ask on; give --yes, or --dry-run"
@@ -288,5 +288,5 @@ def _print_result(result: BulkResult, done: str, *, dry_run: bool, json: bool) -
 
 def _print_one(id: int, state: str, *, dry_run: bool, json: bool) -> None:
     now = "would be" if dry_run else "is"
-    said = f"is running; its worker {now} asked to stop it" if state == "running" else f"{now} {state}"
-    output.answer(f"job {id} {said}", {"id": id, "state": state, "dry_run": dry_run}, json=json)
+    message = f"is running; its worker {now} asked to stop it" if state == "running" else f"{now} {state}"
+    output.answer(f"job {id} {message}", {"id": id, "state": state, "dry_run": dry_run}, json=json)

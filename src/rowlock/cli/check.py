@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import ImportFailure, application, relative
 from rowlock.cli.options import Application
 from rowlock.model.validation import counted
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from rowlock.worker.findings import Finding
 
 
-@sentences
+@exit_on_error
 def check(
     app: Application = None,
     strict: Annotated[

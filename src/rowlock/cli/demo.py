@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from rowlock.cli.failing import CommandError, sentences
+from rowlock.cli.failing import CommandError, exit_on_error
 
 Input = Annotated[
     list[Path] | None,
@@ -32,7 +32,7 @@ Keep = Annotated[bool, typer.Option("--keep", help="Keep the temporary directory
 Web = Annotated[bool, typer.Option("--web", help="Serve a live dashboard instead, until Ctrl-C. Needs the web extra.")]
 
 
-@sentences
+@exit_on_error
 def demo(input: Input = None, output: Output = None, keep: Keep = False, web: Web = False) -> None:
     """Run a newsroom on one SQLite file, with two workers. One of them is killed in the middle of a job.
 

@@ -29,7 +29,7 @@ def show_tracebacks() -> None:
     _Debug.on = True
 
 
-def sentences(command: Callable[P, T]) -> Callable[P, T]:
+def exit_on_error(command: Callable[P, T]) -> Callable[P, T]:
     """Wrap a command so that every error ends it with a message and exit code 1."""
 
     @functools.wraps(command)
@@ -39,17 +39,17 @@ def sentences(command: Callable[P, T]) -> Callable[P, T]:
         except (typer.Exit, typer.Abort, typer.BadParameter, BrokenPipeError):
             raise
         except Exception as error:  # noqa: BLE001 - the top-level error handler
-            say(error)
+            print_error(error)
             raise typer.Exit(1) from None
 
     return guarded
 
 
-def say(error: Exception) -> None:
+def print_error(error: Exception) -> None:
     """Print an error. Only Rowlock's own messages are shown, because others may contain secrets."""
-    from rowlock.worker.monitoring.error_log import brief
+    from rowlock.worker.monitoring.error_log import describe_error
 
     if _Debug.on:
         traceback.print_exception(error)
     more = "" if _Debug.on or isinstance(error, RowlockError) else "; --debug shows the traceback"
-    sys.stderr.write(f"rowlock: {brief(error)}{more}\n")
+    sys.stderr.write(f"rowlock: {describe_error(error)}{more}\n")

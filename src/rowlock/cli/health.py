@@ -8,17 +8,17 @@ from typing import Annotated
 
 import typer
 
-from rowlock.cli.failing import CommandError, sentences
+from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
 
-ANSWER_S = 5.0
+TIMEOUT_S = 5.0
 _HERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - maps wildcard addresses to loopback
 
 Live = Annotated[bool, typer.Option("--live", help="Check liveness instead of readiness.")]
 
 
-@sentences
+@exit_on_error
 def health(app: Application = None, live: Live = False) -> None:
     """Check the health of `rowlock run` on this machine. The exit code is 0 if it is healthy, else 1.
 
@@ -31,17 +31,17 @@ def health(app: Application = None, live: Live = False) -> None:
     """
     from rowlock.worker.process.endpoint.server import LIVE, READY
 
-    with closing(application(app)) as program:
-        where = program.settings.health
+    with closing(application(app)) as loaded_app:
+        where = loaded_app.settings.health
     if not where.port:
         raise CommandError("health.port isn't set, so `rowlock run` serves no health; set it, for example to 9090")
-    connection = HTTPConnection(_HERE.get(where.host, where.host), where.port, timeout=ANSWER_S)
+    connection = HTTPConnection(_HERE.get(where.host, where.host), where.port, timeout=TIMEOUT_S)
     try:
         with closing(connection):
             connection.request("GET", LIVE if live else READY)
             answer = connection.getresponse()
-            said = answer.read().decode()
+            message = answer.read().decode()
     except (OSError, HTTPException) as error:
         raise CommandError(f"nobody answers on {where.host}, port {where.port}; `rowlock run` isn't running") from error
-    typer.echo(said.rstrip())
+    typer.echo(message.rstrip())
     raise typer.Exit(0 if answer.status == 200 else 1)

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 
@@ -28,7 +28,7 @@ def bare(context: typer.Context) -> None:
         list_()
 
 
-@sentences
+@exit_on_error
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Show each limit with its concurrency, its rate, and the number of running jobs.
 
@@ -37,8 +37,8 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock limits list newsroom.main:app
       rowlock limits list --json
     """
-    with closing(application(app)) as program:
-        found = program.limits.list(database=database)
+    with closing(application(app)) as loaded_app:
+        found = loaded_app.limits.list(database=database)
     if json:
         output.document([asdict(each) | {"every": each.every and each.every.total_seconds()} for each in found])
         return
@@ -58,7 +58,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
         typer.echo("A limit is listed when a worker has started that declares it.")
 
 
-@sentences
+@exit_on_error
 def set_(
     name: Name,
     app: Application = None,
@@ -75,12 +75,12 @@ def set_(
       rowlock limits set partner newsroom.main:app --concurrency 3
       rowlock limits set mail --rate 30 --by ann
     """
-    with closing(application(app)) as program:
-        program.limits.set(name, concurrency=concurrency, rate=rate, by=by, database=database)
+    with closing(application(app)) as loaded_app:
+        loaded_app.limits.set(name, concurrency=concurrency, rate=rate, by=by, database=database)
     output.answer(f"limit {name!r} is changed, until you reset it", {"limit": name, "changed": True}, json=json)
 
 
-@sentences
+@exit_on_error
 def reset(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -90,7 +90,7 @@ def reset(
     Example:
       rowlock limits reset partner newsroom.main:app
     """
-    with closing(application(app)) as program:
-        program.limits.reset(name, by=by, database=database)
-    said = f"limit {name!r} is as the program has declared it"
-    output.answer(said, {"limit": name, "changed": True}, json=json)
+    with closing(application(app)) as loaded_app:
+        loaded_app.limits.reset(name, by=by, database=database)
+    message = f"limit {name!r} is as the program has declared it"
+    output.answer(message, {"limit": name, "changed": True}, json=json)

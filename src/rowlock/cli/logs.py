@@ -11,7 +11,7 @@ from typing import Any, Literal
 log = logging.getLogger("rowlock")
 
 
-class Lines(logging.Formatter):
+class TextFormatter(logging.Formatter):
     """A text log formatter, in UTC: `2027-03-01T12:00:00.123Z INFO shop.jobs: message [job 42 ('shop.pay')]`."""
 
     converter = time.gmtime
@@ -29,7 +29,7 @@ class Lines(logging.Formatter):
         return f"{line} [job {record.__dict__['rowlock_job_id']} ({job!r})]"
 
 
-class JsonLines(Lines):
+class JsonFormatter(TextFormatter):
     """A log formatter that writes one JSON object per line, including the `extra` fields."""
 
     _known = frozenset({*logging.makeLogRecord({}).__dict__, "message", "asctime", "taskName"})
@@ -61,7 +61,7 @@ def set_up(form: Literal["text", "json"] | None = None) -> None:
             log.warning("--log-format %s has no effect, because the program configures its log itself", form)
         return
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonLines() if form == "json" else Lines())
+    handler.setFormatter(JsonFormatter() if form == "json" else TextFormatter())
     root.addHandler(handler)
     if root.level == logging.WARNING:  # Python's default
         root.setLevel(logging.INFO)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, sentences
+from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, Json
 
@@ -34,7 +34,7 @@ Only = Annotated[
 ]
 
 
-@sentences
+@exit_on_error
 def migrate(
     app: Application = None,
     *,
@@ -69,8 +69,8 @@ def migrate(
     _refuse_together(sql=sql, json=json)
     _refuse_together(database=database is not None, accept_schedules=accept_schedules)
     done: dict[str, list[str]] = {}
-    with closing(application(app)) as program, SchemaFailures() as failures:
-        databases = program.databases if database is None else {database: pick(program.databases, database)}
+    with closing(application(app)) as loaded_app, SchemaFailures() as failures:
+        databases = loaded_app.databases if database is None else {database: pick(loaded_app.databases, database)}
         if (new_id or sql) and len(databases) > 1:
             raise CommandError(f"say which database you mean, with --database: {', '.join(databases)}")
         if sql:
@@ -78,12 +78,12 @@ def migrate(
             return
         for name, db in databases.items():
             with failures.of(db):
-                done[name], lines = _check(program, db) if check else _migrate(db, new_id=new_id)
+                done[name], lines = _check(loaded_app, db) if check else _migrate(db, new_id=new_id)
                 for line in [] if json else lines:
                     output.line(f"{name} ({where(db)}): {line}")
-        accepted = _accepted(program) if accept_schedules else []
+        accepted = _accepted(loaded_app) if accept_schedules else []
         for sentence in (
-            [] if check else [each for name in done for each in deployment_problems(program, databases[name])]
+            [] if check else [each for name in done for each in deployment_problems(loaded_app, databases[name])]
         ):
             output.note(f"warning: {sentence}")
     if json:
@@ -95,12 +95,12 @@ def migrate(
         raise typer.Exit(1)
 
 
-def _check(program: App, db: Database) -> tuple[list[str], list[str]]:
+def _check(loaded_app: App, db: Database) -> tuple[list[str], list[str]]:
     """Return the problems of a database, and the lines to print."""
     from rowlock.admin.deploy import deployment_problems
     from rowlock.store import migrations
 
-    problems = db.run(migrations.check) or deployment_problems(program, db)
+    problems = db.run(migrations.check) or deployment_problems(loaded_app, db)
     return problems, problems or ["nothing is missing"]
 
 
@@ -121,9 +121,9 @@ def _refuse_together(**options: bool) -> None:
         raise CommandError(f"{' and '.join(given)} exclude each other; give one of them")
 
 
-def _accepted(program: App) -> list[str]:
+def _accepted(loaded_app: App) -> list[str]:
     """Accept the schedules that have changed, and return their names."""
     from rowlock.features.schedules.inspection import changed
 
-    names = [each.name for db in program.databases.values() for each in db.run(changed, program)]
-    return [name for name in names if program.schedules.accept(name)]
+    names = [each.name for db in loaded_app.databases.values() for each in db.run(changed, loaded_app)]
+    return [name for name in names if loaded_app.schedules.accept(name)]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.records import count_as_json
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Name = Annotated[str, typer.Argument(metavar="QUEUE", help="The queue's name.", show_default=False)]
 
 
-@sentences
+@exit_on_error
 def list_(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """List the queues that this program serves, that have jobs, or that are paused.
 
@@ -31,15 +31,15 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock queues list newsroom.main:app
       rowlock queues list --json
     """
-    with closing(application(app)) as program:
-        found = program.queues.list(database=database)
+    with closing(application(app)) as loaded_app:
+        found = loaded_app.queues.list(database=database)
     if json:
         output.document([asdict(queue) | {"counts": list(map(count_as_json, queue.counts))} for queue in found])
         return
     output.table(("queue", "paused", "workers", "table", "due", "running"), [_row(queue) for queue in found])
 
 
-@sentences
+@exit_on_error
 def pause(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -50,11 +50,11 @@ def pause(
       rowlock queues pause billing newsroom.main:app
       rowlock queues pause billing --by ann --json
     """
-    with closing(application(app)) as program:
-        changed = program.queues.pause(name, by=by, database=database)
-        there = [each.name for each in program.queues.list(database=database) if each.counts or each.workers]
-    said = f"queue {name!r} is paused{'' if changed else ', as it was before'}"
-    output.answer(said, {"queue": name, "paused": True, "changed": changed}, json=json)
+    with closing(application(app)) as loaded_app:
+        changed = loaded_app.queues.pause(name, by=by, database=database)
+        there = [each.name for each in loaded_app.queues.list(database=database) if each.counts or each.workers]
+    message = f"queue {name!r} is paused{'' if changed else ', as it was before'}"
+    output.answer(message, {"queue": name, "paused": True, "changed": changed}, json=json)
     if name not in there:  # another program may own the queue, but the name may also be a typo
         known = ", ".join(map(repr, there)) or "none"
         output.note(
@@ -64,7 +64,7 @@ def pause(
         )
 
 
-@sentences
+@exit_on_error
 def resume(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -74,10 +74,12 @@ def resume(
     Example:
       rowlock queues resume billing newsroom.main:app
     """
-    with closing(application(app)) as program:
-        changed = program.queues.resume(name, by=by, database=database)
-    said = f"queue {name!r} is resumed, and workers claim from it again" if changed else f"queue {name!r} wasn't paused"
-    output.answer(said, {"queue": name, "paused": False, "changed": changed}, json=json)
+    with closing(application(app)) as loaded_app:
+        changed = loaded_app.queues.resume(name, by=by, database=database)
+    message = (
+        f"queue {name!r} is resumed, and workers claim from it again" if changed else f"queue {name!r} wasn't paused"
+    )
+    output.answer(message, {"queue": name, "paused": False, "changed": changed}, json=json)
 
 
 def _row(queue: QueueInfo) -> tuple[str, ...]:

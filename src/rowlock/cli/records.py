@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, sentences
+from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.output import instant, shortened
@@ -92,7 +92,7 @@ Payload = Annotated[
 ]
 
 
-@sentences
+@exit_on_error
 def list_(
     app: Application = None,
     state: StateOption = None,
@@ -121,8 +121,8 @@ def list_(
       rowlock jobs list --job news.publish --older-than 1d --json
       rowlock jobs list --search "order 4750" --since 7d
     """
-    with closing(application(app)) as program:
-        page = program.jobs.list(
+    with closing(application(app)) as loaded_app:
+        page = loaded_app.jobs.list(
             state=state,
             job=job,
             queue=queue,
@@ -141,7 +141,7 @@ def list_(
             database=database,
         )
         if not page.items:
-            note_unknown(program, job)
+            note_unknown(loaded_app, job)
     if json:
         output.document(
             {"items": [_as_json(record) for record in page.items], "next": page.next, "searched_to": page.searched_to}
@@ -155,7 +155,7 @@ def list_(
         output.note(f"there are more: --after {page.next}")
 
 
-@sentences
+@exit_on_error
 def show(
     id: Id, app: Application = None, payload: Payload = False, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -166,15 +166,15 @@ def show(
       rowlock jobs show 42 newsroom.main:app
       rowlock jobs show 42 --payload --json
     """
-    with closing(application(app)) as program:
-        record = program.jobs.get(id, database=database)
-        why = program.jobs.explain(id, database=database)
-        attempts = program.jobs.attempts(id, database=database)
+    with closing(application(app)) as loaded_app:
+        record = loaded_app.jobs.get(id, database=database)
+        why = loaded_app.jobs.explain(id, database=database)
+        attempts = loaded_app.jobs.attempts(id, database=database)
         stored: dict[str, bytes | None] = {}
         if payload:
-            stored["payload"] = program.jobs.payload(id, database=database)
+            stored["payload"] = loaded_app.jobs.payload(id, database=database)
         if payload and record.result_expires_at is not None:
-            stored["result"] = program.jobs.result(id, database=database)
+            stored["result"] = loaded_app.jobs.result(id, database=database)
     more = {
         name: None if value is None else value.decode("utf-8", "backslashreplace") for name, value in stored.items()
     }
@@ -196,7 +196,7 @@ def show(
             output.line(output.readable(line))
 
 
-@sentences
+@exit_on_error
 def counts(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Count jobs by queue and state. Pending ones are split into due, retrying and scheduled.
 
@@ -206,15 +206,15 @@ def counts(app: Application = None, database: DatabaseOption = None, json: Json 
     Example:
       rowlock jobs counts newsroom.main:app
     """
-    with closing(application(app)) as program:
-        found = program.jobs.counts(database=database)
+    with closing(application(app)) as loaded_app:
+        found = loaded_app.jobs.counts(database=database)
     if json:
         output.document(list(map(count_as_json, found)))
         return
     output.table(("queue", "state", "jobs", "due", "retrying", "scheduled"), list(map(_count, found)))
 
 
-@sentences
+@exit_on_error
 def explain(id: Id, app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Explain why a job isn't running, or how it ended.
 
@@ -225,15 +225,17 @@ def explain(id: Id, app: Application = None, database: DatabaseOption = None, js
       rowlock jobs explain 42 newsroom.main:app
       rowlock jobs explain 42 --json
     """
-    with closing(application(app)) as program:
-        found = program.jobs.explain(id, database=database)
+    with closing(application(app)) as loaded_app:
+        found = loaded_app.jobs.explain(id, database=database)
     output.answer(f"job {found.id} is {found.state}: {found.sentence}", asdict(found), json=json)
 
 
-def note_unknown(program: App, job: str | None) -> None:
+def note_unknown(loaded_app: App, job: str | None) -> None:
     """Print a warning if the application has no job with this name. It may be a typo."""
-    if job is not None and job not in program.declared_jobs:
-        output.note(output.readable(f"this application has no job {job!r}{did_you_mean(job, program.declared_jobs)}"))
+    if job is not None and job not in loaded_app.declared_jobs:
+        output.note(
+            output.readable(f"this application has no job {job!r}{did_you_mean(job, loaded_app.declared_jobs)}")
+        )
 
 
 def age(span: str | None, option: str = "--older-than") -> timedelta | None:

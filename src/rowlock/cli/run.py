@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from rowlock.cli.failing import CommandError, sentences
+from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
 from rowlock.worker.forks import has_fork
@@ -81,7 +81,7 @@ MaxMemory = Annotated[
 Reload = Annotated[bool, typer.Option("--reload", help="Restart when a Python file changes. For development.")]
 
 
-@sentences
+@exit_on_error
 def run(
     app: Application = None,
     mode: Mode = None,
@@ -134,15 +134,17 @@ def run(
     from rowlock.cli.attempt_log import AttemptLog
     from rowlock.worker.process import serve
 
-    program = application(app)
+    loaded_app = application(app)
     logs.set_up(log_format)
     if concurrency is not None:
-        program._set_concurrency(concurrency)  # noqa: SLF001
+        loaded_app._set_concurrency(concurrency)  # noqa: SLF001
     if schema:
-        program._serve_schemas(schema)  # noqa: SLF001
+        loaded_app._serve_schemas(schema)  # noqa: SLF001
     attempts = AttemptLog()
-    program.on("settled")(attempts)
-    code = serve.main(program, mode=mode, queues=queue or None, wait=wait, uvloop=there if uvloop is None else uvloop)
+    loaded_app.on("settled")(attempts)
+    code = serve.main(
+        loaded_app, mode=mode, queues=queue or None, wait=wait, uvloop=there if uvloop is None else uvloop
+    )
     attempts.sum_up()
     raise typer.Exit(code)
 

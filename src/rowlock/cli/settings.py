@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 from msgspec.inspect import IntType, LiteralType
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, Json
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rowlock.app import App
 
 
-@sentences
+@exit_on_error
 def settings(app: Application = None, json: Json = False) -> None:
     """Show the settings that apply, where each one is from, and its bounds. Passwords are masked.
 
@@ -27,32 +27,32 @@ def settings(app: Application = None, json: Json = False) -> None:
     """
     from rowlock.model.settings.url import masked
 
-    program = application(app)
-    effective = program.settings.as_effective()
-    for name, db in program.databases.items():
-        if db.tenant is None and not program.settings.given(f"database.{name}.url"):  # given in code
+    loaded_app = application(app)
+    effective = loaded_app.settings.as_effective()
+    for name, db in loaded_app.databases.items():
+        if db.tenant is None and not loaded_app.settings.given(f"database.{name}.url"):  # given in code
             url = masked(db.url.render_as_string(hide_password=True))
             effective["database"].setdefault(name, {})["url"] = url
     if json:
         output.document(
             {
-                "origin": program.settings.origin,
+                "origin": loaded_app.settings.origin,
                 "settings": effective,
-                "given": sorted(program.settings.paths),
-                "bounds": {path: _as_json(bound) for path, bound in program.settings.bounds().items()},
+                "given": sorted(loaded_app.settings.paths),
+                "bounds": {path: _as_json(bound) for path, bound in loaded_app.settings.bounds().items()},
             }
         )
         return
     rows = [
-        (path, _text(value), _origin(program, path), bound)
-        for path, value, bound in _all(effective, program.settings.bounds())
+        (path, _text(value), _origin(loaded_app, path), bound)
+        for path, value, bound in _all(effective, loaded_app.settings.bounds())
     ]
     output.table(("setting", "value", "from", "bounds"), rows)
 
 
-def _origin(program: App, path: str) -> str:
-    if program.settings.given(path):
-        return program.settings.origin
+def _origin(loaded_app: App, path: str) -> str:
+    if loaded_app.settings.given(path):
+        return loaded_app.settings.origin
     return "code" if path.startswith("database.") and path.endswith(".url") else "default"
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 
@@ -22,7 +22,7 @@ COUNTS = ("workers", "due", "running", "retrying", "scheduled", "dead", "blocked
 MaxWait = Annotated[str, typer.Option(metavar="DURATION", help="How long a due job may wait, such as 30s or 2h.")]
 
 
-@sentences
+@exit_on_error
 def status(
     app: Application = None, database: DatabaseOption = None, max_wait: MaxWait = "5m", json: Json = False
 ) -> None:
@@ -36,9 +36,9 @@ def status(
       rowlock status newsroom.main:app
       rowlock status --max-wait 1h --json
     """
-    with closing(application(app)) as program:
-        found = program.status(database=database, max_wait=max_wait)
-        several = len(program.databases) > 1
+    with closing(application(app)) as loaded_app:
+        found = loaded_app.status(database=database, max_wait=max_wait)
+        several = len(loaded_app.databases) > 1
     if json:
         problems = [asdict(each) | {"command": _command(each, app)} for each in found.problems]
         databases = [{name: getattr(each, name) for name in ("name", *COUNTS)} for each in found.databases]

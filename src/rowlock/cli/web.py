@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application
 
 
-@sentences
+@exit_on_error
 def web(app: Application = None) -> None:
     """Serve the dashboard, until SIGTERM or SIGINT: what waits, what runs, what failed and why.
 
@@ -24,6 +24,6 @@ def web(app: Application = None) -> None:
     from rowlock.cli import logs
     from rowlock.web.serve import serve
 
-    with closing(application(app)) as program:
+    with closing(application(app)) as loaded_app:
         logs.set_up()
-        serve(program)
+        serve(loaded_app)

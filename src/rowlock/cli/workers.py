@@ -9,12 +9,12 @@ from dataclasses import asdict
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 
 
-@sentences
+@exit_on_error
 def workers(app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """List the worker processes: host and process, version, slots of each queue, and what they are doing.
 
@@ -26,8 +26,8 @@ def workers(app: Application = None, database: DatabaseOption = None, json: Json
       rowlock workers newsroom.main:app
       rowlock workers --json
     """
-    with closing(application(app)) as program:
-        found = program.workers.list(database=database)
+    with closing(application(app)) as loaded_app:
+        found = loaded_app.workers.list(database=database)
     if json:
         output.document([asdict(each) for each in found])
         return

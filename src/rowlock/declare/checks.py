@@ -55,13 +55,13 @@ def ignored() -> list[Finding]:
     """Return findings for user modules that are shadowed by a module of the same name. Their jobs aren't loaded."""
     return [
         Finding(
-            str(beside),
+            str(shadowed),
             1,
             "ignored",
             f"Python ignores this, because {module.__name__} is {module.__file__}; move its code there, or rename it",
         )
         for module in users_modules()
-        if (beside := shadowed_path(module))
+        if (shadowed := shadowed_path(module))
     ]
 
 

@@ -180,7 +180,7 @@ def shadowed_path(module: ModuleType) -> Path | None:
     """Return the file or folder that `module` shadows, such as `job.py` beside the package `job/`."""
     folder = next(iter(getattr(module, "__path__", ())), None)
     if folder is not None:
-        beside = Path(f"{folder}.py")
-        return beside if beside.is_file() else None
-    beside = Path(getattr(module, "__file__", None) or "").with_suffix("")
-    return beside if any(beside.glob("*.py")) else None
+        shadowed = Path(f"{folder}.py")
+        return shadowed if shadowed.is_file() else None
+    shadowed = Path(getattr(module, "__file__", None) or "").with_suffix("")
+    return shadowed if any(shadowed.glob("*.py")) else None

@@ -123,7 +123,7 @@ class JobDecorators:
         self, function: Callable[P, R] | _Injected[R], /, **options: Unpack[JobOptions]
     ) -> Job[P, Callable[P, R]]: ...
     @overload
-    def job(self, function: None = None, /, **options: Unpack[JobOptions]) -> Declarator: ...
+    def job(self, function: None = None, /, **options: Unpack[JobOptions]) -> JobDecorator: ...
     def job(self, function: Any = None, /, **options: Any) -> Any:
         """Declare a function as a job: `@app.job`, or `@app.job(max_attempts=5, timeout="30s")`.
 
@@ -141,7 +141,7 @@ class JobDecorators:
             DeclarationError: An option is invalid, a parameter's type can't be stored, or the name is taken.
         """
         if function is None:
-            return Declarator(self._group, options)
+            return JobDecorator(self._group, options)
         return self._group._declare_handler(caller(), function, options)
 
     if not TYPE_CHECKING:  # hidden from type checkers, so that they reject these names too
@@ -371,7 +371,7 @@ def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | No
         raise DeclarationError(f'{where}: executor="process" {why}')
 
 
-class Declarator:
+class JobDecorator:
     """The decorator that `jobs.job(…)` returns, typed by what the handler takes."""
 
     def __init__(self, group: JobGroup, options: Mapping[str, object]) -> None:

@@ -33,10 +33,10 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
     """Run the final checks, in display order."""
     with engine.connect() as connection:
 
-        def ask(sql: str) -> list[Any]:
+        def query(sql: str) -> list[Any]:
             return list(connection.execute(sa.text(sql)))
 
-        articles = ask("""
+        articles = query("""
             SELECT a.slug, a.record, a.attempt, j.id AS job_id, j.state, j.attempt AS job_attempt
             FROM article a LEFT JOIN rowlock_job j ON j.job = 'news.publish' AND j.key = 'publish:' || a.id
         """)
@@ -50,14 +50,14 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
         shown = f"{agree} of {len(articles)} pages agree with their rows"
         yield Proof(agree == len(articles), "each page is by the attempt that settled", shown)
 
-        [row] = ask("""
+        [row] = query("""
             SELECT count(*) AS embargoed, coalesce(sum(claimed_at < run_at), 0) AS early
             FROM rowlock_job WHERE job = 'news.publish' AND headers LIKE '%embargo%'
         """)
         shown = f"{row.embargoed} with an embargo, {row.early} early"
         yield Proof(row.early == 0, "no embargo was broken", shown)
 
-        rows = ask("""
+        rows = query("""
             SELECT j.id, j.state, j.attempt, count(f.attempt) AS failed, max(f.attempt) AS last
             FROM rowlock_job j JOIN failure f ON f.record = j.id GROUP BY j.id, j.state, j.attempt
         """)
@@ -65,12 +65,12 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
         shown = ", ".join(f"job {row.id}: {row.failed} attempts failed, {row.attempt} published" for row in rows)
         yield Proof(held, "a source that failed twice was retried", shown)
 
-        rows = ask("SELECT id, error_category, attempt FROM rowlock_job WHERE state = 'blocked'")
+        rows = query("SELECT id, error_category, attempt FROM rowlock_job WHERE state = 'blocked'")
         held = [tuple(row) for row in rows] == [(facts.garbled, "corrupt_payload", 0)]
         shown = ", ".join(f"job {row.id}: {row.error_category}, {row.attempt} attempts spent" for row in rows)
         yield Proof(held, "a damaged payload was set aside", shown or "no job is blocked")
 
-        rows = ask("""
+        rows = query("""
             SELECT h.record, h.attempt, j.attempt AS job_attempt, j.state, j.claimed_by <> h.claimed_by AS elsewhere
             FROM accident h JOIN rowlock_job j ON j.id = h.record ORDER BY h.record
         """)
@@ -79,18 +79,18 @@ def proofs(engine: sa.Engine, facts: Facts) -> Iterator[Proof]:
         shown += f"; takeover in {facts.takeover_s:.1f} s"
         yield Proof(len(taken) == len(rows) > 0, f"{facts.survivor} took over what {facts.killed} held", shown)
 
-        [row] = ask("""
+        [row] = query("""
             SELECT (SELECT count(*) FROM article WHERE slug = 'spiked') AS articles,
                    (SELECT count(*) FROM rowlock_job WHERE key = 'publish:spiked') AS records
         """)
         shown = f"{row.articles} articles, {row.records} jobs"
         yield Proof(row.articles == row.records == 0, "a rollback has left no traces", shown)
 
-        rows = ask("SELECT id, state, attempt FROM rowlock_job WHERE job = 'news.front_page' AND state = 'succeeded'")
+        rows = query("SELECT id, state, attempt FROM rowlock_job WHERE job = 'news.front_page' AND state = 'succeeded'")
         held = len(rows) == 1 and _wrote(facts.pages / "index.html", rows[0].id, rows[0].attempt)
         yield Proof(held, "the front page is written", ", ".join(f"job {row.id}: {row.state}" for row in rows))
 
-        rows = ask("SELECT state, count(*) AS records FROM rowlock_job GROUP BY state ORDER BY count(*) DESC")
+        rows = query("SELECT state, count(*) AS records FROM rowlock_job GROUP BY state ORDER BY count(*) DESC")
         held = {row.state for row in rows} == {"succeeded", "blocked"}
         yield Proof(held, "nothing is left undone", ", ".join(f"{row.records} {row.state}" for row in rows))
 

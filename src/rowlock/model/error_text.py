@@ -17,7 +17,7 @@ from rowlock.errors import SafeError
 
 SUMMARY_LIMIT = 500
 ERROR_CLASS_LIMIT = 200
-PLACE_LIMIT = 1_000
+LOCATION_LIMIT = 1_000
 MAX_FRAMES = 5
 PLACE = "rowlock_place"
 """The name of the attribute that carries an exception's source location from a handler process."""
@@ -124,7 +124,7 @@ def place(error: BaseException) -> str | None:
         for frame, line in frames
         if _package(frame) == _package(frames[0][0]) or not is_library(frame.f_code.co_filename)
     ]
-    return clean_summary(" <- ".join(reversed(own[-MAX_FRAMES:])), PLACE_LIMIT) or None
+    return clean_summary(" <- ".join(reversed(own[-MAX_FRAMES:])), LOCATION_LIMIT) or None
 
 
 def _down(error: BaseException) -> Iterator[BaseException]:

@@ -187,9 +187,9 @@ def decide(
         case Returned(None):
             return success(id, token)
         case Returned(answer) | Raised(answer):
-            said = _settlement_of(answer, id, token, last=last)
-            if said is not None:
-                return said
+            settlement = _settlement_of(answer, id, token, last=last)
+            if settlement is not None:
+                return settlement
             error = end.error if isinstance(end, Raised) else not_an_outcome(answer)
             return failed(ErrorCategory.FAILED, error, error)
         case TimedOut(stopped):

@@ -134,12 +134,12 @@ class Database(SqlContext):
             return str(error)
         return None
 
-    def twin(self) -> Database:
+    def clone(self) -> Database:
         """Return a copy with a separate connection pool, for a thread that must not wait for the shared pool."""
         return self.per_process(Database._copy) if self.sharing else self._copy()
 
     def _copy(self) -> Database:
-        twin = Database(
+        clone = Database(
             self.name,
             self.target,
             clock=self.clock,
@@ -150,8 +150,8 @@ class Database(SqlContext):
             schema=self.schema,
         )
         if self.build_checked:
-            twin.confirm_build()
-        return twin
+            clone.confirm_build()
+        return clone
 
     # --- running functions of the store -------------------------------------------------------------------
 

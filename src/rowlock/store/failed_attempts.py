@@ -101,7 +101,7 @@ def last_of(conn: Connection, _db: SqlContext, id: int, limit: int) -> list[Fail
     return [FailedAttempt(**row) for row in rows.mappings()]
 
 
-def places_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:
+def locations_of(conn: Connection, records: Sequence[int]) -> dict[int, str]:
     """Return the source location of each job's last failure, if one is stored."""
     c = schema.attempt.c
     last = select(func.max(c.id)).where(c.job_id.in_(records), c.error_location.is_not(None)).group_by(c.job_id)

@@ -35,7 +35,7 @@ class On(Enum):
 
     CALLER = auto()
     """Run in the caller's transaction, or in a short transaction of Rowlock's own if there is no caller."""
-    BESIDE = auto()
+    OUTSIDE_SNAPSHOT = auto()
     """Run on Rowlock's own connection, to see commits that the caller's snapshot hides.
 
     Without a caller, the step isn't run, and its result is an empty list.
@@ -81,7 +81,7 @@ async def arun(
     async def do(step: Step) -> Any:
         if caller is not None and step.on is On.CALLER:
             return await caller.run_sync(step.work)
-        return await (db.aread_concurrently if step.on is On.BESIDE else db.arun)(_do, step)
+        return await (db.aread_concurrently if step.on is On.OUTSIDE_SNAPSHOT else db.arun)(_do, step)
 
     with qualifying(None if caller is None else caller.sync_connection, db):
         return await _run_steps(db, operation, do, what=what, joined=caller is not None)
@@ -99,7 +99,7 @@ async def _run_steps(
             step = next(operation)
             while True:
                 try:
-                    result: Any = [] if step.on is On.BESIDE and not joined else await do(step)
+                    result: Any = [] if step.on is On.OUTSIDE_SNAPSHOT and not joined else await do(step)
                 except BaseException as error:  # noqa: BLE001 - the operation decides
                     tries += 1
                     if not _may_repeat(db, step, error, tries, joined=joined):
@@ -114,7 +114,7 @@ def _in_same_database(db: Database, operation: Operation[T]) -> Operation[T]:
     """Check that the caller's connection points to `db`, then run the operation. Raises `WrongDatabase`."""
     if not (yield Step(lambda conn: is_same_installation(conn, db))):
         try:  # the cached id is stale if the tables were recreated
-            installation = yield Step(lambda conn: migrations.verify(conn, db), On.BESIDE)
+            installation = yield Step(lambda conn: migrations.verify(conn, db), On.OUTSIDE_SNAPSHOT)
             db.remember_installation(installation)
         except DBAPIError as error:
             # A SQLite file that isn't in WAL mode yet can't be read while the caller writes to it.

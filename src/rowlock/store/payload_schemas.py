@@ -50,7 +50,7 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
 
 def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:
     """Load all schemas, and then run an operation that asks which jobs this application can run."""
-    joined = (yield Step(lambda conn: load(conn, db), On.BESIDE)) is None
+    joined = (yield Step(lambda conn: load(conn, db), On.OUTSIDE_SNAPSHOT)) is None
     if not joined:  # without a caller, the first step is skipped
         yield Step(lambda conn: load(conn, db), On.OWN)
     return (yield from operation)
@@ -106,6 +106,6 @@ def _save_in_transaction(db: SqlContext, schemas: Mapping[str, str], caller: Con
             db.dialect.insert_new(conn, _INSERT, {"fingerprint": fingerprint, "definition": schemas[fingerprint]})
 
     if not schemas.keys() <= written():
-        yield Step(lambda conn: load(conn, db, schemas), On.BESIDE)
+        yield Step(lambda conn: load(conn, db, schemas), On.OUTSIDE_SNAPSHOT)
         yield Step(write)
         written().update(schemas)

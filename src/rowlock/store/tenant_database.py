@@ -38,10 +38,10 @@ class TenantDatabase(Database):
         self.become_tenant(parent.name, schema)
         parent.share_connections(self)
 
-    def twin(self) -> Database:
-        """Return a copy that shares a separate connection pool with the twins of the other schemas."""
+    def clone(self) -> Database:
+        """Return a copy that shares a separate connection pool with the clones of the other schemas."""
         assert self.schema is not None
-        return TenantDatabase(self._parent.twin(), self.schema)
+        return TenantDatabase(self._parent.clone(), self.schema)
 
     def engine(self) -> Engine:
         """Return the shared sync engine."""

@@ -150,7 +150,7 @@ class FencedUpdate(NamedTuple):
     records: Records
 
 
-class Exchange(NamedTuple):
+class ClaimResult(NamedTuple):
     """The jobs that a claim took, and the ids of those that it settled with the same commit."""
 
     claimed: list[Claimed]
@@ -345,11 +345,11 @@ class Signals(Protocol):
     """A connection that receives notifications of other processes' enqueues."""
 
     socket: int | None
-    """The file descriptor that becomes readable on a notification. If None, poll `heard`."""
+    """The file descriptor that becomes readable on a notification. If None, call `poll` periodically."""
     longest_pause_s: float
-    """The max interval for polling `heard` when there is no socket."""
+    """The max interval between calls of `poll` when there is no socket."""
 
-    def heard(self) -> Collection[Notification] | None:
+    def poll(self) -> Collection[Notification] | None:
         """Return the queues notified since the last call, or None for any queue. This never blocks.
 
         Raises an exception of the driver if the connection is lost.

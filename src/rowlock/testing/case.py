@@ -31,10 +31,10 @@ from rowlock.store.database import Database
 from rowlock.store.engines import plain_engine
 from rowlock.store.types import Clock
 from rowlock.testing import asserts, finding, live, routing, rows, sweeping
+from rowlock.testing.app_view import CaseAppView, app_view_of
 from rowlock.testing.clock import FrozenClock, Parts
 from rowlock.testing.databases import ConnectionDatabase, Engines, handlers_of, make_databases
 from rowlock.testing.finding import EnqueuedJob
-from rowlock.testing.program import CaseProgram, program_of
 from rowlock.testing.work import RunningAttempts
 from rowlock.worker.worker import Worker
 
@@ -145,17 +145,17 @@ class TestApp:
     @property
     def jobs(self) -> StoredJobs:
         """The `app.jobs` API for the test's databases."""
-        return StoredJobs(self._program)
+        return StoredJobs(self._view)
 
     @property
     def schedules(self) -> Schedules:
         """The `app.schedules` API for the test's databases."""
-        return Schedules(self._program, self.app._joined)
+        return Schedules(self._view, self.app._joined)
 
     @property
     def limits(self) -> Limits:
         """The `app.limits` API for the test's databases."""
-        return Limits(self._program)
+        return Limits(self._view)
 
     def engine(self, name: str | None = None) -> Engine:
         """Return a SQLAlchemy engine for the test's own rows and transactions.
@@ -252,7 +252,7 @@ class TestApp:
             ending.callback(routing.leave, self._open)
             self._draining = True
             try:
-                with live.worker(program_of(self._open, self._running_attempts), seconds):
+                with live.worker(app_view_of(self._open, self._running_attempts), seconds):
                     yield
             finally:
                 self._open, self._draining = case, False
@@ -263,11 +263,11 @@ class TestApp:
 
         Raises `KitError` in a coroutine; use `await t.asweep()` there.
         """
-        return self._run(lambda: sweeping.sweep(self._program), "sweep")
+        return self._run(lambda: sweeping.sweep(self._view), "sweep")
 
     async def asweep(self) -> SweepReport:
         """`sweep` for async code."""
-        return await asyncio.create_task(sweeping.sweep(self._program), name="rowlock sweep")
+        return await asyncio.create_task(sweeping.sweep(self._view), name="rowlock sweep")
 
     # --- queries ------------------------------------------------------------------------------------------
 
@@ -366,8 +366,8 @@ class TestApp:
         return self._open
 
     @property
-    def _program(self) -> CaseProgram:
-        return program_of(self._opened(), self._running_attempts)
+    def _view(self) -> CaseAppView:
+        return app_view_of(self._opened(), self._running_attempts)
 
     def _one(self, name: str | None) -> Database:
         try:
@@ -394,8 +394,8 @@ class TestApp:
         routing.make_current(self._opened())
         self._draining = True
         try:
-            program, largest_lease = self._program, self._leases == "largest"
-            worker = self._worker(program, largest_lease=largest_lease)
+            view, largest_lease = self._view, self._leases == "largest"
+            worker = self._worker(view, largest_lease=largest_lease)
             for name, db in self.databases.items():
                 await self._begin_schedules(db)
                 registry = worker.jobs[name]
@@ -407,15 +407,15 @@ class TestApp:
                         worker.served[name] = []
                 elif subscriptions := [each for each in self.app.subscriptions if each.database == name]:
                     existing = await db.aread(rows.with_tables, subscriptions)
-                    worker.consumers[name] = [TableConsumer(program, db, existing, largest_lease=largest_lease)]
+                    worker.consumers[name] = [TableConsumer(view, db, existing, largest_lease=largest_lease)]
             claimed = await worker.drain(limit)
         finally:
             self._draining = False
         self._keep_failures()
         return claimed
 
-    def _worker(self, program: CaseProgram, *, largest_lease: bool) -> Worker:
-        return Worker(program, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
+    def _worker(self, view: CaseAppView, *, largest_lease: bool) -> Worker:
+        return Worker(view, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
 
     def _keep_failures(self) -> None:
         failed, self._running_attempts.failed = self._running_attempts.failed, []

@@ -59,14 +59,14 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
             crashes = Crashes(job, at)
             found = _run(t, job, id_, crashes, observe)
             if found != expected:
-                points.append(f"  {crashes.where}: {_told(found)}")
+                points.append(f"  {crashes.where}: {_describe(found)}")
         assert t.failures is not None  # mark the failures as read, because a crash is expected to cause some
     if points:
         more = [f"  … and {len(points) - MAX_SHOWN} more"] if len(points) > MAX_SHOWN else []
         raise AssertionError(
             "\n".join(
                 [
-                    f"job {job.name!r} doesn't survive every crash. Without one: {_told(expected)}. After a crash",
+                    f"job {job.name!r} doesn't survive every crash. Without one: {_describe(expected)}. After a crash",
                     *points[:MAX_SHOWN],
                     *more,
                 ]
@@ -113,6 +113,6 @@ def _run(
     raise KitError(f"job {job.name!r} was postponed {ROUNDS} times, and has not ended")
 
 
-def _told(found: tuple[State, object]) -> str:
+def _describe(found: tuple[State, object]) -> str:
     state, observed = found
     return f"{state}, {observed!r}"

@@ -18,8 +18,8 @@ from rowlock.store.admin.counts import counts
 from rowlock.store.database import Database
 from rowlock.store.telemetry import attach_telemetry
 from rowlock.testing import routing, rows
+from rowlock.testing.app_view import CaseAppView
 from rowlock.testing.databases import ConnectionDatabase
-from rowlock.testing.program import CaseProgram
 from rowlock.worker.process.serve import in_thread
 
 POLL_MS = 20
@@ -48,40 +48,40 @@ def real(case: routing.OpenCase, ending: ExitStack) -> routing.OpenCase:
 
 
 @contextmanager
-def worker(program: CaseProgram, timeout: float) -> Generator[None]:
+def worker(app: CaseAppView, timeout: float) -> Generator[None]:
     """Run a worker during the block, and then until no record and no row of a queue table is due or running.
 
     Raises an AssertionError if that takes longer than `timeout` seconds.
     """
     settings = msgspec.structs.replace(
-        program.settings,
-        job=msgspec.structs.replace(program.settings.job, poll_ms=POLL_MS),
+        app.settings,
+        job=msgspec.structs.replace(app.settings.job, poll_ms=POLL_MS),
         runtime=RuntimeSettings(shutdown_ms=GRACE_MS),
     )
-    served = [each for each in program.subscriptions if program.databases[each.database].run(rows.has_table, each)]
-    program = replace(program, settings=settings, subscriptions=served)
-    with in_thread(program):
+    served = [each for each in app.subscriptions if app.databases[each.database].run(rows.has_table, each)]
+    app = replace(app, settings=settings, subscriptions=served)
+    with in_thread(app):
         yield
         until = monotonic() + timeout
-        while left := _left(program):
+        while left := _left(app):
             if monotonic() > until:
                 raise AssertionError(f"after {timeout:g} s, the worker still has work left: {', '.join(left)}")
             sleep(POLL_MS / 1000)
 
 
-def _left(program: CaseProgram) -> list[str]:
+def _left(app: CaseAppView) -> list[str]:
     """Return descriptions of the jobs and rows that are due or running."""
     # Count debounced calls first: one that is gone by then has become a job.
-    calls = sum(db.run(count_calls) for db in program.databases.values())
+    calls = sum(db.run(count_calls) for db in app.databases.values())
     records = [counted(calls, "debounced call")] if calls else []
     records += [
         f"{number} {count.state} in queue {count.queue!r}"
-        for db in program.databases.values()
+        for db in app.databases.values()
         for count in db.run(counts)
         if count.state in {State.PENDING, State.RUNNING} and (number := count.count - count.future)
     ]
     return records + [
         f"{counted(number, 'row')} of {each.name!r}"
-        for each in program.subscriptions
-        if (number := program.databases[each.database].run(rows.unfinished, each))
+        for each in app.subscriptions
+        if (number := app.databases[each.database].run(rows.unfinished, each))
     ]

@@ -29,8 +29,8 @@ class Drains(Protocol):
 class CaseResults(Results):
     """Reads job results in a test. `idle_case` returns the test case, or None while a drain or a worker runs."""
 
-    def __init__(self, program: AppView, idle_case: Callable[[], Drains | None]) -> None:
-        super().__init__(program)
+    def __init__(self, app: AppView, idle_case: Callable[[], Drains | None]) -> None:
+        super().__init__(app)
         self._idle_case = idle_case
 
     async def wait(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:

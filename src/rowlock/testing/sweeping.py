@@ -7,7 +7,7 @@ from typing import Any
 
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sweeper import Sweeper
-from rowlock.testing.program import CaseProgram
+from rowlock.testing.app_view import CaseAppView
 from rowlock.worker.monitoring.events import Events
 from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
@@ -16,12 +16,12 @@ OWNER = "test case"
 """The lease token of all sweeps in a test, so that an interrupted sweep doesn't block the next one."""
 
 
-async def sweep(program: CaseProgram) -> SweepReport:
+async def sweep(app: CaseAppView) -> SweepReport:
     """Sweep every database until nothing is due."""
-    total, events = SweepReport(), Events(program._hooks)
-    for db in program.databases.values():
+    total, events = SweepReport(), Events(app._hooks)
+    for db in app.databases.values():
         health = ServiceHealth(Outage(db, events), Beat("sweeper"))
-        sweeper = Sweeper(program, db, health, events, blocking=_here, token=OWNER, paced=False)
+        sweeper = Sweeper(app, db, health, events, blocking=_here, token=OWNER, paced=False)
         while True:
             report = await sweeper.sweep()
             assert report is not None  # no other process sweeps the databases of a test

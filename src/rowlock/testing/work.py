@@ -22,7 +22,7 @@ from rowlock.testing.clock import FrozenClock
 from rowlock.worker.attempts.states import AttemptState
 from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.claim.slots import Slots
-from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from rowlock.worker.settler import Settler
 
@@ -96,7 +96,7 @@ class RunningAttempts:
         try:
             result = db.run(settler.source.renew, holds)
         except DATABASE_FAILURES as error:  # as in a worker, the lease stays valid until its end
-            log.warning("job %s: its lease could not be renewed (%s)", attempt.id, brief(error))
+            log.warning("job %s: its lease could not be renewed (%s)", attempt.id, describe_error(error))
             return []
         self._running[attempt.token] = running._replace(renewed=target)
         return [parts[id_] for id_ in result.lost]

@@ -58,21 +58,21 @@ _HEADERS = {
 Show = Callable[[Page], Response]
 
 
-def dashboard(program: AppView, authorize: Authorize | None = None) -> Starlette:
+def dashboard(app: AppView, authorize: Authorize | None = None) -> Starlette:
     """Return the dashboard of a program. Raises DeclarationError without `authorize` or a password."""
-    password = program.settings.web.password
+    password = app.settings.web.password
     if authorize is None and password is not None:
-        authorize = PasswordGuard(program, password)
+        authorize = PasswordGuard(app, password)
     if authorize is None:
         raise DeclarationError(
             "the dashboard is closed until you say who may open it: give app.dashboard(authorize=…), or set "
             "web.password in the settings"
         )
-    return _Dashboard(program, authorize).application()
+    return _Dashboard(app, authorize).application()
 
 
 class _Dashboard:
-    def __init__(self, program: AppView, authorize: Authorize) -> None:
+    def __init__(self, app: AppView, authorize: Authorize) -> None:
         self._authorize = authorize
         environment = Environment(
             loader=FileSystemLoader(_HERE / "templates"),
@@ -86,7 +86,7 @@ class _Dashboard:
         environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
         parts: Any = environment.get_template("parts.html").module
         environment.globals.update(parts=parts)
-        self._views = Views(program, environment, can_log_out=isinstance(authorize, PasswordGuard))
+        self._views = Views(app, environment, can_log_out=isinstance(authorize, PasswordGuard))
 
     def application(self) -> Starlette:
         """Return the application with its routes. Each page exists once for each database."""

@@ -10,7 +10,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect, Request
 
 from rowlock.errors import DatabaseError, NotFound, RowlockError, SettingsError
-from rowlock.worker.monitoring.error_log import brief, log, log_failure
+from rowlock.worker.monitoring.error_log import describe_error, log, log_failure
 
 
 def check_request(request: Request) -> None:
@@ -40,7 +40,7 @@ def report(request: Request, error: Exception) -> tuple[int, str]:
             status = 404 if isinstance(error, NotFound) else 503 if isinstance(error, DatabaseError) else 400
             return status, f"{str(error)[:1].upper()}{str(error)[1:]}"
         case DBAPIError():
-            log.error("a query of the dashboard failed at %r: %s", request.scope["path"], brief(error))
+            log.error("a query of the dashboard failed at %r: %s", request.scope["path"], describe_error(error))
             return 503, (
                 "The database didn't complete the query. A migration or another transaction may hold a lock. "
                 "Try again in a moment. The dashboard's log has the error."

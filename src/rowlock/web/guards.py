@@ -37,9 +37,9 @@ class PasswordGuard:
     for wrong passwords. So an attacker at the same address can't lock that browser out.
     """
 
-    def __init__(self, program: AppView, password: Password) -> None:
+    def __init__(self, app: AppView, password: Password) -> None:
         password.check()
-        self._program = program
+        self._app = app
         self._setting = password
         self._throttle = Throttle()
 
@@ -54,7 +54,7 @@ class PasswordGuard:
 
     @property
     def _db(self) -> Database:
-        return pick(self._program.databases, main_database(self._program))
+        return pick(self._app.databases, main_database(self._app))
 
     def __call__(self, request: Request) -> Access | None:
         """Return the logged-in user's permissions, or None without a valid login."""
@@ -93,9 +93,9 @@ class PasswordGuard:
         return cookie if hmac.compare_digest(cookie.encode(), expected.encode()) else None
 
 
-def main_database(program: AppView) -> str | None:
+def main_database(app: AppView) -> str | None:
     """Return the name of the database that stores the logins, and that the dashboard opens with."""
-    return "default" if "default" in program.databases else min(program.databases, default=None)
+    return "default" if "default" in app.databases else min(app.databases, default=None)
 
 
 def _digest(cookie: str) -> str:

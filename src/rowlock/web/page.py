@@ -27,7 +27,7 @@ from rowlock.web.guards import TOKEN, is_https, main_database, token_of
 from rowlock.web.status_cache import StatusCache
 from rowlock.worker.application import AppView
 
-SAID = "rowlock_said"
+NOTICE_COOKIE = "rowlock_said"
 FAILED = (State.DEAD, State.BLOCKED)
 
 
@@ -40,14 +40,14 @@ def _as_ids(strings: list[str]) -> list[int]:
 class Views:
     """The templates and admin APIs that all pages share."""
 
-    def __init__(self, program: AppView, environment: Environment, *, can_log_out: bool) -> None:
-        self.program = program
+    def __init__(self, app: AppView, environment: Environment, *, can_log_out: bool) -> None:
+        self.app = app
         self.environment = environment
         self.can_log_out = can_log_out
-        self.jobs, self.queues = StoredJobs(program), Queues(program)
-        self.schedules, self.audit = Schedules(program), Audit(program)
-        self.limits, self.workers = Limits(program), Workers(program)
-        self.status = StatusCache(program)
+        self.jobs, self.queues = StoredJobs(app), Queues(app)
+        self.schedules, self.audit = Schedules(app), Audit(app)
+        self.limits, self.workers = Limits(app), Workers(app)
+        self.status = StatusCache(app)
 
 
 class Page:
@@ -71,7 +71,7 @@ class Page:
     @property
     def database(self) -> str | None:
         """The name of the database that the page is about."""
-        return self.path.get("database") or main_database(self.views.program)
+        return self.path.get("database") or main_database(self.views.app)
 
     def asked(self, name: str, *, strip: bool = True) -> str | None:
         """Return a request parameter from the form, or else from the URL. Blank values count as missing."""
@@ -99,20 +99,20 @@ class Page:
     def draw(self, template: str, status: int = 200, **values: Any) -> Response:
         """Render a template as the response."""
         token = token_of(self._request)
-        said = self._request.cookies.get(SAID)
-        frame = {"page": self, "url": self.url, "token": token, "notice": unquote(said or "")}
+        notice = self._request.cookies.get(NOTICE_COOKIE)
+        frame = {"page": self, "url": self.url, "token": token, "notice": unquote(notice or "")}
         text = self.views.environment.get_template(template).render(**frame, **values)
         response = HTMLResponse(text.encode("utf-8", "backslashreplace"), status)  # JSON can have lone surrogates
         if token != self._request.cookies.get(TOKEN):
             self.set_cookie(response, TOKEN, token, None)
-        if said and "hx-request" not in self._request.headers:
-            self.set_cookie(response, SAID, "", 0)
+        if notice and "hx-request" not in self._request.headers:
+            self.set_cookie(response, NOTICE_COOKIE, "", 0)
         return response
 
-    def back(self, path: str, said: str, **query: Any) -> Response:
+    def back(self, path: str, notice: str, **query: Any) -> Response:
         """Redirect after a change, with a flash message."""
         response = RedirectResponse(self.url(path, **query), 303)
-        self.set_cookie(response, SAID, quote(said), 60)
+        self.set_cookie(response, NOTICE_COOKIE, quote(notice), 60)
         return response
 
     def set_cookie(self, response: Response, name: str, value: str, max_age: int | None) -> None:
@@ -137,7 +137,7 @@ class Page:
     @property
     def databases(self) -> list[tuple[str, str]]:
         """The names and URLs of the databases, if there are several."""
-        names = list(self.views.program.databases)
+        names = list(self.views.app.databases)
         return [(name, self.url(database=name)) for name in names] if len(names) > 1 else []
 
     @property
@@ -148,12 +148,12 @@ class Page:
     @property
     def db(self) -> Database:
         """The database that the page is about."""
-        return pick(self.views.program.databases, self.database)
+        return pick(self.views.app.databases, self.database)
 
     @property
     def failed(self) -> int:
         """The number of dead and blocked jobs and rows, for the menu. A view that knows it passes it as `badge`."""
-        rows = sum(each.dead for each in self.db.run(table_queues, self.views.program, FAILED))
+        rows = sum(each.dead for each in self.db.run(table_queues, self.views.app, FAILED))
         return rows + sum(count for count, _ in map(self.total, FAILED))
 
     def total(self, state: State) -> tuple[int, bool]:

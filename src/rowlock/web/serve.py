@@ -28,7 +28,7 @@ def require_web_extra() -> None:
         ) from None
 
 
-def serve(program: AppView) -> None:
+def serve(app: AppView) -> None:
     """Serve the dashboard at `web.host` and `web.port` until SIGTERM or SIGINT. Raises StartRefused, SettingsError."""
     require_web_extra()
     import uvicorn
@@ -37,7 +37,7 @@ def serve(program: AppView) -> None:
     from rowlock.web.guards import TokenGuard, is_loopback
     from rowlock.web.protocol import BACKLOG, DeadlineProtocol
 
-    host, port, password = program.settings.web.host, program.settings.web.port, program.settings.web.password
+    host, port, password = app.settings.web.host, app.settings.web.port, app.settings.web.password
     if password is not None:
         password.resolve()
     elif not is_loopback(host):
@@ -56,9 +56,9 @@ def serve(program: AppView) -> None:
         shown = f"[{host}]" if ":" in host else host
         guard = TokenGuard() if password is None else None
         query = f"?token={guard.token}" if guard else ""
-        prefix = program.settings.web.path.rstrip("/")
+        prefix = app.settings.web.path.rstrip("/")
         config = uvicorn.Config(
-            _with_prefix(dashboard(program, guard), prefix),
+            _with_prefix(dashboard(app, guard), prefix),
             http=DeadlineProtocol,
             backlog=BACKLOG,
             headers=[("Connection", "close")],  # so that pipelined requests can't hold a connection

@@ -19,8 +19,8 @@ WAIT_S = 1.0
 class StatusCache:
     """A diagnosis that is refreshed on demand, on a thread. An unreachable database or many schemas make it slow."""
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
         self._lock = threading.Lock()
         self._thread: threading.Thread | None = None
         self._problems: tuple[Problem, ...] = ()
@@ -42,5 +42,5 @@ class StatusCache:
         return monotonic() - self._refreshed_at
 
     def _refresh(self) -> None:
-        self._problems = status(self._program, None, MAX_WAIT).problems
+        self._problems = status(self._app, None, MAX_WAIT).problems
         self._refreshed_at = monotonic()

@@ -54,16 +54,16 @@ class Service(ABC):
         self._pause: asyncio.Future[None] | None = None
 
     def limit_queries(self, limiter: QueryLimiter) -> None:
-        """Let each query of `ask` wait for a permit. Call this before the start."""
+        """Let each query of `query` wait for a permit. Call this before the start."""
         self._limiter = limiter
 
-    async def ask(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
-        """Await a query with a timeout. See `ServiceHealth.ask`."""
+    async def query(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+        """Await a query with a timeout. See `ServiceHealth.query`."""
         if self._limiter is None:
-            return await self.health.ask(statement, seconds)
+            return await self.health.query(statement, seconds)
         with closing(statement):  # it may never get a permit
             async with self._limiter.permit():
-                return await self.health.ask(statement, seconds)
+                return await self.health.query(statement, seconds)
 
     @abstractmethod
     async def work(self) -> float:

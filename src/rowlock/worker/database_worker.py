@@ -18,9 +18,9 @@ from rowlock.worker.job_hooks import JobHooks
 from rowlock.worker.lease_renewer import RenewalService, RenewedLeases
 from rowlock.worker.maintenance.announcer import Announcer
 from rowlock.worker.maintenance.canceller import Canceller
-from rowlock.worker.maintenance.historian import HistoryWriter
+from rowlock.worker.maintenance.heartbeat import HeartbeatWriter
+from rowlock.worker.maintenance.history_writer import HistoryWriter
 from rowlock.worker.maintenance.listener import Listener
-from rowlock.worker.maintenance.presence import Presence
 from rowlock.worker.maintenance.rescuer import Rescuer
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S, Beat
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Outage, ServiceHealth
@@ -73,8 +73,8 @@ class DatabaseWorker:
         self.kept: list[RenewalService] = []
         """The services that run on the lease renewal thread."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
-        self._presence = Presence(db, self._health("heartbeat"), slots)
-        self._serving: list[Service] = [self._presence]
+        self._heartbeat = HeartbeatWriter(db, self._health("heartbeat"), slots)
+        self._serving: list[Service] = [self._heartbeat]
         """The services that must run until the last attempt has finished."""
         group.subscribe(db, self._wake)
         is_main = db.tenant is None  # the main schema starts and stops what the group shares
@@ -203,9 +203,9 @@ class DatabaseWorker:
 
     async def leave(self) -> None:
         """Record this worker's exit, and flush its history counts."""
-        await end_all([self._tasks[self._presence]])  # otherwise a late heartbeat could undo the exit
+        await end_all([self._tasks[self._heartbeat]])  # otherwise a late heartbeat could undo the exit
         with suppress(*DATABASE_FAILURES):
-            for service in (self._presence, *self._feature_services):
+            for service in (self._heartbeat, *self._feature_services):
                 await service.leave()
             await self._history_writer.work()
 

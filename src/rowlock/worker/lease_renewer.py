@@ -74,7 +74,7 @@ class RenewedLeases(Service):
         source: LeaseSource,
         attachments: AttachmentBuffer | None = None,
     ) -> None:
-        super().__init__(db.twin(), health)
+        super().__init__(db.clone(), health)
         self._attachments = attachments
         self._source = source
         self.held = held
@@ -111,7 +111,7 @@ class RenewedLeases(Service):
             self._lost_of(batch, gone)
         if self._attachments is not None and self._attachments.due and not self.health.outage.writes_wait():
             # Use a renewal's timeout, so that this write can't make a lease expire.
-            await self.ask(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / RENEW_DIVISOR))
+            await self.query(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / RENEW_DIVISOR))
         return self.pace_s
 
     async def close(self) -> None:
@@ -136,7 +136,7 @@ class RenewedLeases(Service):
 
     async def _query_within_lease(self, batch: Sequence[Attempt], statement: Coroutine[Any, Any, T]) -> T:
         shortest = min(hold.lease_s for hold in batch)
-        return await self.ask(statement, max(0.2, shortest / RENEW_DIVISOR))
+        return await self.query(statement, max(0.2, shortest / RENEW_DIVISOR))
 
     def _renew_singly(self, hold: Attempt) -> None:
         """Renew the lease of a locked row separately, so that waiting for the lock doesn't delay other renewals.

@@ -67,7 +67,7 @@ class Settler(Service):
         # Leave connections for claims and other settlements.
         self._max_singles = MAX_LOCK_WAITS if db.pool is None else max(0, min(MAX_LOCK_WAITS, db.pool - 2))
         self._waiting: deque[Entry] = deque()
-        self._under_way: list[Entry] = []
+        self._in_flight: list[Entry] = []
         self._unsure: set[str] = set()
         """Tokens of settlements whose statement failed. The write may still have been committed."""
         self._singles: dict[str, asyncio.Task[None]] = {}
@@ -87,7 +87,7 @@ class Settler(Service):
     @property
     def backlog(self) -> int:
         """How many settlements aren't written yet."""
-        return len(self._waiting) + len(self._under_way) + len(self._singles) + len(self._deferred) + self._lent
+        return len(self._waiting) + len(self._in_flight) + len(self._singles) + len(self._deferred) + self._lent
 
     def add(self, attempt: Attempt, settlement: Settlement) -> None:
         """Queue a settlement. The result goes to the attempt's owner."""
@@ -142,16 +142,16 @@ class Settler(Service):
         """Write one batch."""
         if not self._waiting:
             return IDLE_HEARTBEAT_S
-        batch = self._under_way = self._take()
+        batch = self._in_flight = self._take()
         repeated = bool(self._unsure) and any(entry.settlement.token in self._unsure for entry in batch)
         try:
             fault_points.hit("settling")
             settlements = [entry.settlement for entry in batch]
-            verdicts = await self.ask(self.db.arun(self.source.settle, settlements, repeated=repeated))
+            verdicts = await self.query(self.db.arun(self.source.settle, settlements, repeated=repeated))
         except BaseException as error:
             # The statement may have committed, so mark these as unsure. Retry them last and in smaller batches, so that
             # one bad settlement can't block the rest.
-            self._under_way = []
+            self._in_flight = []
             self._unsure.update(entry.settlement.token for entry in batch)
             self._size = max(1, len(batch) // 2)
             self._waiting.extend(batch)
@@ -159,7 +159,7 @@ class Settler(Service):
                 for entry in self._waiting:
                     entry.attempt.extend_renewal()
             raise
-        self._under_way = []
+        self._in_flight = []
         self._size = min(self._max_batch, self._size * 2)
         for entry, verdict in zip(batch, verdicts, strict=True):
             if verdict is SettleResult.BUSY:

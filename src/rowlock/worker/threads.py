@@ -86,7 +86,7 @@ class Threads:
         self._idle = threading.Semaphore(0)
         self._threads: list[threading.Thread] = []
         self._done: deque[Work] = deque()
-        self._told = False
+        self._wakeup_scheduled = False
         self._on_shortage: Callable[[BaseException], None] = lambda _: None
 
     def on_shortage(self, callback: Callable[[BaseException], None]) -> None:
@@ -141,12 +141,12 @@ class Threads:
             self._done.append(work)
             del work  # an idle thread must not keep a record's input alive
             # One wake-up of the event loop delivers all results that are ready.
-            if not self._told:
-                self._told = True
+            if not self._wakeup_scheduled:
+                self._wakeup_scheduled = True
                 self.call(self._deliver)
 
     def _deliver(self) -> None:
-        self._told = False  # reset first, so that a later result schedules a new wake-up
+        self._wakeup_scheduled = False  # reset first, so that a later result schedules a new wake-up
         while self._done:
             self._done.popleft().on_loop()
 

@@ -21,7 +21,7 @@ from rowlock.connections import Binding, async_connection, sync_connection
 from rowlock.errors import ConnectionTypeError
 from rowlock.features.batches import callbacks
 from rowlock.features.batches import sql as batches
-from rowlock.features.batches.sql import Then
+from rowlock.features.batches.sql import EnqueuedCallback
 from rowlock.model.batches import Batch
 from rowlock.store import operation as operate
 from rowlock.store.operation import Operation, Step
@@ -42,7 +42,12 @@ class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]
     """
 
     def __init__(
-        self, db: Database, binding: Binding, then: Call, joined: Callable[[], Any], on_empty: Callable[[Then], None]
+        self,
+        db: Database,
+        binding: Binding,
+        then: Call,
+        joined: Callable[[], Any],
+        on_empty: Callable[[EnqueuedCallback], None],
     ) -> None:
         self._db = db
         self._binding = binding
@@ -133,6 +138,6 @@ def _begin(db: Database, then: Call) -> Operation[Batch]:
     return Batch(id, db.name)
 
 
-def _end_empty(db: Database, batch: Batch, on_empty: Callable[[Then], None]) -> Operation[None]:
+def _end_empty(db: Database, batch: Batch, on_empty: Callable[[EnqueuedCallback], None]) -> Operation[None]:
     if then := (yield Step(lambda conn: callbacks.end_empty(conn, db, batch.id))):
         on_empty(then)

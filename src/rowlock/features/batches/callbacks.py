@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.errors import EnqueueValueError
 from rowlock.features.batches import sql as batches
 from rowlock.features.batches.ended import BatchEnded
-from rowlock.features.batches.sql import EndedPage, Then
+from rowlock.features.batches.sql import EndedPage, EnqueuedCallback
 from rowlock.model.enqueue_options import EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob
 from rowlock.model.limits import fill
@@ -75,12 +75,12 @@ def end_batches(conn: Connection, db: SqlContext, after: int = 0) -> EndedPage:
     return batches.end_ready(conn, db, after, _enqueue)
 
 
-def end_empty(conn: Connection, db: SqlContext, id: int) -> Then | None:
+def end_empty(conn: Connection, db: SqlContext, id: int) -> EnqueuedCallback | None:
     """End a batch that this transaction created, if no job was added to the batch."""
     return batches.end_empty(conn, db, id, _enqueue)
 
 
-def _enqueue(conn: Connection, db: SqlContext, stored: str, ended: BatchEnded) -> Then:
+def _enqueue(conn: Connection, db: SqlContext, stored: str, ended: BatchEnded) -> EnqueuedCallback:
     callback = msgspec.json.decode(stored, type=_Callback)
     request, counts = callback.request, asdict(ended)
     if callback.ended_parameter is not None:
@@ -91,4 +91,4 @@ def _enqueue(conn: Connection, db: SqlContext, stored: str, ended: BatchEnded) -
             request = msgspec.structs.replace(request, **{name: filled})
     insertion = Insertion(db, callback, [request])
     insertion.join(conn)
-    return Then(ended.id, callback.name, request, insertion.results()[0])
+    return EnqueuedCallback(ended.id, callback.name, request, insertion.results()[0])

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.records import MAX_BIGINT, cell
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Id = Annotated[int, typer.Argument(metavar="ID", min=1, max=MAX_BIGINT, help="The batch's id.", show_default=False)]
 
 
-@sentences
+@exit_on_error
 def show(id: Id, app: Application = None, database: DatabaseOption = None, json: Json = False) -> None:
     """Show one batch: whether it is open, what it waits for, and how many of its jobs ended in which way.
 
@@ -29,8 +29,8 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
       rowlock batches show 7 newsroom.main:app
       rowlock batches show 7 --json
     """
-    with closing(application(app)) as program:
-        batch = program.batches.get(id, database=database)
+    with closing(application(app)) as loaded_app:
+        batch = loaded_app.batches.get(id, database=database)
     if json:
         output.document(asdict(batch))
         return

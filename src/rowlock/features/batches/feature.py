@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from rowlock.errors import WrongDatabase
 from rowlock.features.batches import sql
-from rowlock.features.batches.closer import Closer
+from rowlock.features.batches.finalizer import BatchFinalizer
 from rowlock.model.batches import HEADER, batch_id
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
@@ -60,17 +60,21 @@ class BatchesFeature(Feature):
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
-        closer = Closer(
-            context.db, context.health("batches"), context.resources.events, context.app._meter, on_made=context.wake
+        finalizer = BatchFinalizer(
+            context.db,
+            context.health("batches"),
+            context.resources.events,
+            context.app._meter,
+            on_enqueued=context.wake,
         )
 
         def settled(record: Claimed) -> None:
             # A substring test is cheaper than parsing the headers. A false match only costs a poll.
             if record.headers is not None and HEADER in str(record.headers):
-                closer.poll_soon()
+                finalizer.poll_soon()
 
         context.hooks.after_settlement.append(settled)
-        return [closer]
+        return [finalizer]
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,8 @@ from rowlock.worker.application import AppView
 class Batches:
     """Queries for an application's batches. To create a batch, use `app.batch(…)`."""
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
 
     def get(self, id: int, *, database: str | None = None) -> BatchStatus:
         """Return one batch, with the number of its jobs in each state.
@@ -25,8 +25,8 @@ class Batches:
         Raises:
             NotFound: There is no such batch.
         """
-        return pick(self._program.databases, database).run(in_snapshot(get), checked_id(id))
+        return pick(self._app.databases, database).run(in_snapshot(get), checked_id(id))
 
     async def aget(self, id: int, *, database: str | None = None) -> BatchStatus:
         """`get` for async code, with the same arguments, result and errors."""
-        return await pick(self._program.databases, database).aread(in_snapshot(get), checked_id(id))
+        return await pick(self._app.databases, database).aread(in_snapshot(get), checked_id(id))

@@ -39,7 +39,7 @@ NOT_ENDED = (State.PENDING, State.RUNNING, State.BLOCKED)
 PURGED = "purged"
 
 
-class Then(NamedTuple):
+class EnqueuedCallback(NamedTuple):
     """The callback job that was enqueued when a batch ended."""
 
     batch: int
@@ -48,13 +48,13 @@ class Then(NamedTuple):
     enqueued: Enqueued
 
 
-EnqueueCallback = Callable[[Connection, "SqlContext", str, BatchEnded], Then]
+EnqueueCallback = Callable[[Connection, "SqlContext", str, BatchEnded], EnqueuedCallback]
 
 
 class EndedPage(NamedTuple):
     """The batches that were ended, and what to pass as `after` for the next page. 0 starts over."""
 
-    ended: list[Then]
+    ended: list[EnqueuedCallback]
     next: int
 
 
@@ -154,7 +154,7 @@ SELECT coalesce(j.state, m.outcome, 'purged') AS job_state, count(*) AS jobs, ma
 def end_ready(conn: Connection, db: SqlContext, after: int, enqueue: EnqueueCallback) -> EndedPage:
     """End the batches above the id `after` whose jobs have all ended. Enqueue the callback of each."""
     ids = [row.id for row in fetch(conn, text(_READY), {"after": after})]
-    ended: list[Then] = []
+    ended: list[EnqueuedCallback] = []
     for id in ids:
         with db.transaction(conn):
             then = _end(conn, db, id, enqueue)
@@ -163,13 +163,13 @@ def end_ready(conn: Connection, db: SqlContext, after: int, enqueue: EnqueueCall
     return EndedPage(ended, ids[-1] if len(ids) == PAGE else 0)
 
 
-def end_empty(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> Then | None:
+def end_empty(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> EnqueuedCallback | None:
     """End a batch that this transaction created, if no job was added to the batch."""
     there = conn.execute(select(schema.batch_job.c.job_id).where(schema.batch_job.c.batch == id).limit(1)).first()
     return _end(conn, db, id, enqueue) if there is None else None
 
 
-def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> Then | None:
+def _end(conn: Connection, db: SqlContext, id: int, enqueue: EnqueueCallback) -> EnqueuedCallback | None:
     """End a batch, or store which job it waits for. Skip a batch that is locked or has already ended."""
     c = schema.batch.c
     wanted = select(c.request).where(c.id == id, c.ended_at.is_(None)).with_for_update(skip_locked=True)

@@ -37,7 +37,7 @@ class Debouncer(Service):
     async def work(self) -> float:
         """Handle one page of calls. Return the seconds until the next poll, 0 if more may remain."""
         began = monotonic()
-        due, waits = await self.ask(self.db.aread(_poll, self._skipped))
+        due, waits = await self.query(self.db.aread(_poll, self._skipped))
         self._is_used |= bool(due or waits)
         if due:
             merged = await self._merge({row.key_hash for row in due}, promote=False)
@@ -56,7 +56,7 @@ class Debouncer(Service):
     async def _merge(self, key_hashes: Collection[str], *, promote: bool) -> set[int]:
         """Merge these keys, and return the ids of the rows that were handled."""
         context = self._context
-        merge = await self.ask(self.db.arun(_merge, key_hashes, promote=promote))
+        merge = await self.query(self.db.arun(_merge, key_hashes, promote=promote))
         if merge is None:
             return set()
         for call, enqueued in merge.promoted:

@@ -25,7 +25,7 @@ class Expirer(Service):
 
     async def work(self) -> float:
         """Cancel one page of expired jobs. Return the seconds until the next poll, 0 if more may remain."""
-        page = await self.ask(self.db.arun_if_due(cancel_expired, self._locked))
+        page = await self.query(self.db.arun_if_due(cancel_expired, self._locked))
         for job, count in Counter(each.job for each in page.cancelled).items():
             log.warning("database %r: cancelled %s of %r", self.db.name, counted(count, "expired job"), job)
         self._resources.events.emit_moved(page.cancelled, self.db.name, self._resources.tally)

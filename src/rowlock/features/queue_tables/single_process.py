@@ -18,7 +18,7 @@ class SingleProcessLock:
     """
 
     def __init__(self, db: Database, names: Sequence[str]) -> None:
-        path = table_dialect(db).place_of_keys(db) if names else None
+        path = table_dialect(db).lock_file_path(db) if names else None
         self._db = db
         self._names = names
         self._lock = None if path is None else FileLock(path)

@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.outage import ServiceHealth
     from rowlock.worker.resources import WorkerResources
 
-Bury = Callable[[int], Awaitable["list[Rescued]"]]
+FailExhausted = Callable[[int], Awaitable["list[Rescued]"]]
 """A function that dead-letters exhausted rows, up to a given limit, and returns the moved rows."""
-MAX_BURIED = 200
+MAX_EXHAUSTED = 200
 MAX_PAUSE_S = 5.0
 
 
@@ -65,13 +65,15 @@ class SubscriptionWorker:
         claim = subscription.table.claim
         if isinstance(claim, Lease):
             source = LeasedRows(queue)
-            self.slots, claimer, bury = self._by_statements(source, size)
+            self.slots, claimer, fail_exhausted = self._by_statements(source, size)
             self.kept = RenewedLeases(db, health(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source)
         elif db.holds_by_session:
             source = RowLockedRows(queue) if isinstance(claim, RowLock) else AdvisoryLockedRows(queue)
-            self.slots, claimer, bury = self._by_locks(source, size)
+            self.slots, claimer, fail_exhausted = self._by_locks(source, size)
         else:
-            self.slots, claimer, bury = self._by_statements(ProcessLockedRows(queue, keys.part(self.held)), size)
+            self.slots, claimer, fail_exhausted = self._by_statements(
+                ProcessLockedRows(queue, keys.part(self.held)), size
+            )
         self.producer = Producer(
             self.slots,
             claimer,
@@ -83,9 +85,9 @@ class SubscriptionWorker:
         self.exhausted: ExhaustedRows | None = None
         """The service that dead-letters rows without attempts left. None if attempts are unlimited."""
         if subscription.max_attempts is not None and queue.column("attempt") is not None:
-            self.exhausted = ExhaustedRows(resources, rows, health(f"set aside:{name}"), bury)
+            self.exhausted = ExhaustedRows(resources, rows, health(f"set aside:{name}"), fail_exhausted)
 
-    def _by_statements(self, source: LeasedRows | ProcessLockedRows, size: int) -> tuple[Slots, Claimer, Bury]:
+    def _by_statements(self, source: LeasedRows | ProcessLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that any connection can settle."""
         db, name = self._rows.db, self._rows.subscription.name
         settler = Settler(db, self._health(f"settler:{name}"), source)
@@ -95,12 +97,12 @@ class SubscriptionWorker:
             self._resources, self._rows, self.held, settler, transactions, queue=name, size=size, writer=writer
         )
 
-        async def bury(limit: int) -> list[Rescued]:
-            return await self._claiming.ask(db.arun_if_due(source.bury_exhausted, limit))
+        async def fail_exhausted(limit: int) -> list[Rescued]:
+            return await self._claiming.query(db.arun_if_due(source.fail_exhausted, limit))
 
-        return slots, LeaseClaimer(slots, self._claiming, source, self._skip), bury
+        return slots, LeaseClaimer(slots, self._claiming, source, self._skip), fail_exhausted
 
-    def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, Bury]:
+    def _by_locks(self, source: RowLockedRows | AdvisoryLockedRows, size: int) -> tuple[Slots, Claimer, FailExhausted]:
         """Create the slots, claimer and dead-letter function for rows that stay locked by the claiming connection."""
         subscription, claiming = self._rows.subscription, self._claiming
         connections = LockConnections(
@@ -118,7 +120,7 @@ class SubscriptionWorker:
         suspects = Suspects(slots, connections, source, claiming, self._skip, noted=noted)
         self.monitored = Monitored(connections, self.held)
         claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
-        return slots, claimer, claimer.bury_exhausted
+        return slots, claimer, claimer.fail_exhausted
 
     def _skip(self) -> Skip:
         return self._queue.to_skip(self.held)
@@ -127,18 +129,20 @@ class SubscriptionWorker:
 class ExhaustedRows(Service):
     """Moves rows without attempts left to the dead letter."""
 
-    def __init__(self, resources: WorkerResources, rows: RowRegistry, health: ServiceHealth, bury: Bury) -> None:
+    def __init__(
+        self, resources: WorkerResources, rows: RowRegistry, health: ServiceHealth, fail_exhausted: FailExhausted
+    ) -> None:
         super().__init__(rows.db, health)
         self._resources = resources
         self._name = rows.subscription.name
         self._pause_s = min(MAX_PAUSE_S, rows.timing.lease_ms / 4000)
-        self._bury = bury
+        self._fail_exhausted = fail_exhausted
 
     async def work(self) -> float:
         """Process one batch. Return 0 if more rows may remain."""
-        found = await self._bury(MAX_BURIED)
-        self.health.note_answer()
+        found = await self._fail_exhausted(MAX_EXHAUSTED)
+        self.health.record_success()
         if found:
             log.warning("%s: gave up %s without attempts left", self._name, counted(len(found), "row"))
             self._resources.events.emit_moved(found, self.db.name, self._resources.tally)
-        return self._pause_s if len(found) < MAX_BURIED else 0.0
+        return self._pause_s if len(found) < MAX_EXHAUSTED else 0.0

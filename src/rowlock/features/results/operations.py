@@ -30,9 +30,9 @@ UNFINISHED = (State.PENDING, State.RUNNING)
 class Results:
     """The results of an application's jobs."""
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
-        self._records = StoredJobs(program)
+    def __init__(self, app: AppView) -> None:
+        self._app = app
+        self._records = StoredJobs(app)
 
     def get(self, job: Job[Any, Any], id: int) -> Any:
         """Return what the handler returned for this job. See `Job.result`."""
@@ -81,7 +81,7 @@ class Results:
             )
         if not 0 <= checked_id(id) <= MAX_ID:  # out of range for BIGINT
             raise _not_found(job, id)
-        return in_current_schema(self._program.databases, job.database)
+        return in_current_schema(self._app.databases, job.database)
 
 
 def _own(job: Job[Any, Any], id: int, found: Found) -> Found:

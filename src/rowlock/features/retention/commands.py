@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import sentences
+from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 
@@ -20,7 +20,7 @@ DryRun = Annotated[
 ]
 
 
-@sentences
+@exit_on_error
 def retention(
     app: Application = None, database: DatabaseOption = None, dry_run: DryRun = False, json: Json = False
 ) -> None:
@@ -34,9 +34,9 @@ def retention(
       rowlock retention newsroom.main:app
       rowlock retention --dry-run --json
     """
-    with closing(application(app)) as program:
-        plans = program.retention.plan(dry_run=dry_run, database=database)
-        violations = program.retention.violations()
+    with closing(application(app)) as loaded_app:
+        plans = loaded_app.retention.plan(dry_run=dry_run, database=database)
+        violations = loaded_app.retention.violations()
     if json:
         output.document({"tables": [_as_json(each) for each in plans], "violations": violations})
         return

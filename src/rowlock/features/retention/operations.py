@@ -16,8 +16,8 @@ from rowlock.worker.feature import consumed_tables
 class RetentionView:
     """A read-only view of the retention policies: `app.retention`."""
 
-    def __init__(self, program: AppView) -> None:
-        self._program = program
+    def __init__(self, app: AppView) -> None:
+        self._app = app
 
     def plan(self, *, dry_run: bool = False, database: str | None = None) -> list[RetentionPlan]:
         """Return each declared table with its class, how long its rows are kept, and when the next sweep is due.
@@ -40,16 +40,16 @@ class RetentionView:
 
     def violations(self) -> list[str]:
         """Return a message for each override in the settings that is rejected."""
-        found = lifecycles_of(self._program).unknown_overrides(self._program.settings.retention.overrides)
-        for db in self._program.databases.values():
+        found = lifecycles_of(self._app).unknown_overrides(self._app.settings.retention.overrides)
+        for db in self._app.databases.values():
             found += [each.violation for each, _ in self._subjects(db) if each.violation is not None]
         return list(dict.fromkeys(found))
 
     def _wanted(self, database: str | None) -> list[Database]:
-        databases = self._program.databases
+        databases = self._app.databases
         return list(databases.values()) if database is None else [pick(databases, database)]
 
     def _subjects(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
-        program, lifecycles = self._program, lifecycles_of(self._program)
-        subjects = lifecycles.subjects(db, program.settings.retention.overrides, consumed_tables(program))
+        app, lifecycles = self._app, lifecycles_of(self._app)
+        subjects = lifecycles.subjects(db, app.settings.retention.overrides, consumed_tables(app))
         return [(subject, lifecycles.highest(subject.name)) for subject in subjects]

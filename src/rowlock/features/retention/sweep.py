@@ -190,7 +190,7 @@ class Sweep:
                 break
             fault_points.hit("sweeper")
             try:
-                rows = await self._blocking(partial(_ask_guard, guard, rows))
+                rows = await self._blocking(partial(_apply_guard, guard, rows))
             except GuardFailed as failure:
                 name, why = getattr(guard, "__qualname__", type(guard).__name__), _named(failure.__cause__ or failure)
                 self._note(walk, f"guard {name} failed with {why}; the rows of its batch stay")
@@ -262,7 +262,7 @@ class Sweep:
         self._errors[f"table {walk.subject.name!r} of database {self._db.name!r} {what}"] += 1
 
 
-def _ask_guard(guard: Guard, rows: list[Any]) -> list[Any]:
+def _apply_guard(guard: Guard, rows: list[Any]) -> list[Any]:
     """Return the rows that the guard allows to be deleted, in their order. Raise `GuardFailed`."""
     try:
         return _chosen(guard(tuple(rows)), rows)

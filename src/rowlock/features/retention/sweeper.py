@@ -44,7 +44,7 @@ class Sweeper(Service):
 
     def __init__(
         self,
-        program: AppView,
+        app: AppView,
         db: Database,
         health: ServiceHealth,
         events: Events,
@@ -54,7 +54,7 @@ class Sweeper(Service):
         paced: bool = True,
     ) -> None:
         super().__init__(db, health)
-        self._program = program
+        self._app = app
         self._events = events
         self._blocking = blocking
         self._token = token or secrets.token_hex(16)
@@ -71,28 +71,28 @@ class Sweeper(Service):
 
     async def work(self) -> float:
         """Sweep if it is time. Return the seconds until the next poll."""
-        wait, _ = await self.ask(self.db.aread(peek, EVERY, self._token))
+        wait, _ = await self.query(self.db.aread(peek, EVERY, self._token))
         if not wait and await self.sweep(early=False) is not None:
-            wait, _ = await self.ask(self.db.aread(peek, EVERY, self._token))
+            wait, _ = await self.query(self.db.aread(peek, EVERY, self._token))
         return min(max(wait, 0.05), LONGEST_PAUSE_S)
 
     async def sweep(self, *, early: bool = True) -> SweepReport | None:
         """Sweep once. Return None if another process is sweeping, or if it isn't time yet and `early` is False."""
-        db, program = self.db, self._program
+        db, app = self.db, self._app
         fault_points.hit("sweeper")
-        turn = await self.ask(db.arun(take, self._token, EVERY, early=early))
+        turn = await self.query(db.arun(take, self._token, EVERY, early=early))
         if turn is None:
             return None
-        longest_s = program.settings.job.sweep_ms / 1000
+        longest_s = app.settings.job.sweep_ms / 1000
         self.health.worked(longest_s + RECLAIM_S + TIMEOUT_S)  # so a user's guard that hangs shows in the health report
         begun = monotonic()
-        lifecycles, overrides = lifecycles_of(program), program.settings.retention.overrides
-        subjects = lifecycles.subjects(db, overrides, consumed_tables(program))
+        lifecycles, overrides = lifecycles_of(app), app.settings.retention.overrides
+        subjects = lifecycles.subjects(db, overrides, consumed_tables(app))
         sweep = Sweep(
             db,
             subjects,
             turn,
-            databases=program.databases,
+            databases=app.databases,
             blocking=self._blocking,
             until=begun + longest_s,
             paced=self._paced,
@@ -104,13 +104,13 @@ class Sweeper(Service):
         took = monotonic() - begun
         violations = [each.violation for each in subjects if each.violation is not None]
         violations += lifecycles.unknown_overrides(overrides)
-        violations += await self.ask(db.aread(left_behind, list(program.databases)))
+        violations += await self.query(db.aread(left_behind, list(app.databases)))
         report = replace(sweep.report(), violations=tuple(violations), seconds=took)
         if report.swept:
             report = replace(report, reclaimed=await self._reclaim())
         fault_points.hit("sweeper")
         pause = EVERY if report.finished else timedelta(seconds=took)
-        await self.ask(db.arun(give_back, turn, pause, sweep.position()))
+        await self.query(db.arun(give_back, turn, pause, sweep.position()))
         self._report(report)
         return report
 
@@ -154,13 +154,13 @@ class Sweeper(Service):
                     )
 
 
-def sweepers(program: AppView, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:
+def sweepers(app: AppView, resources: WorkerResources, outages: Mapping[str, Outage]) -> list[Sweeper]:
     """Create a sweeper for each database, even without queues. `outages` has the existing outage trackers."""
     made: list[Sweeper] = []
-    for name, db in served_databases(program).items():
+    for name, db in served_databases(app).items():
         beat = resources.health.beat(
-            "sweeper" if len(program.databases) == 1 else f"sweeper@{name}", optional=db.tenant is not None
+            "sweeper" if len(app.databases) == 1 else f"sweeper@{name}", optional=db.tenant is not None
         )
-        outage = outages.get(name) or Outage(db, resources.events, program._meter)
-        made.append(Sweeper(program, db, ServiceHealth(outage, beat), resources.events))
+        outage = outages.get(name) or Outage(db, resources.events, app._meter)
+        made.append(Sweeper(app, db, ServiceHealth(outage, beat), resources.events))
     return made

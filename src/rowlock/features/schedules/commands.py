@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 import typer
 
 from rowlock.cli import output
-from rowlock.cli.failing import CommandError, sentences
+from rowlock.cli.failing import CommandError, exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.model.durations import about, parsed
@@ -57,7 +57,7 @@ def bare(context: typer.Context) -> None:
         list_()
 
 
-@sentences
+@exit_on_error
 def list_(
     app: Application = None,
     search: Search = None,
@@ -77,8 +77,8 @@ def list_(
       rowlock schedules list newsroom.main:app
       rowlock schedules list --search digest --json
     """
-    with closing(application(app)) as program:
-        found = program.schedules.list(search=search, after=after, limit=limit, database=database)
+    with closing(application(app)) as loaded_app:
+        found = loaded_app.schedules.list(search=search, after=after, limit=limit, database=database)
     by_database = {name: list(infos) for name, infos in groupby(found, lambda info: info.database)}
     if json:
         output.document([_document(each) for each in found])
@@ -91,7 +91,7 @@ def list_(
             output.note(f"there may be more; continue with --database {quote(name)} --after {quote(infos[-1].name)}")
 
 
-@sentences
+@exit_on_error
 def show(
     name: Name, app: Application = None, payload: Payload = False, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -101,8 +101,8 @@ def show(
     Examples:
       rowlock schedules show digest:42 newsroom.main:app --payload
     """
-    with closing(application(app)) as program:
-        info = program.schedules.get(name, database=database)
+    with closing(application(app)) as loaded_app:
+        info = loaded_app.schedules.get(name, database=database)
     document = _document(info) | ({"arguments": info.arguments} if payload else {})
     lines = [f"{field:<12} {cell}" for field in document if (cell := _cell(info, field))]
     if json:
@@ -112,7 +112,7 @@ def show(
             output.line(line)
 
 
-@sentences
+@exit_on_error
 def put(
     name: Name,
     job: JobName,
@@ -136,19 +136,19 @@ def put(
     from rowlock.model.job import Call
 
     options: dict[str, Any] = {"catch_up": catch_up, "overlap": overlap}
-    with closing(application(app)) as program:
-        if (target := program.declared_jobs.get(job)) is None:
-            raise CommandError(f"the application has no job {job!r}{did_you_mean(job, program.declared_jobs)}")
+    with closing(application(app)) as loaded_app:
+        if (target := loaded_app.declared_jobs.get(job)) is None:
+            raise CommandError(f"the application has no job {job!r}{did_you_mean(job, loaded_app.declared_jobs)}")
         try:
-            encoded = target._parameters.encode(target._parameters.decode(arguments), program._payload_max)
+            encoded = target._parameters.encode(target._parameters.decode(arguments), loaded_app._payload_max)
         except CorruptPayload as error:
             raise CommandError(f"--arguments don't fit job {job!r}: {error}") from None
         call = Call(target, target._request(encoded), {})
-        created = program.schedules.put(name, call, _trigger(expr, timezone), **options)
+        created = loaded_app.schedules.put(name, call, _trigger(expr, timezone), **options)
     output.answer(f"{name}: {'created' if created else 'replaced'}", {"name": name, "created": created}, json=json)
 
 
-@sentences
+@exit_on_error
 def delete(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -158,13 +158,13 @@ def delete(
     Examples:
       rowlock schedules delete digest:42 newsroom.main:app
     """
-    with closing(application(app)) as program:
-        if not program.schedules.delete(name, by=by, database=database):
+    with closing(application(app)) as loaded_app:
+        if not loaded_app.schedules.delete(name, by=by, database=database):
             raise CommandError(f"there is no schedule {name!r}; `rowlock schedules list` shows them")
     output.answer(f"{name}: deleted", {"name": name, "deleted": True}, json=json)
 
 
-@sentences
+@exit_on_error
 def run(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -174,12 +174,12 @@ def run(
     Examples:
       rowlock schedules run report.daily newsroom.main:app
     """
-    with closing(application(app)) as program:
-        id = program.schedules.run(name, by=by, database=database)
+    with closing(application(app)) as loaded_app:
+        id = loaded_app.schedules.run(name, by=by, database=database)
     output.answer(f"{name}: job {id} is due now", {"name": name, "id": id}, json=json)
 
 
-@sentences
+@exit_on_error
 def pause(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -189,13 +189,13 @@ def pause(
     Examples:
       rowlock schedules pause report.daily newsroom.main:app --by ann
     """
-    with closing(application(app)) as program:
-        changed = program.schedules.pause(name, by=by, database=database)
-    said = "paused" if changed else "was paused already"
-    output.answer(f"{name}: {said}", {"name": name, "paused": True, "changed": changed}, json=json)
+    with closing(application(app)) as loaded_app:
+        changed = loaded_app.schedules.pause(name, by=by, database=database)
+    message = "paused" if changed else "was paused already"
+    output.answer(f"{name}: {message}", {"name": name, "paused": True, "changed": changed}, json=json)
 
 
-@sentences
+@exit_on_error
 def resume(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -205,13 +205,13 @@ def resume(
     Examples:
       rowlock schedules resume report.daily newsroom.main:app
     """
-    with closing(application(app)) as program:
-        changed = program.schedules.resume(name, by=by, database=database)
-    said = "resumed" if changed else "wasn't paused"
-    output.answer(f"{name}: {said}", {"name": name, "paused": False, "changed": changed}, json=json)
+    with closing(application(app)) as loaded_app:
+        changed = loaded_app.schedules.resume(name, by=by, database=database)
+    message = "resumed" if changed else "wasn't paused"
+    output.answer(f"{name}: {message}", {"name": name, "paused": False, "changed": changed}, json=json)
 
 
-@sentences
+@exit_on_error
 def accept(name: Name, app: Application = None, by: By = None, json: Json = False) -> None:
     """Accept a schedule's changed times. They apply from now on, and missed runs are skipped.
 
@@ -221,13 +221,13 @@ def accept(name: Name, app: Application = None, by: By = None, json: Json = Fals
     Examples:
       rowlock schedules accept report.daily newsroom.main:app --by ann
     """
-    with closing(application(app)) as program:
-        accepted = program.schedules.accept(name, by=by)
-    said = "accepted" if accepted else "nothing has changed"
-    output.answer(f"{name}: {said}", {"name": name, "accepted": accepted}, json=json)
+    with closing(application(app)) as loaded_app:
+        accepted = loaded_app.schedules.accept(name, by=by)
+    message = "accepted" if accepted else "nothing has changed"
+    output.answer(f"{name}: {message}", {"name": name, "accepted": accepted}, json=json)
 
 
-@sentences
+@exit_on_error
 def forget(
     name: Name, app: Application = None, by: By = None, database: DatabaseOption = None, json: Json = False
 ) -> None:
@@ -239,12 +239,12 @@ def forget(
     Examples:
       rowlock schedules forget report.weekly newsroom.main:app
     """
-    with closing(application(app)) as program:
-        program.schedules.forget(name, by=by, database=database)
+    with closing(application(app)) as loaded_app:
+        loaded_app.schedules.forget(name, by=by, database=database)
     output.answer(f"{name}: forgotten", {"name": name, "forgotten": True}, json=json)
 
 
-@sentences
+@exit_on_error
 def explain(
     expr: Expression, start: From = None, timezone: Zone = "UTC", count: CountOption = 5, json: Json = False
 ) -> None:

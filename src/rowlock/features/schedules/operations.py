@@ -39,8 +39,8 @@ ChooseConnection = Callable[[Job[Any, Any], object, bool], Any]
 class Schedules:
     """The schedules of an application: those declared in code, and those created with `put`."""
 
-    def __init__(self, program: AppView, choose: ChooseConnection = lambda _job, given, _detached: given) -> None:
-        self._program = program
+    def __init__(self, app: AppView, choose: ChooseConnection = lambda _job, given, _detached: given) -> None:
+        self._app = app
         self._choose = choose
 
     def put(
@@ -121,11 +121,11 @@ class Schedules:
         Raises:
             NotFound: There is no such schedule.
         """
-        return self._locate(name, database)[0].run(inspection.get, self._program, name)
+        return self._locate(name, database)[0].run(inspection.get, self._app, name)
 
     async def aget(self, name: str, *, database: str | None = None) -> ScheduleInfo:
         """`get` for async code, with the same arguments, result and errors."""
-        return await self._locate(name, database)[0].aread(inspection.get, self._program, name)
+        return await self._locate(name, database)[0].aread(inspection.get, self._app, name)
 
     def list(
         self,
@@ -147,7 +147,7 @@ class Schedules:
             ArgumentError: A value has a wrong type or is out of bounds.
         """
         page = _checked_page(search, after, limit)
-        return [info for db in self._databases(database) for info in db.run(inspection.list_, self._program, *page)]
+        return [info for db in self._databases(database) for info in db.run(inspection.list_, self._app, *page)]
 
     async def alist(
         self,
@@ -159,7 +159,7 @@ class Schedules:
     ) -> list[ScheduleInfo]:
         """`list` for async code, with the same arguments, result and errors."""
         page, databases = _checked_page(search, after, limit), self._databases(database)
-        return [info for db in databases for info in await db.aread(inspection.list_, self._program, *page)]
+        return [info for db in databases for info in await db.aread(inspection.list_, self._app, *page)]
 
     def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
         """Accept a declared schedule's changed times. They apply from now on, and missed runs are skipped.
@@ -265,24 +265,24 @@ class Schedules:
     # --- helpers ------------------------------------------------------------------------------------------
 
     def _databases(self, name: str | None) -> Sequence[Database]:
-        return [*self._program.databases.values()] if name is None else [pick(self._program.databases, name)]
+        return [*self._app.databases.values()] if name is None else [pick(self._app.databases, name)]
 
     def _declared(self, name: str) -> Definition | None:
         check_text(name, what="the schedule's name", high=KEY_BYTES, error_class=ArgumentError)
-        return declared_schedules(self._program).get(name)
+        return declared_schedules(self._app).get(name)
 
     def _locate(self, name: str, database: str | None) -> tuple[Database, Definition | None]:
         """Return a schedule's database, and its declaration if it has one."""
         own = self._declared(name)
         if own is not None and database in (None, own.job.database):
-            return pick(self._program.databases, own.job.database), own
+            return pick(self._app.databases, own.job.database), own
         if database is None:
-            used = sorted({job.database for job in self._program.declared_jobs.values()})
+            used = sorted({job.database for job in self._app.declared_jobs.values()})
             if len(used) > 1:
                 raise ArgumentError(f"schedule {shown(name)} can be in {' or '.join(used)}; name its database")
             if used:
-                return in_current_schema(self._program.databases, used[0]), None
-        return pick(self._program.databases, database), None
+                return in_current_schema(self._app.databases, used[0]), None
+        return pick(self._app.databases, database), None
 
     def _definition(
         self, name: str, given: object, when: When, connection: object, options: ScheduleOptions
@@ -290,11 +290,11 @@ class Schedules:
         """Check the arguments of `put`. Return the database, the schedule, and the connection to join."""
         if self._declared(name):
             raise changes.declared_error(name)
-        where, jobs = f"schedule {shown(name)}", self._program.declared_jobs
+        where, jobs = f"schedule {shown(name)}", self._app.declared_jobs
         call, schedule = checked_call(given, jobs, where=where), schedule_of(when, options, where=where)
         joined = self._choose(call.job, *shared_connection([call], jobs, connection, False, who="schedules.put"))
         definition = Definition((name,), call.job, schedule, lambda: call, where, declared=False)
-        return of_call(self._program.databases, call), definition, joined
+        return of_call(self._app.databases, call), definition, joined
 
     def _delete(
         self, name: str, connection: object, *, by: str | None = None, database: str | None = None
@@ -303,7 +303,7 @@ class Schedules:
         if own is not None:
             raise changes.declared_error(name)
         # Join the transaction that an enqueue in this database would join.
-        job = next((job for job in self._program.declared_jobs.values() if job.database == db.declared_name), None)
+        job = next((job for job in self._app.declared_jobs.values() if job.database == db.declared_name), None)
         joined = connection if job is None else self._choose(job, connection, False)
         return db, _atomically(db, lambda conn: changes.delete(conn, db, name, by)), joined
 
@@ -311,7 +311,7 @@ class Schedules:
         own, by = self._declared(name), checked_by(by)
         if own is None:
             raise NotFound(f"the application declares no schedule {shown(name)}; `rowlock schedules list` shows them")
-        db = pick(self._program.databases, own.job.database)
+        db = pick(self._app.databases, own.job.database)
         return db, _atomically(db, lambda conn: changes.accept(conn, db, own, by))
 
     def _forget(
@@ -343,13 +343,13 @@ class Schedules:
         self, name: str, *, by: str | None = None, database: str | None = None
     ) -> tuple[Database, Operation[int]]:
         (db, own), by = self._locate(name, database), checked_by(by)
-        events = Events(self._program._hooks)
+        events = Events(self._app._hooks)
 
         def enqueue(conn: Connection) -> tuple[Call, Enqueued]:
             seen = sql.read(conn, db, own.names if own else [name])
             rows = self._lock(conn, db, name, own)
             row, now = sql.furthest(rows), database_now(conn, db)
-            resolved = (own.schedule, own.call()) if own else Resolver(self._program, db).resolve(row)
+            resolved = (own.schedule, own.call()) if own else Resolver(self._app, db).resolve(row)
             if isinstance(resolved, sql.Fault):
                 raise InvalidState(f"schedule {shown(name)} can't run, because {reason(resolved, row.job)}; {ADVICE}")
             schedule, call = resolved
@@ -372,7 +372,7 @@ class Schedules:
 
         def operation() -> Operation[int]:
             call, job = yield from _atomically(db, enqueue)
-            events.enqueued(self._program._meter, call.job.name, db.name, [call.request], [job])
+            events.enqueued(self._app._meter, call.job.name, db.name, [call.request], [job])
             db.wakeups.enqueued([call.request], [job])
             return job.id
 
@@ -384,7 +384,7 @@ class Schedules:
             changes.create(conn, db, own)
         if rows := sql.lock(conn, own.names if own else [name]):
             return rows
-        raise changes.not_found(db, name, did_you_mean(name, Resolver(self._program, db).by_name))
+        raise changes.not_found(db, name, did_you_mean(name, Resolver(self._app, db).by_name))
 
 
 def _checked_page(

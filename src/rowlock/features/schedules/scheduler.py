@@ -23,7 +23,7 @@ from rowlock.store.types import JobVersion
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import ServiceContext
-from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.error_log import describe_error, log
 
 POLL_S = 1.0
 """The poll interval, for schedules that other processes create. A longer `job.poll_ms` lengthens it."""
@@ -61,13 +61,13 @@ class Scheduler(Service):
     async def work(self) -> float:
         """Enqueue one batch of due runs. Return the pause in seconds, 0 if more may be due."""
         fault_points.hit("scheduler")
-        now, next_at = await self.ask(self.db.aread(sql.poll))
+        now, next_at = await self.query(self.db.aread(sql.poll))
         if self._resolver.declared and _has_passed(heartbeats.INTERVAL, self._heartbeat_at, now):
-            await self.ask(self.db.arun(heartbeats.write, self._id, self._resolver.declared))
+            await self.query(self.db.arun(heartbeats.write, self._id, self._resolver.declared))
             self._heartbeat_at = now
         if _has_passed(REFRESH, self._refreshed_at, now):
             await self._refresh(now)
-            now, next_at = await self.ask(self.db.aread(sql.poll))
+            now, next_at = await self.query(self.db.aread(sql.poll))
         elif self._changed:
             await self._register(self._changed)
         if next_at is None or self._context.resources.draining:
@@ -94,8 +94,8 @@ class Scheduler(Service):
 
     async def _refresh(self, now: datetime) -> None:
         await self._register(self._resolver.declared)
-        for problem, version in await self.ask(self.db.aread(self._runnable_again)):
-            while await self.ask(self.db.arun(sql.reactivate_version, problem, version)):
+        for problem, version in await self.query(self.db.aread(self._runnable_again)):
+            while await self.query(self.db.arun(sql.reactivate_version, problem, version)):
                 pass
         self._refreshed_at = now
 
@@ -115,7 +115,7 @@ class Scheduler(Service):
     async def _register(self, declared: Sequence[Definition]) -> None:
         follow, changed = self._resolver.follow, list[Definition]()
         for start in range(0, len(declared), 100):  # each call must end within the service's timeout
-            changed += await self.ask(self.db.arun(changes.register, declared[start : start + 100], follow=follow))
+            changed += await self.query(self.db.arun(changes.register, declared[start : start + 100], follow=follow))
         for each in changed:
             if each in self._changed:
                 continue
@@ -135,7 +135,7 @@ class Scheduler(Service):
         self._failed_at = {name: at for name, at in self._failed_at.items() if not _has_passed(RETRY, at, now)}
         dispatch = self._dispatcher.dispatch
         try:
-            result = await self.ask(self.db.arun(dispatch, self._position, exclude=self._failed_at))
+            result = await self.query(self.db.arun(dispatch, self._position, exclude=self._failed_at))
         except InsertError as failure:
             for name in failure.names:  # find the schedule that fails, so that it stops no other
                 await self._dispatch_one(name)
@@ -146,12 +146,12 @@ class Scheduler(Service):
 
     async def _dispatch_one(self, name: str) -> None:
         try:
-            self._report(await self.ask(self.db.arun(self._dispatcher.dispatch, only=name)))
+            self._report(await self.query(self.db.arun(self._dispatcher.dispatch, only=name)))
         except InsertError as failure:
-            now, _ = await self.ask(self.db.aread(sql.poll))
+            now, _ = await self.query(self.db.aread(sql.poll))
             # Restart all delays. Otherwise several slow failures could take turns, and leave no time for the rest.
             self._failed_at = dict.fromkeys([*self._failed_at, name], now)
-            cause = brief(failure.__cause__ or failure)
+            cause = describe_error(failure.__cause__ or failure)
             log.warning("schedule %r: its job can't be enqueued (%s); retrying in %d s", name, cause, RETRY.seconds)
 
     def _report(self, result: Dispatched) -> None:

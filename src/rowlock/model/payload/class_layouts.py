@@ -106,11 +106,11 @@ def _without_qualifiers(hint: Any) -> tuple[Any, bool | None]:
     """Return the annotation without Required, NotRequired and ReadOnly, and whether it said that it is required."""
     origin = get_origin(hint)
     if origin is Annotated:
-        inner, said = _without_qualifiers(hint.__origin__)
-        return (hint, None) if inner is hint.__origin__ else (inner, said)
+        inner, required = _without_qualifiers(hint.__origin__)
+        return (hint, None) if inner is hint.__origin__ else (inner, required)
     if origin in (Required, NotRequired):
-        inner, said = _without_qualifiers(get_args(hint)[0])
-        return inner, origin is Required if said is None else said
+        inner, required = _without_qualifiers(get_args(hint)[0])
+        return inner, origin is Required if required is None else required
     if str(origin).endswith(".ReadOnly"):
         return _without_qualifiers(get_args(hint)[0])
     return hint, None

@@ -194,7 +194,7 @@ def _batch(
         rows: list[Row] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
-        unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.BESIDE)
+        unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
     written: _Written = yield Step(lambda conn: _written(conn, change, filter, held, entry, told, dry_run=dry_run))
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
         yield Step(lambda conn: forget(conn, change.db, late))

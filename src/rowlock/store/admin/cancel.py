@@ -100,7 +100,9 @@ def _batch(
     seen = dict(inside)
     if db.dialect.enqueue.checks_keys_on_own_connection:
         # Read on both connections: the caller's snapshot may be stale, but only it has the caller's own changes.
-        outside: list[tuple[int, str]] = yield Step(lambda conn: list(_states(conn, db, ids).items()), On.BESIDE)
+        outside: list[tuple[int, str]] = yield Step(
+            lambda conn: list(_states(conn, db, ids).items()), On.OUTSIDE_SNAPSHOT
+        )
         seen |= {id_: state for id_, state in outside if state == State.RUNNING or inside.get(id_) != State.PENDING}
     running = {id_ for id_, state in seen.items() if state == State.RUNNING}
     waiting = {id_ for id_, state in seen.items() if state == State.PENDING}
@@ -135,13 +137,13 @@ def cancel_or_request(
         ending = {id_ for id_ in ending if found.get(id_) == State.CANCELLED}
     remember(conn, db, ending)
     # A pending record that couldn't be locked counts as running: somebody else is changing it.
-    beside = running | {id_ for id_ in waiting if found.get(id_, State.RUNNING) == State.RUNNING}
-    if beside:
-        db.dialect.note_cancels(conn, db, sorted(beside), told.by)
-    count = len(ending) + len(beside)
+    to_request = running | {id_ for id_ in waiting if found.get(id_, State.RUNNING) == State.RUNNING}
+    if to_request:
+        db.dialect.note_cancels(conn, db, sorted(to_request), told.by)
+    count = len(ending) + len(to_request)
     if count:
         entry = note_more(conn, db, Action.CANCEL, told, entry, count)
-    return CancelResult(ending, beside, found, entry)
+    return CancelResult(ending, to_request, found, entry)
 
 
 def _locked(conn: Connection, db: Database, ids: set[int]) -> States:

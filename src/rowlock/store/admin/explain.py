@@ -88,7 +88,7 @@ class _Answer(NamedTuple):
 
 
 def explain(
-    conn: Connection, db: Database, id: int, program: KnownVersions, unknown_ms: int, *, error_text: bool = True
+    conn: Connection, db: Database, id: int, versions: KnownVersions, unknown_ms: int, *, error_text: bool = True
 ) -> Explanation:
     """Explain why job `id` isn't running, with or without the text of its last error. Raises `NotFound`."""
     record = get(conn, db, id)
@@ -98,16 +98,18 @@ def explain(
     now = database_now(conn, db)
     asked = conn.execute(select(schema.cancel).where(schema.cancel.c.id == id)).first()
     if record.state is State.PENDING and asked is not None:
-        answer = _Answer(Reason.CANCEL_ASKED, [_asked(asked), "a worker makes it cancelled within 5 s"], _cancel(asked))
+        answer = _Answer(
+            Reason.CANCEL_ASKED, [_cancel_clause(asked), "a worker makes it cancelled within 5 s"], _cancel(asked)
+        )
     elif expired := _expired(record, now):
         answer = expired
     elif record.state is State.PENDING:
-        answer = _pending(conn, db, record, now, program, unknown_ms)
+        answer = _pending(conn, db, record, now, versions, unknown_ms)
     elif record.state is State.RUNNING:
         answer = _running(record, now, asked)
     else:
-        answer = _ended(record, program)
-    notes = [_asked(asked)] if record.state is State.RUNNING and asked is not None else []
+        answer = _ended(record, versions)
+    notes = [_cancel_clause(asked)] if record.state is State.RUNNING and asked is not None else []
     if record.state is State.PENDING and record.expires_at is not None and record.expires_at > now:
         notes.append(f"it expires at {_time(record.expires_at)}")
         answer.facts["expires_at"] = record.expires_at
@@ -131,7 +133,7 @@ def _expired(record: JobRecord, now: datetime) -> _Answer | None:
 
 
 def _pending(
-    conn: Connection, db: SqlContext, record: JobRecord, now: datetime, program: KnownVersions, unknown_ms: int
+    conn: Connection, db: SqlContext, record: JobRecord, now: datetime, versions: KnownVersions, unknown_ms: int
 ) -> _Answer:
     if record.attempt >= record.max_attempts:
         facts: dict[str, object] = {"attempt": record.attempt, "max_attempts": record.max_attempts}
@@ -139,8 +141,8 @@ def _pending(
         return _Answer(Reason.EXHAUSTED, [summary, "a worker will soon mark it as dead"], facts)
     version = JobVersion(record.job, record.fingerprint)
     announced = last_announced(conn, db, version)
-    here, lively = version in program, announced is not None and now - announced <= HEARTBEAT_TIMEOUT
-    unknown = [] if here else _unknown(record, program, announced and now - announced, unknown_ms)
+    here, has_worker = version in versions, announced is not None and now - announced <= HEARTBEAT_TIMEOUT
+    unknown = [] if here else _unknown(record, versions, announced and now - announced, unknown_ms)
     if record.run_at > now:
         summary = f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}"
         clauses = [summary, *_after_failure(record), *unknown]
@@ -154,7 +156,7 @@ def _pending(
     if unknown:
         why, advice = unknown
         return _Answer(Reason.NO_PROGRAM, [f"it is due, but {why}", advice], {**facts, "unknown_ms": unknown_ms})
-    if not lively:
+    if not has_worker:
         silence = _silence(announced and now - announced)
         summary = f"it is due, but no worker has said {silence} that it knows job {record.job!r}"
         return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run`"], facts)
@@ -200,7 +202,7 @@ def _limited(conn: Connection, db: SqlContext, record: JobRecord) -> _Answer | N
     return None
 
 
-def _unknown(record: JobRecord, program: KnownVersions, silent: timedelta | None, unknown_ms: int) -> list[str]:
+def _unknown(record: JobRecord, versions: KnownVersions, silent: timedelta | None, unknown_ms: int) -> list[str]:
     """Return why the job may never run, and advice. Return an empty list if another application can run it."""
     if silent is None or silent > HEARTBEAT_TIMEOUT:
         why = (
@@ -208,7 +210,7 @@ def _unknown(record: JobRecord, program: KnownVersions, silent: timedelta | None
             f"doesn't know it"
         )
         return [why, f"a worker blocks it after {about(timedelta(milliseconds=unknown_ms))} without such a program"]
-    if record.job not in own_jobs(program):
+    if record.job not in own_jobs(versions):
         return []
     advice = (
         f"a worker that knows this one was seen {about(silent)} ago: if a deploy has replaced it, add the earlier "
@@ -225,7 +227,7 @@ def _cancel(asked: Row[Any]) -> dict[str, object]:
     return {"cancel_asked_at": asked.asked_at, "cancel_asked_by": asked.asked_by}
 
 
-def _asked(asked: Row[Any]) -> str:
+def _cancel_clause(asked: Row[Any]) -> str:
     return f"{asked.asked_by or 'somebody'} asked at {_time(asked.asked_at)} to cancel it"
 
 
@@ -253,7 +255,7 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     return _Answer(Reason.LEASE_EXPIRED, clauses, {**facts, "next": following.value})
 
 
-def _ended(record: JobRecord, program: KnownVersions) -> _Answer:
+def _ended(record: JobRecord, versions: KnownVersions) -> _Answer:
     facts: dict[str, object] = {"finished_at": record.finished_at}
     at = "" if record.finished_at is None else f" at {_time(record.finished_at)}"
     match record.state:
@@ -262,20 +264,20 @@ def _ended(record: JobRecord, program: KnownVersions) -> _Answer:
         case State.CANCELLED:
             return _Answer(Reason.CANCELLED, [f"it was cancelled{at}"], facts)
         case State.DEAD:
-            summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_told(record)}"
+            summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_error_clause(record)}"
             hint = f"; `rowlock jobs replay {record.id}`, or purge it"
             return _Answer(Reason.DEAD, [summary], {**facts, **_failure(record)}, hint)
         case _:
-            remedies, advice = _remedy(record, program)
+            remedies, advice = _remedy(record, versions)
             summary = f"it was blocked{at} as {record.error_category}, and lost no attempt"
             hint = f": `rowlock jobs release {record.id}`" if "release" in remedies else ""
             return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 
 
-def _remedy(record: JobRecord, program: KnownVersions) -> tuple[list[str], str]:
+def _remedy(record: JobRecord, versions: KnownVersions) -> tuple[list[str], str]:
     if record.error_category == ErrorCategory.CORRUPT_PAYLOAD:
         return ["replay", "purge"], "its payload can't be decoded: replay it with a program that can, or purge it"
-    why = why_not(program, record)
+    why = why_not(versions, record)
     if why is None:
         return ["release", "replay", "purge"], "this program can run it"
     return ["replay", "purge"], why
@@ -309,11 +311,11 @@ def _after_failure(record: JobRecord) -> list[str]:
     if not record.error_category:
         return []
     if not record.attempt:  # the job was replayed, so the error predates the replay
-        return [f"before it was replayed it ended{_told(record)}"]
-    return [f"attempt {record.attempt} of {record.max_attempts} ended{_told(record)}"]
+        return [f"before it was replayed it ended{_error_clause(record)}"]
+    return [f"attempt {record.attempt} of {record.max_attempts} ended{_error_clause(record)}"]
 
 
-def _told(record: JobRecord) -> str:
+def _error_clause(record: JobRecord) -> str:
     parts = [part for part in (record.error_category, record.error_class, record.error_summary) if part]
     if not parts:
         return ""

@@ -20,7 +20,7 @@ from rowlock.store.admin.text_search import TextSearch
 from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.dialects.claim_queries import BY_VERSION
-from rowlock.store.failed_attempts import places_of
+from rowlock.store.failed_attempts import locations_of
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ def get(conn: Connection, db: Database, id: int) -> JobRecord:
     row = conn.execute(select(*_SHOWN).where(schema.job.c.id == id)).first()
     if row is None:
         raise no_record(db, id)
-    record = _told(conn, [row])[0]
+    record = _records(conn, [row])[0]
     headers = headers_of(record.headers)
     for feature in db.features:
         record = replace(record, **feature.record_fields(conn, id, headers))
@@ -158,7 +158,7 @@ def list_(
         ids = newest(conn, db, filter.state, newer + rest, before=before, limit=limit + 1)
         following = ids[limit - 1] if len(ids) > limit else None
         rows = _shown(conn, db, ids[:limit], wanted)
-    return Page(_told(conn, rows[:limit]), following)
+    return Page(_records(conn, rows[:limit]), following)
 
 
 def list_among(conn: Connection, db: SqlContext, filter: Filter, state: State, ids: Sequence[int], limit: int) -> Page:
@@ -166,7 +166,7 @@ def list_among(conn: Connection, db: SqlContext, filter: Filter, state: State, i
     wanted = conditions(conn, db, replace(filter, state=None))
     found = among(conn, db, state, wanted, ids)[::-1] if ids else []
     rows = _shown(conn, db, found[:limit], [literal_column(db.dialect.is_still(state)), *wanted])
-    return Page(_told(conn, rows), found[limit - 1] if len(found) > limit else None)
+    return Page(_records(conn, rows), found[limit - 1] if len(found) > limit else None)
 
 
 def matching(conn: Connection, db: SqlContext, filter: Filter, state: State, limit: int) -> list[int]:
@@ -185,7 +185,7 @@ def payload_prefixes(conn: Connection, db: SqlContext, ids: Sequence[int]) -> di
 
 def listed(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[JobRecord]:
     """Return the jobs that have these ids, as far as they still exist."""
-    return _told(conn, _shown(conn, db, ids, []))
+    return _records(conn, _shown(conn, db, ids, []))
 
 
 def _shown(conn: Connection, db: SqlContext, ids: Sequence[int], wanted: Sequence[ColumnElement[bool]]) -> list[Any]:
@@ -241,14 +241,14 @@ def _in_batch(conn: Connection, batch: int) -> list[ColumnElement[bool]]:
     return [id.between(first or 0, last or 0), id.in_(members)]
 
 
-def _told(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
+def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:
     """Convert rows to `JobRecord`s, and load the error locations of failed jobs."""
     failed = [row.id for row in rows if row.error_category in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}]
-    places = places_of(conn, failed) if failed else {}
-    return [_record(row, places.get(row.id)) for row in rows]
+    locations = locations_of(conn, failed) if failed else {}
+    return [_record(row, locations.get(row.id)) for row in rows]
 
 
-def _record(row: Row[Any], place: str | None) -> JobRecord:
+def _record(row: Row[Any], location: str | None) -> JobRecord:
     values = dict(row._mapping)  # noqa: SLF001 - public despite the underscore
     values["state"] = State(values["state"])
-    return JobRecord(**values, error_location=place)
+    return JobRecord(**values, error_location=location)

@@ -38,9 +38,9 @@ class Known(NamedTuple):
 KnownVersions = Mapping[JobVersion, Known]
 
 
-def own_jobs(program: KnownVersions) -> set[str]:
+def own_jobs(versions: KnownVersions) -> set[str]:
     """Return the names of the jobs that this application runs."""
-    return {version.job for version, known in program.items() if known.runs}
+    return {version.job for version, known in versions.items() if known.runs}
 
 
 class Release(Change):
@@ -50,9 +50,9 @@ class Release(Change):
     done: ClassVar[str] = "released"
     states: ClassVar[tuple[State, ...]] = (State.BLOCKED,)
 
-    def __init__(self, db: Database, program: KnownVersions) -> None:
+    def __init__(self, db: Database, versions: KnownVersions) -> None:
         super().__init__(db)
-        self._program = program
+        self._versions = versions
 
     @override
     def among(self) -> list[ColumnElement[bool]]:
@@ -60,26 +60,26 @@ class Release(Change):
 
     @override
     def why_not(self, row: Any) -> str | None:
-        return why_not(self._program, row)
+        return why_not(self._versions, row)
 
     @override
     def names(self, row: Any) -> tuple[str, ...]:
-        return self._program[JobVersion(row.job, row.fingerprint)].names
+        return self._versions[JobVersion(row.job, row.fingerprint)].names
 
     @override
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
         return Requeue(self.db, _NOT_TRIED, held, dry_run=dry_run).run(conn, rows)
 
 
-def why_not(program: KnownVersions, row: Any) -> str | None:
+def why_not(versions: KnownVersions, row: Any) -> str | None:
     """Return why this application can't run the record, or None if it can."""
     if row.state != State.BLOCKED.value:
         return f"it is {row.state}, not blocked"
     if row.error_category not in _CATEGORIES:
         return f"it is blocked as {row.error_category}, which a deploy can't fix; replay or purge it"
-    known = program.get(JobVersion(row.job, row.fingerprint))
+    known = versions.get(JobVersion(row.job, row.fingerprint))
     if known is None:
-        what = "with its signature" if any(each.job == row.job for each in program) else "at all"
+        what = "with its signature" if any(each.job == row.job for each in versions) else "at all"
         return f"this program doesn't know job {row.job!r} {what}; deploy a program that does, or purge the job"
     if not (1 <= row.max_attempts <= MAX_ATTEMPTS and 1 <= row.timeout_ms <= known.timeout_max_ms):
         return f"its stored limits (max_attempts {row.max_attempts}, timeout {row.timeout_ms} ms) are out of bounds"

@@ -33,10 +33,10 @@ _RESET_ATTEMPTS = "attempt = 0, handed_back = 0, expires_at = NULL"
 class RunAgain(Change):
     """The base of the changes that run finished jobs again."""
 
-    def __init__(self, db: Database, program: KnownVersions) -> None:
+    def __init__(self, db: Database, versions: KnownVersions) -> None:
         super().__init__(db)
-        self._names = {version.job: known.names for version, known in program.items()}
-        self._program = program
+        self._names = {version.job: known.names for version, known in versions.items()}
+        self._versions = versions
 
     @override
     def names(self, row: Any) -> tuple[str, ...]:
@@ -51,9 +51,9 @@ class RunAgain(Change):
         )
         counts: Counter[JobVersion] = Counter()
         for row in rows:  # on SQLite, different stored values can decode to the same version
-            if (version := JobVersion(row.job, row.fingerprint)) not in self._program:
+            if (version := JobVersion(row.job, row.fingerprint)) not in self._versions:
                 counts[version] += row.n
-        return sum(counts[version] for version in possibly_unserved(conn, self.db, counts, own_jobs(self._program)))
+        return sum(counts[version] for version in possibly_unserved(conn, self.db, counts, own_jobs(self._versions)))
 
 
 class Replay(RunAgain):

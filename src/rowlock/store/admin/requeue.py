@@ -68,7 +68,7 @@ def held_outside(db: SqlContext, rows: Sequence[Row]) -> Operation[Holders]:
         rest = sorted(set(keys) - {job.key for job in seen})
         if rest:
             found: Found = yield Step(
-                partial(db.dialect.enqueue.find_active_waiting, db=db, jobs=names, keys=rest), On.BESIDE
+                partial(db.dialect.enqueue.find_active_waiting, db=db, jobs=names, keys=rest), On.OUTSIDE_SNAPSHOT
             )
             gone: set[int] = yield Step(partial(freed, db=db, ids=[job.id for job in found]))
             held |= {(names[0], job.key): job.id for job in found if job.id not in gone}

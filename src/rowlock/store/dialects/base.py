@@ -25,7 +25,7 @@ from rowlock.store.dialects.time_columns import TimeColumns
 from rowlock.store.types import (
     Candidate,
     Claimed,
-    Exchange,
+    ClaimResult,
     FencedUpdate,
     IndexHints,
     JobVersion,
@@ -134,7 +134,7 @@ class Dialect(ABC):
         limit: int,
         suspects: int | None,
         also: FencedUpdate | None,
-    ) -> Exchange:
+    ) -> ClaimResult:
         """Claim at most `limit` due jobs that have no lock or limit. Run the update `also` in the same statement."""
         raise NotImplementedError
 
@@ -236,7 +236,7 @@ class Dialect(ABC):
         """Return the versions that have pending jobs, each with the id of one such job."""
         return {JobVersion(row.job, row.fingerprint): row.id for row in fetch(conn, claim_queries.PENDING_VERSIONS)}
 
-    def upsert_programs(self, conn: Connection, rows: Sequence[Mapping[str, str]], now: datetime) -> None:
+    def upsert_known_jobs(self, conn: Connection, rows: Sequence[Mapping[str, str]], now: datetime) -> None:
         """Upsert job versions (`pair`, `job`, `fingerprint`), and set their `announced_at` to `now`."""
         # MySQL's drivers send all rows in one statement only if every value is a parameter.
         statement = text(

@@ -13,7 +13,7 @@ from rowlock.store.dialects import claim_queries as sql
 from rowlock.store.dialects.base import fetch
 from rowlock.store.jobs.settle import success_update
 from rowlock.store.jobs.version_sets import ensure_stored
-from rowlock.store.types import LIMITED, READY, Candidate, Claimed, Exchange, Peek, Source, at_most, claim_order
+from rowlock.store.types import LIMITED, READY, Candidate, Claimed, ClaimResult, Peek, Source, at_most, claim_order
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -43,7 +43,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
 
 def settle_and_claim(
     conn: Connection, db: SqlContext, source: Source, limit: int, suspects: int | None, successes: Sequence[Settlement]
-) -> Exchange:
+) -> ClaimResult:
     """Claim jobs and settle `successes` in one commit. The successes must have no result to store.
 
     The claim runs first. So while it waits or is slow, another connection can still settle these jobs.
@@ -56,7 +56,7 @@ def settle_and_claim(
     candidates = read_front(conn, db, source, {READY: limit}, skip_suspects=suspects == 0)
     with db.transaction(conn) if candidates else nullcontext():
         claimed = _claim_candidates(conn, db, source, candidates, limit, suspects)
-        return Exchange(claimed, db.dialect.fenced_update(conn, db, *update) if update else set())
+        return ClaimResult(claimed, db.dialect.fenced_update(conn, db, *update) if update else set())
 
 
 def _claim_candidates(

@@ -83,8 +83,8 @@ def _join_all(db: Database, insertions: Collection[Insertion], caller: Connectio
 def _join(db: Database, insertion: Insertion, caller: Connection) -> Operation[None]:
     error: DBAPIError | None = None
     if insertion.has_keys and db.dialect.enqueue.checks_keys_on_own_connection:
-        error = yield Step(lambda own: insertion.insert_under_key_lock(own, caller), On.BESIDE)
+        error = yield Step(lambda own: insertion.insert_under_key_lock(own, caller), On.OUTSIDE_SNAPSHOT)
     if error is None and (yield Step(insertion.join)):
-        error = yield Step(lambda own: insertion.remove_duplicates(own, caller), On.BESIDE)
+        error = yield Step(lambda own: insertion.remove_duplicates(own, caller), On.OUTSIDE_SNAPSHOT)
     if error is not None:
         raise error

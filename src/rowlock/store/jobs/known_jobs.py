@@ -38,7 +38,7 @@ def announce(conn: Connection, db: SqlContext, versions: Collection[JobVersion])
         {"pair": _key(version), "job": version.job, "fingerprint": version.fingerprint} for version in sorted(versions)
     ]
     with db.transaction(conn):
-        db.dialect.upsert_programs(conn, rows, database_now(conn, db))
+        db.dialect.upsert_known_jobs(conn, rows, database_now(conn, db))
 
 
 def block_unknown(

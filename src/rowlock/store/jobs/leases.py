@@ -14,7 +14,7 @@ from rowlock.store.jobs import limited
 from rowlock.store.jobs.claim import claim, peek, settle_and_claim
 from rowlock.store.jobs.renew import renew, renew_one, verify_holds
 from rowlock.store.jobs.settle import settle, settle_one
-from rowlock.store.types import Exchange, Peek, Source
+from rowlock.store.types import ClaimResult, Peek, Source
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -57,7 +57,7 @@ class JobLeases:
 
     def settle_and_claim(
         self, conn: Connection, db: SqlContext, limit: int, suspects: int | None, successes: Sequence[Settlement]
-    ) -> Exchange:
+    ) -> ClaimResult:
         """Claim jobs without a lock or a limit, and settle `successes` with the same commit."""
         return settle_and_claim(conn, db, self.source, limit, suspects, successes)
 

@@ -55,7 +55,7 @@ def free(conn: Connection, db: SqlContext, workers: Collection[str]) -> None:
         conn.execute(schema.job.update().where(c.id.in_(ids), *held).values(lease_expires_at=database_now(conn, db)))
 
 
-def bury(conn: Connection, db: SqlContext, limit: int = 200) -> list[Rescued]:
+def fail_exhausted(conn: Connection, db: SqlContext, limit: int = 200) -> list[Rescued]:
     """Mark pending jobs without attempts left as dead, or as blocked if `max_attempts` is invalid."""
     for ids in _pages(conn, db, db.dialect.exhausted(), limit):
         with db.transaction(conn):

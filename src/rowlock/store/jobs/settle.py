@@ -128,7 +128,7 @@ class _Kind(NamedTuple):
     state: State
     refund: bool
     handed_back: bool
-    tells_error: bool
+    stores_error: bool
     at: bool
     delay: bool
     has_attachment: bool = False
@@ -162,7 +162,7 @@ def _assignments(dialect: Dialect, kind: _Kind) -> str:
     parts = [f"state = '{kind.state}'", "lease_expires_at = NULL"]
     if kind.state is State.SUCCEEDED:
         parts.append("error_category = NULL, error_class = NULL, error_summary = NULL")
-    elif kind.tells_error:
+    elif kind.stores_error:
         parts.append("error_category = {category}, error_class = {klass}, error_summary = {summary}")
     if kind.refund:
         parts.append(_refund(kind))

@@ -101,12 +101,12 @@ def _change_previewed(page: Page, action: str, previewed: list[int]) -> Response
             skipped=skipped,
             total=changed + skipped + len(rest),
         )
-    said = _told(action, replace(done, count=changed))
+    message = _describe(action, replace(done, count=changed))
     if skipped:
-        said += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
+        message += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
     if len(ids) == done.count == 1 and action != "purge":
-        return page.back(f"/jobs/{(done.new_ids or ids)[0]}", said)
-    return page.back("/jobs", said, **filter)
+        return page.back(f"/jobs/{(done.new_ids or ids)[0]}", message)
+    return page.back("/jobs", message, **filter)
 
 
 def change(page: Page) -> Response:
@@ -129,20 +129,20 @@ def change(page: Page) -> Response:
         else:
             count += 1
             unknown += found.unknown if isinstance(found, BulkResult) else 0
-    said = " ".join([_told(action, BulkResult(count, conflicts, unknown)), *(f"{each}." for each in left[:3])])
+    message = " ".join([_describe(action, BulkResult(count, conflicts, unknown)), *(f"{each}." for each in left[:3])])
     if len(ids) == 1 and action != "purge":
-        return page.back(f"/jobs/{ids[0]}", said)
-    return page.back("/jobs", said, **filter)
+        return page.back(f"/jobs/{ids[0]}", message)
+    return page.back("/jobs", message, **filter)
 
 
 def _method(page: Page, action: str) -> Callable[..., Any]:
     return getattr(page.views.jobs, action)
 
 
-def _told(action: str, done: BulkResult) -> str:
-    said = [f"{job_count(done.count)} {DONE[action]}."]
+def _describe(action: str, done: BulkResult) -> str:
+    message = [f"{job_count(done.count)} {DONE[action]}."]
     if done.conflicts:
-        said.append(f"{job_count(done.conflicts)} stayed, because newer ones have taken their keys.")
+        message.append(f"{job_count(done.conflicts)} stayed, because newer ones have taken their keys.")
     if done.unknown:
-        said.append(f"{job_count(done.unknown)} will wait for a program that knows their name and signature.")
-    return " ".join(said)
+        message.append(f"{job_count(done.unknown)} will wait for a program that knows their name and signature.")
+    return " ".join(message)

@@ -30,5 +30,5 @@ def charts(page: Page) -> Response:
         queue=wanted.queue,
         period=period,
         periods=PERIODS,
-        queue_tables={each.queue for each in consumed_tables(page.views.program)},
+        queue_tables={each.queue for each in consumed_tables(page.views.app)},
     )

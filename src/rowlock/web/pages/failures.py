@@ -15,7 +15,7 @@ def failures(page: Page) -> Response:
     found = page.views.jobs.failures(retrying=True, database=page.database)
     groups = [visible_failure(page.access, each) for each in found]
     ended = [each for each in groups if each.state is not State.PENDING]
-    tables = page.db.run(table_queues, page.views.program, tuple(State))
+    tables = page.db.run(table_queues, page.views.app, tuple(State))
     return page.draw(
         "failures.html",
         retrying=[each for each in groups if each.state is State.PENDING],

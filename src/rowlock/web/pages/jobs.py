@@ -68,7 +68,7 @@ def jobs(page: Page) -> Response:
         filter={name: value for name, value in filter.items() if name != "search_payloads"},
         live=live,
         actions=actions_for(wanted.state, is_due=wanted.phase is Phase.DUE),
-        names=sorted({job.name for job in page.views.program.declared_jobs.values()}),
+        names=sorted({job.name for job in page.views.app.declared_jobs.values()}),
     )
 
 

@@ -10,7 +10,7 @@ from rowlock.web.pages.parameters import whole_number
 
 def limits(page: Page) -> Response:
     """List the limits."""
-    per = {name: limit.per.text for name, limit in page.views.program.declared_limits.items() if limit.per}
+    per = {name: limit.per.text for name, limit in page.views.app.declared_limits.items() if limit.per}
     return page.draw("limits.html", limits=page.views.limits.list(database=page.database), per=per)
 
 

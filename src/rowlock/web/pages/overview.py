@@ -18,7 +18,7 @@ QUARTERS = 96
 
 def overview(page: Page) -> Response:
     """Show the overview: the diagnosis first, then the backlog of each queue."""
-    found = page.db.run(database_status, page.views.program)
+    found = page.db.run(database_status, page.views.app)
     quarters = page.db.run(history, QUARTERS)
     return page.draw(
         "overview.html",
@@ -37,7 +37,7 @@ def overview(page: Page) -> Response:
 
 def _problems_elsewhere(page: Page) -> list[Problem] | None:
     """Return the problems that need attention in other databases, or None if they aren't known yet."""
-    if len(page.views.program.databases) == 1:
+    if len(page.views.app.databases) == 1:
         return []
     if (problems := page.views.status.problems()) is None:
         return None

@@ -28,5 +28,5 @@ def change_queue(page: Page) -> Response:
     name, pausing = page.asked("name") or "", page.asked("action") == "pause"
     change = page.views.queues.pause if pausing else page.views.queues.resume
     change(name, by=page.by, database=page.database)
-    said = "is paused. Running jobs will finish" if pausing else "goes on"
-    return page.back("/queues", f"Queue {name} {said}.")
+    message = "is paused. Running jobs will finish" if pausing else "goes on"
+    return page.back("/queues", f"Queue {name} {message}.")

@@ -26,7 +26,7 @@ def schedules(page: Page) -> Response:
         schedules=found[:PAGE_SIZE],
         search=search,
         next=found[PAGE_SIZE - 1].name if len(found) > PAGE_SIZE else None,
-        problems=[] if search or after else page.db.run(inspection.problems, page.views.program),
+        problems=[] if search or after else page.db.run(inspection.problems, page.views.app),
     )
 
 
@@ -56,21 +56,21 @@ def change_schedule(page: Page) -> Response:
             return page.back(f"/jobs/{id}", "This extra job runs as soon as a worker is free.")
         case "pause":
             does.pause(name, by=page.by, database=page.db.name)
-            said = "is paused"
+            message = "is paused"
         case "resume":
             does.resume(name, by=page.by, database=page.db.name)
-            said = "goes on"
+            message = "goes on"
         case "accept":
             does.accept(name, by=page.by)
-            said = "follows its new times"
+            message = "follows its new times"
         case "forget":
             does.forget(name, by=page.by, database=page.db.name)
-            said = "is forgotten"
+            message = "is forgotten"
         case "delete":
             deleted = does.delete(name, by=page.by, database=page.db.name)
-            said = "is deleted" if deleted else "was deleted already"
+            message = "is deleted" if deleted else "was deleted already"
         case _:
             raise HTTPException(400, "There is no such action.")
     if page.asked("detail") and action not in ("forget", "delete"):
-        return page.back("/schedule", f"{name} {said}.", name=name)
-    return page.back("/schedules", f"{name} {said}.", q=page.asked("q"), after=page.asked("after"))
+        return page.back("/schedule", f"{name} {message}.", name=name)
+    return page.back("/schedules", f"{name} {message}.", q=page.asked("q"), after=page.asked("after"))

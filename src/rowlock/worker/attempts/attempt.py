@@ -646,9 +646,9 @@ def _child_was_stopped(error: BaseException) -> bool:
 
 def _completed(value: Any, error: BaseException | None) -> End | None:
     """Return the handler's outcome if that outcome finishes the job (done, dropped or dead), else None."""
-    said = value if error is None else error
-    if said is None:
+    outcome = value if error is None else error
+    if outcome is None:
         return Returned(None)
-    if not isinstance(said, Ack | Drop | Dead):
+    if not isinstance(outcome, Ack | Drop | Dead):
         return None
-    return Returned(said) if error is None else Raised(error)
+    return Returned(outcome) if error is None else Raised(error)

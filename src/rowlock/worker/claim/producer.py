@@ -85,7 +85,7 @@ class Producer(Service):
         self._expects_work = True  # if the database fails now, the next round claims at once
         if not sure:
             polled_at = monotonic()
-            seen = await self.ask(self.claimer.peek())
+            seen = await self.query(self.claimer.peek())
             if not seen.due:
                 slots.found_nothing_due(polled_at)
                 self._expects_work = False
@@ -199,7 +199,7 @@ class LeaseClaimer:
         return self._slots.start_claimed(records, sent) if records else 0
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
-        return await self._health.ask(self._db.arun_if_due(source.claim, limit, skip))
+        return await self._health.query(self._db.arun_if_due(source.claim, limit, skip))
 
 
 class JobClaimer(LeaseClaimer):
@@ -227,7 +227,7 @@ class JobClaimer(LeaseClaimer):
     async def claim(self, limit: int) -> int:
         """Claim due jobs for at most `limit` slots."""
         if not self.limited and monotonic() >= self._peek_at:
-            await self._health.ask(self.peek())
+            await self._health.query(self.peek())
         self.met_limited, self.limited, self.drained = self.limited, False, False
         return await super().claim(limit)
 
@@ -247,7 +247,7 @@ class JobClaimer(LeaseClaimer):
         try:
             with self._settler.deferred_for_claim() as loan:
                 run = self._db.arun if loan.successes else self._db.arun_if_due
-                records, settled = await self._health.ask(
+                records, settled = await self._health.query(
                     run(self._jobs.settle_and_claim, limit, suspects, loan.successes)
                 )
                 loan.settled.update(settled)

@@ -32,7 +32,7 @@ from rowlock.worker.attempts.states import Trigger
 from rowlock.worker.attempts.transactional import TransactionalRun, Transactions
 from rowlock.worker.clock import monotonic
 from rowlock.worker.job_hooks import JobHooks
-from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.events import Event
 
 if TYPE_CHECKING:
@@ -177,7 +177,7 @@ class Slots:
                 "queue %r: %d claimed jobs could not be started, and are requeued (%s)",
                 self.queue,
                 len(attempts) - started,
-                brief(error),
+                describe_error(error),
             )
             for attempt in attempts[started:]:
                 self._give_back(attempt)

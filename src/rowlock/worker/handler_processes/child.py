@@ -201,9 +201,9 @@ def _end_of(function: Callable[[], None]) -> Ended:
             sent = pickle.dumps(error)
             pickle.loads(sent)  # noqa: S301 - our own data
             pickled = sent
-        said = cls.__module__, cls.__qualname__, full_summary(error) or ""
+        summary = cls.__module__, cls.__qualname__, full_summary(error) or ""
         if is_outcome(error):
-            return Ended(said, pickled)
-        return Ended(said, pickled, place(error), "".join(traceback.format_exception(error)), class_paths(error))
+            return Ended(summary, pickled)
+        return Ended(summary, pickled, place(error), "".join(traceback.format_exception(error)), class_paths(error))
     exit_if_forked(pid, None)
     return Ended()

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 START_S = 60.0
 """How long a process may take to import the application."""
-ANSWER_S = 3.0
+REPLY_TIMEOUT_S = 3.0
 """How long an idle process may take for a ping, or for its `atexit` functions."""
 _COMMAND = "from rowlock.worker.handler_processes.child import main; main({})"
 _FIELDS = ("id", "job", "key", "attempt", "max_attempts", "deadline", "queue", "run_at", "schema")
@@ -70,13 +70,13 @@ class HandlerProcess:
     async def import_(self, modules: Sequence[str]) -> None:
         """Wait for the process to import the modules. Raises the import's exception, or `HandlerKilled`."""
         setup = Setup(sys.path, list(modules), logging.getLogger().level)
-        patience = asyncio.get_running_loop().call_later(
+        timer = asyncio.get_running_loop().call_later(
             START_S, self.kill, f"it didn't import the program within {START_S:g} s"
         )
         try:
-            await self._ask(setup, None)
+            await self._request(setup, None)
         finally:
-            patience.cancel()
+            timer.cancel()
 
     async def run(self, attempt: Attempt) -> None:
         """Run the handler of an attempt, and raise its outcome or error. If this is cancelled, kill the process."""
@@ -88,26 +88,26 @@ class HandlerProcess:
         schema = attempt.owner.db.payload_schemas.get(record.fingerprint)
         schemas = {} if schema is None else {record.fingerprint: schema}
         with attempt.forwarding_stop(self._send_stop):
-            await self._ask(
+            await self._request(
                 Call(context.job, record.job, record.fingerprint, schemas, record.payload, fields, names), attempt
             )
 
     async def flush(self) -> None:
         """Let an idle process run its `atexit` functions, which send buffered logs and error reports."""
-        await self._ask_idle(Flush())
+        await self._request_idle(Flush())
 
     async def ping(self) -> bool:
         """Return whether an idle process answers a ping.
 
         Checking the exit code isn't enough, because a killed process has none until its memory is freed.
         """
-        await self._ask_idle(Ping())
+        await self._request_idle(Ping())
         return self.is_alive
 
-    async def _ask_idle(self, message: Flush | Ping) -> None:
+    async def _request_idle(self, message: Flush | Ping) -> None:
         with suppress(HandlerKilled, TimeoutError):
-            async with asyncio.timeout(ANSWER_S):
-                await self._ask(message, None)
+            async with asyncio.timeout(REPLY_TIMEOUT_S):
+                await self._request(message, None)
 
     def kill(self, why: str = "the worker ended it") -> None:
         """Kill the process and its descendants."""
@@ -129,7 +129,7 @@ class HandlerProcess:
         self._from_process.close()
         self._socket.close()
 
-    async def _ask(self, message: Setup | Call | Flush | Ping, attempt: Attempt | None) -> None:
+    async def _request(self, message: Setup | Call | Flush | Ping, attempt: Attempt | None) -> None:
         if not self.is_alive:
             raise HandlerKilled(f"the handler's process is gone: {self._why}")
         try:

@@ -68,9 +68,9 @@ class Announcer(Service):
         fault_points.hit("announcer")
         db, registry = self.db, self._registry
         if monotonic() - self._announced_at >= self._announce_s:
-            await self.ask(db.arun(announce, registry.versions))
+            await self.query(db.arun(announce, registry.versions))
             if registry.limits:  # store the limits every time, because an older deployment may have overwritten them
-                others = await self.ask(db.arun(declare, registry.limits))
+                others = await self.query(db.arun(declare, registry.limits))
                 if others and self._listed:
                     log.warning(
                         "database %r: another running program declares other numbers for %s; each overwrites them "
@@ -80,17 +80,17 @@ class Announcer(Service):
                     )
             await self._warn_of_removed_limits()
             self._announced_at = monotonic() - 0.001  # the timer may fire slightly early
-            await self.ask(db.arun_if_due(delete_abandoned, registry.versions))
+            await self.query(db.arun_if_due(delete_abandoned, registry.versions))
         if not self._listed:
             await self._first_round()
             self._listed = True
-        found = await self.ask(db.aread(unknown_versions, registry.versions, 0))
+        found = await self.query(db.aread(unknown_versions, registry.versions, 0))
         await self._load_schemas(found)
         learned = await self._learn(found)
         if unknown := {version.job for version in found if version not in learned}:
             if unknown - self._warned:
-                self._warn(await self.ask(db.aread(left_behind, registry.versions, registry.names)))
-            blocked = await self.ask(db.arun_if_due(block_unknown, registry.versions, self._unknown_ms))
+                self._warn(await self.query(db.aread(left_behind, registry.versions, registry.names)))
+            blocked = await self.query(db.arun_if_due(block_unknown, registry.versions, self._unknown_ms))
             if blocked:
                 log.warning(
                     "database %r: blocked %s, because no running program has known their name and signature for %g s; "
@@ -104,13 +104,13 @@ class Announcer(Service):
 
     async def _first_round(self) -> None:
         db, registry = self.db, self._registry
-        blocked = await self.ask(db.aread(runnable_blocked, registry.names))
+        blocked = await self.query(db.aread(runnable_blocked, registry.names))
         # Producers that use `declare(input=…)` enqueue this version, so register it right away.
         unnamed = {JobVersion(name, job._parameters.unnamed_fingerprint) for name, job in registry.names.items()}
         await self._load_schemas({*registry.versions, *unnamed, *(version for version, _ in blocked)})
         own = {job._parameters.fingerprint: job._parameters.schema for job in registry.jobs}
         if not own.keys() <= db.payload_schemas.keys():  # schedules rely on this
-            await self.ask(db.arun(payload_schemas.save, own))
+            await self.query(db.arun(payload_schemas.save, own))
             db.payload_schemas.update(own)
         await self._learn(unnamed)
         self._log_runnable(sum(count for version, count in blocked if registry.can_run(version)))
@@ -118,18 +118,18 @@ class Announcer(Service):
     async def _load_schemas(self, versions: Iterable[JobVersion]) -> None:
         wanted = {version.fingerprint for version in versions if version.job in self._registry.names}
         if not wanted <= self.db.payload_schemas.keys():
-            await self.ask(self.db.aread(payload_schemas.load, wanted))
+            await self.query(self.db.aread(payload_schemas.load, wanted))
 
     async def _learn(self, versions: Iterable[JobVersion]) -> set[JobVersion]:
         if learned := self._registry.learn(versions):
             self._on_learned()
-            await self.ask(self.db.arun(announce, learned))
+            await self.query(self.db.arun(announce, learned))
         return learned
 
     async def _warn_of_removed_limits(self) -> None:
         if self._listed and monotonic() - self._began_at > DEPLOY_S:
             return
-        for name in await self.ask(self.db.aread(left_over, self._registry.names, self._known_limits)):
+        for name in await self.query(self.db.aread(left_over, self._registry.names, self._known_limits)):
             self._known_limits.add(name)
             log.warning(
                 "database %r: this program no longer uses limit %r, but it still applies to the jobs that were "

@@ -34,6 +34,6 @@ class Canceller(Service):
         }
         ids, max_batch = list(attempts), self.db.dialect.max_batch
         for start in range(0, len(ids), max_batch):
-            for id_ in await self.ask(self.db.aread(cancel_requested, ids[start : start + max_batch])):
+            for id_ in await self.query(self.db.aread(cancel_requested, ids[start : start + max_batch])):
                 attempts[id_].cancel()
         return self._poll_s

@@ -49,7 +49,7 @@ class Listener(Service):
         self._wakes = wakes
         self._thread = Threads(resources.loop, 1)
         self._signals: Signals | None = None
-        self._heard_at = self._opened_at = monotonic()
+        self._notified_at = self._opened_at = monotonic()
         self._trusted_from = db.trusted_from
         """`db.trusted_from` at connect time. It changes when another connection fails, which triggers a reconnect."""
 
@@ -79,29 +79,29 @@ class Listener(Service):
         signals = self._signals
         try:
             if signals is not None:
-                heard = signals.heard()
+                notified = signals.poll()
             elif self.db.has_signals and (signals := await self._open()) is not None:
-                heard = None
+                notified = None
             else:
                 return IDLE_HEARTBEAT_S
         except Exception as error:  # noqa: BLE001 - reconnect after any error, including raw driver errors
             self._close()
             self.health.beat.failed(error)
             return IDLE_HEARTBEAT_S if signals is None else RETRY_S
-        if heard is None or heard:
-            self._heard_at = monotonic()
-            self._dispatch(heard)
+        if notified is None or notified:
+            self._notified_at = monotonic()
+            self._dispatch(notified)
         return (
             IDLE_HEARTBEAT_S
             if signals.socket is not None
-            else adaptive_interval(self._heard_at, signals.longest_pause_s)
+            else adaptive_interval(self._notified_at, signals.longest_pause_s)
         )
 
-    def _dispatch(self, heard: Collection[Notification] | None) -> None:
+    def _dispatch(self, notified: Collection[Notification] | None) -> None:
         for db, wake in self._wakes.items():
-            if heard is None:
+            if notified is None:
                 wake(None)
-            elif queues := {each.queue for each in heard if each.schema == db.schema}:
+            elif queues := {each.queue for each in notified if each.schema == db.schema}:
                 wake(queues)
 
     async def _open(self) -> Signals | None:

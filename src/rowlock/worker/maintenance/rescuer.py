@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rowlock.model.validation import counted
 from rowlock.store.jobs.cancel_requests import apply_cancels
-from rowlock.store.jobs.rescue import bury, rescue
+from rowlock.store.jobs.rescue import fail_exhausted, rescue
 from rowlock.store.types import Rescued
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -51,7 +51,7 @@ class Rescuer(Service):
         # Cancel first, or the next steps would requeue cancelled jobs or mark them dead.
         more = await self._cancel()
         crashed = not self.health.outage.is_recent
-        rescued = await self.ask(self.db.arun_if_due(partial(rescue, crashed=crashed), MAX_BATCH))
+        rescued = await self.query(self.db.arun_if_due(partial(rescue, crashed=crashed), MAX_BATCH))
         if rescued:
             log.warning(
                 "database %r: %s of workers that are gone can run again", self.db.name, counted(len(rescued), "job")
@@ -59,19 +59,19 @@ class Rescuer(Service):
             self._emit(rescued, rescued=True)
             self._on_found({record.queue for record in rescued})
         # The events above are emitted first, so that a failure here can't lose them.
-        buried = await self.ask(self.db.arun_if_due(bury, MAX_BATCH))
-        if buried:
+        exhausted = await self.query(self.db.arun_if_due(fail_exhausted, MAX_BATCH))
+        if exhausted:
             log.warning(
                 "database %r: gave up %s with no attempts left or with invalid limits",
                 self.db.name,
-                counted(len(buried), "job"),
+                counted(len(exhausted), "job"),
             )
-            self._emit(buried)
-        return 0.0 if more or MAX_BATCH in (len(rescued), len(buried)) else self._pause_s
+            self._emit(exhausted)
+        return 0.0 if more or MAX_BATCH in (len(rescued), len(exhausted)) else self._pause_s
 
     async def _cancel(self) -> bool:
         """Apply one page of cancel requests for jobs without a worker. Return whether there are more."""
-        page = await self.ask(self.db.arun_if_due(apply_cancels, self._cancelled_up_to))
+        page = await self.query(self.db.arun_if_due(apply_cancels, self._cancelled_up_to))
         self._cancelled_up_to = page.next or 0
         if page.records:
             log.info("database %r: cancelled %s that no worker held", self.db.name, counted(len(page.records), "job"))

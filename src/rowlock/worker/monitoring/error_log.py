@@ -25,7 +25,7 @@ def log_failure(
         log.log(level, f"{message}; its traceback can't be shown", *args, extra=extra)  # noqa: G004
 
 
-def brief(error: BaseException, *, location: bool = True) -> str:
+def describe_error(error: BaseException, *, location: bool = True) -> str:
     """Describe a failure of Rowlock's own work in one sentence.
 
     Rowlock's errors have no secrets in their text, so it is shown. A database's errors may quote a payload, so only

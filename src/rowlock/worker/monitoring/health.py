@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Literal, TypedDict
 
-from rowlock.worker.monitoring.error_log import brief
+from rowlock.worker.monitoring.error_log import describe_error
 
 GRACE_S = 10.0
 """A loop whose heartbeat is overdue by this much is unhealthy, even if its task is alive."""
@@ -76,7 +76,7 @@ class Beat:
         self.failures += 1
         self.failing = True
         self.error_at = time.time()
-        self.error = error if isinstance(error, str) else brief(error, location=False)
+        self.error = error if isinstance(error, str) else describe_error(error, location=False)
 
     def report(self) -> LoopReport:
         """Return this loop's entry for `app.health()`."""

@@ -41,8 +41,8 @@ class LoopMonitor:
         self._beat = beat
         self._bound_s = min(LONGEST_BOUND_S, max(1.0, shortest_lease_s / 2))
         self._job_of = job_of
-        self._asked: float | None = None
-        self._said = False
+        self._pinged_at: float | None = None
+        self._logged = False
 
     async def run(self) -> None:
         """Poll twice a second until cancelled."""
@@ -53,14 +53,14 @@ class LoopMonitor:
     def poll(self) -> None:
         """Ping the loop, or check whether the last ping is overdue."""
         now = monotonic()
-        if self._asked is None:
-            self._said = False
-            self._asked = now
+        if self._pinged_at is None:
+            self._logged = False
+            self._pinged_at = now
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(self._answer)
-        elif now - self._asked > self._bound_s:
-            if not self._said:
-                self._said = True
+        elif now - self._pinged_at > self._bound_s:
+            if not self._logged:
+                self._logged = True
                 blocked = f"event loop blocked for more than {self._bound_s:.1f} s in {self._blocking_code()}"
                 log.warning("%s; leases are still renewed", blocked)
                 self._beat.failed(blocked)
@@ -68,7 +68,7 @@ class LoopMonitor:
         self._beat.ok(PAUSE_S)
 
     def _answer(self) -> None:
-        self._asked = None
+        self._pinged_at = None
 
     def _blocking_code(self) -> str:
         task = None

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from rowlock.errors import DatabaseError
-from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.events import Event, Events
 from rowlock.worker.monitoring.health import Beat
 
@@ -99,7 +99,7 @@ class Outage:
         if first:
             log.warning(
                 "database %r fails (%s: %s); the worker tries again, at least every %g s",
-                *(self.db.name, loop, brief(error), LONGEST_PAUSE_S),
+                *(self.db.name, loop, describe_error(error), LONGEST_PAUSE_S),
             )
             if self._meter is not None:
                 self._meter.outage(self.db.name)
@@ -155,11 +155,11 @@ class ServiceHealth:
         """Forget whether the database answered in the last round."""
         self.answered = False
 
-    def note_answer(self) -> None:
-        """Record a successful query that wasn't run through `ask`."""
+    def record_success(self) -> None:
+        """Record a successful query that wasn't run through `query`."""
         self.answered = True
 
-    async def ask(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
+    async def query(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Await a query. Raise `TimeoutError` after `seconds`, by default `timeout_s`.
 
         There is no timeout on SQLite, which has no network and whose thread can't be interrupted.

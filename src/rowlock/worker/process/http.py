@@ -13,7 +13,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from rowlock.errors import StartRefused
-from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.timeouts import end_all
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ def application(http: HttpSettings, origin: str) -> Any:
         for name in path.split("."):
             found = getattr(found, name)
     except Exception as error:
-        why = str(error) if isinstance(error, ImportError | AttributeError) else brief(error)
+        why = str(error) if isinstance(error, ImportError | AttributeError) else describe_error(error)
         raise StartRefused(f"{where}, which can't be imported ({why}); write module:name") from error
     if not callable(found):
         raise StartRefused(f"{where}, which is a {type(found).__name__} and no ASGI application; name one")
@@ -115,7 +115,7 @@ class Http:
             except SystemExit:
                 pass  # uvicorn exits after logging a failed startup
             except Exception as error:  # noqa: BLE001 - any error shuts the process down with exit code 1
-                log.error("serving HTTP failed (%s)", brief(error))
+                log.error("serving HTTP failed (%s)", describe_error(error))
         if not self._stopping and self._server.started:  # `listen` reports a failed startup
             self._failed = True
             self._on_end()

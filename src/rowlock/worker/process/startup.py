@@ -21,7 +21,7 @@ from rowlock.worker.application import AppView
 from rowlock.worker.feature import consumed_tables, features_of, start_refusals
 from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
-from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Pauses
 from rowlock.worker.process.http import application
 from rowlock.worker.registry import served_databases
@@ -80,7 +80,7 @@ async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) 
         try:
             await step()
         except DATABASE_FAILURES as error:
-            log.error("schema %r isn't served until this is fixed: %s", db.tenant, brief(error))
+            log.error("schema %r isn't served until this is fixed: %s", db.tenant, describe_error(error))
             worker.prepare_later(db, step)
             lost_s += monotonic() - began
         if db.installation == app.databases[db.declared_name].installation:

@@ -13,7 +13,7 @@ from rowlock.errors import DatabaseUnavailable
 from rowlock.features.queue_tables.lock_sessions.session import Session, aworking, opened, working
 from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.store.types import SettleResult
-from rowlock.worker.monitoring.error_log import brief, log
+from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 from rowlock.worker.timeouts import end_all
 
@@ -241,7 +241,7 @@ class LockConnections:
         await session.drop()
         if number is not None and not self.db.pooler:
             try:
-                await self._claiming.ask(self.db.arun(_end_session, number))
+                await self._claiming.query(self.db.arun(_end_session, number))
             except DATABASE_FAILURES:
                 return False  # the server ends the session once it notices the disconnect
         return True
@@ -262,7 +262,7 @@ class LockConnections:
             log.error(
                 "database %r: a connection that held a row could not be closed cleanly (%s)",
                 self.db.name,
-                brief(error),
+                describe_error(error),
             )
         self._on_written()
 

@@ -37,7 +37,7 @@ class SessionMonitor(Service):
     pace_s = longest_backoff_s = PACE_S
 
     def __init__(self, db: Database, health: ServiceHealth, tables: Sequence[Monitored]) -> None:
-        super().__init__(db.twin(), health)
+        super().__init__(db.clone(), health)
         self._tables = tables
 
     @property
@@ -57,7 +57,7 @@ class SessionMonitor(Service):
                 else:
                     sessions[session.held.number] = table, session
         if sessions:
-            there = await self.ask(self.db.aread(_among, list(sessions)), QUERY_TIMEOUT_S)
+            there = await self.query(self.db.aread(_among, list(sessions)), QUERY_TIMEOUT_S)
             for number, (table, session) in sessions.items():
                 if number not in there:
                     _mark_lost(table, session)

@@ -87,12 +87,12 @@ class LockClaimer:
         connections.hold(session, records)
         return self._slots.start_claimed(records, sent)
 
-    async def bury_exhausted(self, limit: int) -> list[Rescued]:
+    async def fail_exhausted(self, limit: int) -> list[Rescued]:
         """Lock at most `limit` rows without attempts left, and move them to the dead letter."""
         session = await self._connections.take()
         held = session.held
         try:
-            found = await self._connections.run(session, lambda: held.bury_exhausted(limit))
+            found = await self._connections.run(session, lambda: held.fail_exhausted(limit))
         except BaseException:
             self._connections.drop_later(session)
             raise

@@ -79,7 +79,7 @@ class Suspects:
                 return {}
             return await self._connections.run(session, held.crashes)
         held.track_starts(source, dict.fromkeys(ids, 0))
-        before = await self._health.ask(db.arun(start_log.record_starts, source, ids))
+        before = await self._health.query(db.arun(start_log.record_starts, source, ids))
         # This process is alive, so its own unfinished starts weren't crashes.
         here = self._slots.here
         crashes = {id_: max(0, n - (id_ in here or id_ in self._interrupted)) for id_, n in before.items()}
@@ -101,12 +101,12 @@ class Suspects:
             self._slots.queue,
             len(records),
         )
-        buried = [
+        exhausted = [
             Rescued(each.id, each.job, each.queue, each.attempt - 1, State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED)
             for each in records
         ]
         resources = self._slots.resources
-        resources.events.emit_moved(buried, self._slots.db.name, resources.tally)
+        resources.events.emit_moved(exhausted, self._slots.db.name, resources.tally)
 
     # --- starts that an outage interrupted ------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ class Suspects:
             ids = list(self._interrupted)
             self._interrupted.clear()
             try:
-                await self._health.ask(
+                await self._health.query(
                     self._slots.db.arun(_note_no_crash, self._slots.queue, ids, self._source.counted)
                 )
             except BaseException:

@@ -109,7 +109,7 @@ class AdvisoryLockedRows(LockedTable):
         """Return how many earlier attempts of each record never ended."""
         return start_log.crashes(conn, self.queue.name, {record.id: record.attempt for record in records})
 
-    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, one by one.
 
         Take each row's advisory lock first, because a row that is running its last attempt also has no attempts left.

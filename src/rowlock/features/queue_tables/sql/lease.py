@@ -144,7 +144,7 @@ class LeasedRows:
         """Return the ids of the (id, token) pairs that have lost their lease."""
         return {id_ for id_, _ in pairs} - self._standing(conn, db, pairs)
 
-    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter."""
         with db.transaction(conn):
             return moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))

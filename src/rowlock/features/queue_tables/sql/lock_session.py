@@ -81,11 +81,11 @@ class LockSession(HandlerTransaction):
         """Read the server's session id, once per connection."""
         self._raw = self.sync.connection.driver_connection
         if NUMBER not in self.sync.info:
-            self.sync.info[NUMBER] = self._asked()
+            self.sync.info[NUMBER] = self._read_session_id()
             self.sync.commit()
         self.number = self.sync.info[NUMBER]
 
-    def _asked(self) -> Any:
+    def _read_session_id(self) -> Any:
         return table_dialect(self.db).session_id(self.sync)
 
     def take(self, limit: int, skip: Skip) -> list[Claimed]:
@@ -96,7 +96,7 @@ class LockSession(HandlerTransaction):
         with self._joined():
             records = self.form.claim(self.sync, self.db, limit, skip)
         if records and self.db.pooler:  # behind a pooler, each transaction may use a different session
-            self.number = self._asked()
+            self.number = self._read_session_id()
         self.records = {record.id: record for record in records}
         return records
 
@@ -184,11 +184,11 @@ class LockSession(HandlerTransaction):
         if not self.broken and not self._reset():
             self.sync.invalidate()
 
-    def bury_exhausted(self, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, limit: int) -> list[Rescued]:
         """Move at most `limit` records without attempts left to the dead letter, leaving no locks held."""
         self._require_same()
         with self._joined():
-            return self.form.bury_exhausted(self.sync, self.db, limit)
+            return self.form.fail_exhausted(self.sync, self.db, limit)
 
     # --- records that may crash their process --------------------------------------------------------------
 

@@ -32,6 +32,6 @@ class LockSource(RecordSource, Protocol):
         """Skip a row for a while, for example because the table rejected its update."""
         ...
 
-    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move records without attempts left to the dead letter."""
         ...

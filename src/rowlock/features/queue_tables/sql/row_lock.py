@@ -101,7 +101,7 @@ class RowLockedRows(LockedTable):
         settle.write(conn, db, self.queue, settlements, counted=False)
         return [SettleResult.SETTLED] * len(settlements)
 
-    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, and commit."""
         found = moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))
         conn.commit()

@@ -51,7 +51,7 @@ def _write(
     conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind, ids: Sequence[Any], *, counted: bool
 ) -> None:
     if kind.state in {State.DEAD, State.BLOCKED}:
-        bury(conn, db, queue, ids)
+        move_to_dead_letter(conn, db, queue, ids)
         return
     if kind.state is State.PENDING:
         changes = _later(conn, db, queue, kind) | status_change(queue, "waiting")
@@ -114,7 +114,7 @@ def claim_changes(queue: TableQueue) -> dict[Column[Any], Any]:
     return attempt_change(queue, 1) | status_change(queue, "running")
 
 
-def bury(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> None:
+def move_to_dead_letter(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> None:
     """Move rows to the dead-letter group or table with their attempts reset. Without either, mark them as dead."""
     dead = queue.subscription.dead_letter
     # Clear the lease and reset the attempts, for the dead-letter consumer or a manual retry.
@@ -158,6 +158,8 @@ def stored_columns(conn: Connection, table: Table) -> list[str]:
 def moved(conn: Connection, db: SqlContext, queue: TableQueue, rows: Sequence[Any]) -> list[Rescued]:
     """Move locked rows to the dead letter, and return those that moved."""
     if rows:
-        rows = one_by_one(conn, db, queue, rows, lambda some: bury(conn, db, queue, [row.rl_id for row in some]))
+        rows = one_by_one(
+            conn, db, queue, rows, lambda some: move_to_dead_letter(conn, db, queue, [row.rl_id for row in some])
+        )
     dead, why = State.DEAD, ErrorCategory.ATTEMPTS_EXHAUSTED
     return [Rescued(row.rl_id, queue.name, queue.name, attempt_of(queue, row) - 1, dead, why) for row in rows]

@@ -109,7 +109,7 @@ class ProcessLockedRows:
         """Write one settlement. SQLite has no row locks to wait for."""
         return self.settle(conn, db, [settlement], repeated=repeated)[0]
 
-    def bury_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
+    def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Dead-letter the rows without attempts left, except those still running their last attempt."""
         in_work = self.queue.ids_in_work()
         with db.transaction(conn):

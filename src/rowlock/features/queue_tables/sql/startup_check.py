@@ -58,7 +58,7 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
             raise StartRefused(
                 f"subscription {queue.name!r}: table {queue.table.fullname!r} of database {db.name!r} refuses the "
                 f"statement that {what} it ({_server_message(error)}): {shown}; check the "
-                f"table's columns, and the permissions of {db.url.username or 'this program'}"
+                f"table's columns, and the permissions of {db.url.username or 'this app'}"
             ) from error
 
 
@@ -106,7 +106,7 @@ def _acts(conn: Connection, db: SqlContext, queue: TableQueue) -> Iterator[tuple
     if same := {column: column for role in roles if (column := queue.column(role)) is not None}:
         yield "settles in", lambda: conn.execute(sa.update(queue.table).where(nobody).values(same))
     if queue.subscription.dead_letter is not None:
-        yield "moves dead letters from", lambda: settle.bury(conn, db, queue, [None])
+        yield "moves dead letters from", lambda: settle.move_to_dead_letter(conn, db, queue, [None])
 
 
 class _Tried(Exception):  # noqa: N818 - raised only to roll back the trial

@@ -15,7 +15,7 @@ from rowlock.store.dialects.postgresql import queries as postgresql
 from rowlock.store.dialects.postgresql.dialect import PostgreSQL
 from rowlock.store.dialects.postgresql.queries import cached_text
 from rowlock.store.dialects.time_columns import TimeColumns
-from rowlock.store.types import Candidate, Claimed, Exchange, FencedUpdate, Records, Source
+from rowlock.store.types import Candidate, Claimed, ClaimResult, FencedUpdate, Records, Source
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
@@ -52,11 +52,11 @@ class Citus(PostgreSQL):
         limit: int,
         suspects: int | None,
         also: FencedUpdate | None,
-    ) -> Exchange:
+    ) -> ClaimResult:
         lock = postgresql.claim(self.now(db), suspects, sql.read_locked)
         with db.transaction(conn):
             claimed = self._lock_and_start(conn, db, source, lock, {"limit": limit})
-            return Exchange(claimed, self.fenced_update(conn, db, *also) if also else set())
+            return ClaimResult(claimed, self.fenced_update(conn, db, *also) if also else set())
 
     def take(
         self, conn: Connection, db: DialectContext, source: Source, candidates: Sequence[Candidate], limit: int

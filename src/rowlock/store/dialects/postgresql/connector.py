@@ -76,15 +76,15 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
         return connecting.recipe(db.url, is_async=is_async, pooler=db.pooler)
 
     def detect_dialect(self, connection: Any) -> str:
-        said = startup_parameters(connection)
-        if said.cockroach:
+        reported = startup_parameters(connection)
+        if reported.cockroach:
             raise UnsupportedDatabase(
                 "this server is CockroachDB. Its advisory locks always succeed, so they don't keep two workers apart; "
                 "use PostgreSQL for Rowlock's tables"
             )
-        if int(re.split(r"\D", said.version)[0]) < 13:  # "17.2", or "18beta1"
+        if int(re.split(r"\D", reported.version)[0]) < 13:  # "17.2", or "18beta1"
             raise UnsupportedDatabase(
-                f"this PostgreSQL is {said.version}; Rowlock needs 13 or newer: upgrade the server"
+                f"this PostgreSQL is {reported.version}; Rowlock needs 13 or newer: upgrade the server"
             )
         return "citus" if _has_citus(connection) else "postgresql"
 

@@ -27,7 +27,7 @@ class LibpqNotifications:
         self._raw = getattr(connection, "driver_connection", connection)
         self.socket: int | None = self._raw.fileno()
 
-    def heard(self) -> set[Notification]:
+    def poll(self) -> set[Notification]:
         raw = self._raw
         if hasattr(raw, "pgconn"):  # psycopg 3, sync or async
             raw.fileno()  # raises a readable error if the connection is closed
@@ -56,7 +56,7 @@ class AsyncpgNotifications:
         self._queues: set[Notification] = set()
         self.socket: int | None = connection.run_async(self._listen)
 
-    def heard(self) -> set[Notification]:
+    def poll(self) -> set[Notification]:
         return self._connection.run_async(self._read)
 
     def close(self) -> None:

@@ -23,10 +23,10 @@ def startup_parameters(connection: Any) -> StartupParameters:
     """Return the startup parameters of a psycopg, psycopg2 or asyncpg connection."""
     raw = getattr(connection, "driver_connection", connection)
     if hasattr(raw, "get_server_pid"):
-        said = raw.get_settings()
-        return StartupParameters(raw.get_server_pid(), said.server_version, hasattr(said, "crdb_version"))
-    said = raw.info.parameter_status
-    return StartupParameters(raw.info.backend_pid, said("server_version"), bool(said("crdb_version")))
+        reported = raw.get_settings()
+        return StartupParameters(raw.get_server_pid(), reported.server_version, hasattr(reported, "crdb_version"))
+    reported = raw.info.parameter_status
+    return StartupParameters(raw.info.backend_pid, reported("server_version"), bool(reported("crdb_version")))
 
 
 def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:

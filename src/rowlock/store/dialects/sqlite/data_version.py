@@ -16,7 +16,7 @@ class DataVersion:
         self._connection = connection
         self._version = self._read()
 
-    def heard(self) -> tuple[()] | None:
+    def poll(self) -> tuple[()] | None:
         before, self._version = self._version, self._read()
         return () if self._version == before else None
 

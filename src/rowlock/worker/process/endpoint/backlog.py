@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 FRESH_S = 15.0
 """How long the counts are cached."""
-PATIENCE_S = 3.0
+TIMEOUT_S = 3.0
 """How long a scrape waits for a new count."""
 LOST_S = 60.0
 """A count that runs longer than this is considered hung, and a new one starts."""
@@ -57,7 +57,7 @@ class Backlog:
                     thread.start()
                     counting = self._counting = thread
         if counting is not None:
-            counting.join(max(0.0, self._began_at + PATIENCE_S - now))
+            counting.join(max(0.0, self._began_at + TIMEOUT_S - now))
         if monotonic() - self._counted_at >= 2 * FRESH_S:
             return []
         return [*metrics_of(self._found, self._queues), *_tenant_metrics(self._tenants)]

@@ -49,10 +49,10 @@ def answers(
     The argument of `read` says whether to include queue sizes, which can take seconds to count.
     """
 
-    def health(is_well: Callable[[Report], bool], enough: Callable[..., bool]) -> Callable[[], Answer]:
+    def health(is_healthy: Callable[[Report], bool], enough: Callable[..., bool]) -> Callable[[], Answer]:
         def answer() -> Answer:
             found, _ = read(False)
-            is_fine = enough(map(is_well, found.values()))
+            is_fine = enough(map(is_healthy, found.values()))
             if len(found) == 1:
                 return as_json(is_fine, next(iter(found.values())).health)
             statuses = [str(report.health["status"]) for report in found.values()]

@@ -33,16 +33,16 @@ _HOST = re.compile(r"^host:[ \t]*(\S*)", re.IGNORECASE | re.MULTILINE)
 
 
 class Answer(NamedTuple):
-    """An HTTP response. `is_well` selects status 200 or 503."""
+    """An HTTP response. `is_healthy` selects status 200 or 503."""
 
-    is_well: bool
+    is_healthy: bool
     text: str
     type: str = "application/json"
 
 
-def as_json(is_well: bool, value: object) -> Answer:
+def as_json(is_healthy: bool, value: object) -> Answer:
     """Return a JSON response."""
-    return Answer(is_well, json.dumps(value, indent=2) + "\n")
+    return Answer(is_healthy, json.dumps(value, indent=2) + "\n")
 
 
 class Endpoint:
@@ -134,7 +134,7 @@ class Endpoint:
         except Exception as error:  # noqa: BLE001 - keep serving
             log_failure(error, "the health endpoint failed")
             return 500, "text/plain", "The log says what failed.\n"
-        return 200 if found.is_well else 503, found.type, found.text
+        return 200 if found.is_healthy else 503, found.type, found.text
 
 
 def _is_foreign(host: str) -> bool:

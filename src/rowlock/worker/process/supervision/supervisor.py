@@ -130,8 +130,8 @@ class Process:
     def read_lines(self) -> list[str]:
         """Return the complete lines received since the last call."""
         with suppress(OSError):  # no more data, or the socket is closed
-            while said := self._socket.recv(65_536):
-                self._heard += said
+            while chunk := self._socket.recv(65_536):
+                self._heard += chunk
             self._socket.close()
         *lines, self._heard = self._heard.split(b"\n")
         return [line.decode() for line in lines]

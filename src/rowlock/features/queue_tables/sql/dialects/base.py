@@ -17,7 +17,7 @@ from rowlock.store.dialects.time_columns import AS_STORED
 class TableDialect:
     """How one kind of database reads a user's table, takes advisory locks and identifies sessions."""
 
-    def place_of_keys(self, db: SqlContext) -> Path | None:
+    def lock_file_path(self, db: SqlContext) -> Path | None:
         """Return the lock file for in-process advisory locks, or None if the database has native advisory locks."""
         return None
 

@@ -16,7 +16,7 @@ from rowlock.store.db import SqlContext
 class SQLiteTables(TableDialect):
     """The hooks for SQLite."""
 
-    def place_of_keys(self, db: SqlContext) -> Path | None:
+    def lock_file_path(self, db: SqlContext) -> Path | None:
         return Path(f"{os.path.realpath(str(db.url.database))}-rowlock-keys")
 
     def as_stored(self, column: Column[Any]) -> ColumnElement[Any]:

@@ -29,7 +29,7 @@ def _version() -> str:
 VERSION = _version()
 
 
-class Presence(Service):
+class HeartbeatWriter(Service):
     """A service that writes a heartbeat every minute. `queues` has the slots of each queue."""
 
     def __init__(self, db: Database, health: ServiceHealth, queues: Mapping[str, int]) -> None:
@@ -47,10 +47,10 @@ class Presence(Service):
     async def _write(self) -> None:
         liveness.hold()
         pid_namespace = process_name.pid_namespace()
-        await self.ask(self.db.arun(write_alive, process_name.name(), VERSION, self._queues, pid_namespace))
-        beside = await self.ask(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
-        if gone := [name for name in beside if liveness.is_dead(name)]:
-            await self.ask(self.db.arun(free, gone))
+        await self.query(self.db.arun(write_alive, process_name.name(), VERSION, self._queues, pid_namespace))
+        local_workers = await self.query(self.db.aread(in_namespace, pid_namespace)) if pid_namespace else []
+        if gone := [name for name in local_workers if liveness.is_dead(name)]:
+            await self.query(self.db.arun(free, gone))
 
     async def leave(self) -> None:
         """Record this worker's exit."""

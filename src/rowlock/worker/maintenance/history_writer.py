@@ -32,7 +32,7 @@ class HistoryWriter(Service):
         before, self._written = self._written, now  # update first, so that a failed write can't count attempts twice
         changes = {names: Counters(*map(operator.sub, now[names], before.get(names, Counters()))) for names in now}
         if new := {names: change for names, change in changes.items() if any(change)}:
-            await self.ask(self.db.arun(add, new))
+            await self.query(self.db.arun(add, new))
         return PAUSE_S
 
 

@@ -21,13 +21,13 @@ LONGEST_PAUSE_S = 5.0
 """The fallback poll interval. It covers cancelled jobs, and workers that died before they closed a batch."""
 SOON_S = 0.1
 IDLE_FACTOR = 20
-"""Each poll reads every open batch, so the closer then sleeps this many times as long as the poll took."""
+"""Each poll reads every open batch, so the service then sleeps this many times as long as the poll took."""
 
 
-class Closer(Service):
+class BatchFinalizer(Service):
     """The service that ends finished batches.
 
-    It polls every 5 s, and soon after this worker settles a job of a batch. `on_made` is called with the queues of the
+    It polls every 5 s, and soon after this worker settles a job of a batch. `on_enqueued` gets the queues of the
     enqueued callbacks.
     """
 
@@ -38,12 +38,12 @@ class Closer(Service):
         events: Events,
         meter: Meter,
         *,
-        on_made: Callable[[Collection[str]], None],
+        on_enqueued: Callable[[Collection[str]], None],
     ) -> None:
         super().__init__(db, health)
         self._events = events
         self._meter = meter
-        self._on_made = on_made
+        self._on_enqueued = on_enqueued
         self._after = 0
         self._soon: asyncio.TimerHandle | None = None
         self._soon_s = SOON_S
@@ -60,11 +60,11 @@ class Closer(Service):
             self._soon.cancel()
             self._soon = None
         begun = monotonic()
-        page = await self.ask(self.db.arun_if_due(end_batches, self._after))
+        page = await self.query(self.db.arun_if_due(end_batches, self._after))
         self._soon_s = min(LONGEST_PAUSE_S, max(SOON_S, IDLE_FACTOR * (monotonic() - begun)))
         self._after = page.next
         for then in page.ended:
             self._events.enqueued(self._meter, then.job, self.db.name, [then.request], [then.enqueued])
         if page.ended:
-            self._on_made({then.request.queue for then in page.ended})
+            self._on_enqueued({then.request.queue for then in page.ended})
         return 0.0 if page.next else LONGEST_PAUSE_S

@@ -23,7 +23,7 @@ from rowlock.worker.monitoring.metrics import Meter
 
 
 @dataclass(frozen=True, eq=False)
-class CaseProgram:
+class CaseAppView:
     """The view of the application that the test kit passes to a worker."""
 
     declared_jobs: Mapping[str, Job[Any, Any]]
@@ -45,7 +45,7 @@ class CaseProgram:
         """Skip the startup checks, because a test may use an incomplete application."""
 
 
-def program_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseProgram:
+def app_view_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseAppView:
     """Return the application's current declarations, with the test's databases and hooks."""
     app = case.app
 
@@ -62,7 +62,7 @@ def program_of(case: routing.OpenCase, at_work: RunningAttempts) -> CaseProgram:
     hooks = replace(
         app._hooks, middleware=[in_case, *app._hooks.middleware], on_failure=[*app._hooks.on_failure, at_work.fail]
     )
-    return CaseProgram(
+    return CaseAppView(
         declared_jobs=app.declared_jobs,
         subscriptions=app.subscriptions,
         declared_queues=app.declared_queues,
