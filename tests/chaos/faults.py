@@ -34,12 +34,20 @@ class Injector:
     def kinds(self, only: Collection[str]) -> list[str]:
         return [kind for kind in self.faults if not only or kind in only]
 
-    def run(self, seed: int, only: Collection[str], log: EffectsLog, stop: threading.Event) -> None:
-        """Inject faults until `stop` is set. Each kind happens once before any is repeated."""
+    def run(
+        self, seed: int, only: Collection[str], log: EffectsLog, stop: threading.Event, is_due: Callable[[], bool]
+    ) -> None:
+        """Inject faults until `stop` is set. Each kind happens once before any is repeated.
+
+        A pause is repeated until `is_due` returns true.
+        """
         random, kinds = Random(f"{seed} {self.name}"), self.kinds(only)
         while kinds:
             for kind in random.sample(kinds, len(kinds)):
-                if stop.wait(self._pause * random.uniform(0.3, 1.7)):
+                pause = self._pause * random.uniform(0.3, 1.7)
+                while not stop.wait(pause) and not is_due():
+                    pass
+                if stop.is_set():
                     return
                 with self._guard():
                     if stop.is_set():

@@ -122,7 +122,7 @@ class Run:
             arguments = (options.rate / PRODUCERS, lambda: self._backlog < MAX_BACKLOG, self._stop_faults)
             self._threads.append(self._spawn(producer.name, producer.run, *arguments))
         for injector in self._injectors:
-            arguments = (options.seed, options.only, self._log, self._stop_faults)
+            arguments = (options.seed, options.only, self._log, self._stop_faults, self._is_fault_due)
             self._threads.append(self._spawn(injector.name, injector.run, *arguments))
         self._wait("injecting faults", lambda: not self._is_complete(), progress=lambda: self._jobs)
         self._stop_faults.set()
@@ -164,6 +164,11 @@ class Run:
     @property
     def _faults(self) -> int:
         return sum(injector.count for injector in self._injectors)
+
+    def _is_fault_due(self) -> bool:
+        """Spread `faults` evenly over `jobs`. Otherwise a slow machine spends most of its time restarting workers."""
+        jobs, faults = self._options.jobs, self._options.faults
+        return not faults or self._jobs >= jobs or self._faults / faults <= self._jobs / jobs
 
     def _is_complete(self) -> bool:
         return self._stop_faults.is_set() or (
