@@ -28,6 +28,10 @@ TARGETS = {
     "mariadb": "chaos.targets:MariaDB",
     "mysql": "chaos.targets:MySQL",
     "citus": "chaos.citus:Citus",
+    "patroni": "chaos.clusters.patroni:Patroni",
+    "patroni-multi-host": "chaos.clusters.patroni:PatroniMultiHost",
+    "galera": "chaos.clusters.galera:Galera",
+    "group-replication": "chaos.clusters.group_replication:GroupReplication",
 }
 """The values of `--target`, and their classes, which take no arguments."""
 CONNECTIONS = 70

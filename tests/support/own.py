@@ -67,14 +67,19 @@ class OwnServer:
     def start(self) -> OwnServer:
         """Start, or start again on the same port and data, and wait until it answers."""
         if self.process is None:
+            self.launch()
+            wait_until(self._answers, 60, lambda: f"{self.scheme} answers; its log: {self.log()[-2000:]}")
+        return self
+
+    def launch(self) -> None:
+        """Start the process unless it runs, and don't wait for it."""
+        if self.process is None or self.process.poll() is not None:
             if not self.data.exists():
                 self.install()
             with (self.folder / "log").open("ab") as log:
                 self.process = subprocess.Popen(
                     self.command(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, **self._as_user()
                 )
-            wait_until(self._answers, 60, lambda: f"{self.scheme} answers; its log: {self.log()[-2000:]}")
-        return self
 
     def stop(self) -> None:
         """An orderly stop that ends sessions in mid-transaction, as a restart does."""

@@ -101,6 +101,10 @@ class Proxy:
         """Set the mode for new and open connections. `seconds` is the delay per chunk in mode `delay`."""
         self._do(lambda: self._set(mode, seconds))
 
+    def redirect(self, target: URL) -> None:
+        """Send new connections to another server."""
+        self._target = target
+
     def after(
         self, pattern: bytes, then: Literal["blackhole", "reset"] = "blackhole", *, commit: bool = False, skip: int = 0
     ) -> None:
