@@ -12,7 +12,7 @@ import ssl
 import sys
 import threading
 import traceback
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import Any
@@ -27,9 +27,10 @@ from rowlock.store.dialects.postgresql.session import StartupParameters
 from rowlock.testing import TestApp
 from rowlock.worker.maintenance.listener import Listener
 from support.databases import Database
+from support.own import OwnPostgres, OwnServer
 from support.secured import PASSWORD, Secured, secured
 from support.urls import plain
-from support.waiting import wait_until_async
+from support.waiting import wait_until, wait_until_async
 
 SERVERS = ("postgresql", "mariadb", "mysql")
 POSTGRESQL_DRIVERS = ("psycopg", "psycopg2", "asyncpg", "psycopg_async")
@@ -205,6 +206,9 @@ async def test_the_scheme_of_mariadb_is_refused_for_mysql(database: Database) ->
         ("postgresql://db/shop?ssl", "ssl of its URL has no value"),
         ("postgresql://a,b/shop?sslmode:require", "sslmode of its URL has no value"),
         ("mysql://db/shop?ssl-ca=&charset=utf8mb4", "ssl-ca of its URL has no value"),
+        ("mysql://app:S3CR3T@a,b/shop", "several hosts.*load balancer"),
+        ("mariadb+pymysql://app:S3CR3T@a:3306,b:3306/shop", "several hosts.*load balancer"),
+        ("mysql:///shop?host=a&host=b", "several hosts.*load balancer"),
         ("mysql://db/shop?connect_timeout=soon", "URL is invalid.*soon"),
         ("postgresql:///shop?host=a,b&port=1,2,3", "URL is invalid.*ports"),
         ("postgresql://app:S3CR3T/shop", "can't be read"),
@@ -223,6 +227,53 @@ def test_an_unclear_url_is_refused(url: str, says: str) -> None:  # contract: C8
 def test_unencoded_characters_are_accepted_where_they_are_unambiguous() -> None:  # contract: C8
     url = App("postgresql://me@azure:a?b/c@db/shop?sslrootcert=/etc/openssl@3/ca.pem").databases["default"].url
     assert (url.username, url.password, url.host) == ("me@azure", "a?b/c", "db")
+
+
+@pytest.fixture(scope="module")
+def two_servers() -> Iterator[list[OwnServer]]:
+    servers = [OwnPostgres().start() for _ in range(2)]
+    yield servers
+    for server in servers:
+        server.remove()
+
+
+def set_read_only(server: OwnServer, value: bool) -> None:
+    """Change the setting, and end the other sessions, as a demotion does."""
+    with engine_of(server.url, "psycopg", poolclass=sa.NullPool, isolation_level="AUTOCOMMIT").connect() as conn:
+        conn.exec_driver_sql("SET default_transaction_read_only = off")
+        conn.exec_driver_sql(f"ALTER ROLE postgres SET default_transaction_read_only = {value}")
+        others = "FROM pg_stat_activity WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()"
+        wait_until(lambda: not conn.exec_driver_sql(f"SELECT pg_terminate_backend(pid) {others}").all())
+
+
+@pytest.mark.parametrize("dialect", ["postgresql"])
+@pytest.mark.parametrize("source", ["postgresql:", "postgresql+psycopg2:", "postgresql+asyncpg:", *POSTGRESQL_DRIVERS])
+async def test_of_several_hosts_the_writable_one_is_used(
+    dialect: str, source: str, two_servers: list[OwnServer]
+) -> None:
+    """contract: V2"""
+    hosts = [f"127.0.0.1:{server.port}" for server in two_servers]
+    if source in POSTGRESQL_DRIVERS:
+        query = {"host": hosts, "target_session_attrs": "read-write"}
+        target = engine_of(sa.URL.create("postgresql", "postgres", database="postgres", query=query), source)
+    else:
+        target = f"{source}//postgres@{','.join(hosts)}/postgres"
+
+    def port(conn: sa.Connection, _db: object) -> int:
+        return conn.exec_driver_sql("SELECT inet_server_port()").scalar_one()
+
+    for server in two_servers:
+        set_read_only(server, True)
+    async with opened(target) as app:
+        db = app.databases["default"]
+        for primary in reversed(two_servers):
+            with pytest.raises(DatabaseUnavailable, match=",".join(hosts)):
+                db.run(port)
+            with pytest.raises(DatabaseUnavailable, match=",".join(hosts)):
+                await db.arun(port)
+            set_read_only(primary, False)
+            assert db.run(port) == await db.arun(port) == primary.port
+            set_read_only(primary, True)
 
 
 def test_a_list_of_hosts_can_have_ipv6_addresses() -> None:  # contract: C8

@@ -5,23 +5,23 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.exc import OperationalError
 
-from rowlock import AdvisoryLock, App, Context, QueueTable, RowLock
-from rowlock.errors import DatabaseUnavailable, StartRefused, UnsupportedDatabase
+from rowlock import App, Context
+from rowlock.errors import DatabaseUnavailable, UnsupportedDatabase
+from rowlock.store.driver_errors import where
+from rowlock.worker.monitoring.events import Events, Hooks
+from rowlock.worker.monitoring.health import Health
+from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from support.databases import Database
 from support.live import Live
-from support.own import OwnMariaDB, free_port
 from support.proxy import Proxy
-from support.urls import plain, sync_url
 from support.waiting import wait_until_async
 
-GALERA = Path("/usr/lib/galera/libgalera_smm.so")
 SERVERS = pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has no server")
 
 
@@ -74,47 +74,7 @@ async def test_unsupported_servers_are_refused_by_name(
         await app.aclose()
 
 
-class Galera(OwnMariaDB):
-    """A cluster of one node."""
-
-    def command(self) -> list[str]:
-        listen = f"gmcast.listen_addr=tcp://127.0.0.1:{free_port()}"
-        options = ["on=ON", f"provider={GALERA}", "cluster-address=gcomm://", f"provider-options={listen}"]
-        return [*super().command(), "--binlog-format=ROW", *(f"--wsrep-{option}" for option in options)]
-
-
-# contract: V1
-@pytest.mark.databases("mariadb", reason="V1: Galera is MariaDB's")
-@pytest.mark.skipif(not GALERA.exists(), reason="V1 NOT TESTED: no Galera; apt-get install galera-4")
-async def test_locks_are_refused_where_several_servers_accept_writes(dialect: str) -> None:
-    node = Galera().start()
-    try:
-        table = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
-        engine = sa.create_engine(sync_url(node.url))
-        table.create(engine)
-        engine.dispose()
-
-        async def start(claim: Any, **settings: str) -> None:
-            app = App(settings={"database": {"default": {"url": plain(node.url), **settings}}})
-
-            @app.subscribe(QueueTable(table, id="id", claim=claim))
-            def send() -> None: ...
-
-            try:
-                async with app.worker():
-                    pass
-            finally:
-                await app.aclose()
-
-        for claim in (RowLock(), AdvisoryLock("mail")):
-            with pytest.raises(StartRefused, match=r"'mail' .* a Galera cluster.*database\.default\.writers = \"one\""):
-                await start(claim)
-            await start(claim, writers="one")
-    finally:
-        node.remove()
-
-
-# contract: L8
+# contract: L8, V2
 @SERVERS
 @pytest.mark.parametrize("is_async", [False, True], ids=["sync", "async"])
 @pytest.mark.parametrize("notices", [False, True], ids=["at the end", "in the handler"])
@@ -166,19 +126,61 @@ async def test_a_server_that_dies_in_a_transactional_job_costs_no_attempt(
     assert f"attempt 1 was undone, and isn't counted: database 'default' ({database.dialect}://127.0.0.1" in caplog.text
 
 
+def fail_with(conn: sa.Connection, _db: object, number: int) -> None:
+    conn.exec_driver_sql(f"SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = {number}")
+
+
+# contract: K2, V2
+@pytest.mark.databases("mariadb", "mysql", reason="the error numbers are theirs")
+def test_a_node_that_is_leaving_its_cluster_is_an_outage(app: App) -> None:
+    for number in (1047, 1180, 3100, 3796, 3797, 3798, 3799, 4094):
+        with pytest.raises(DatabaseUnavailable, match=f"error {number}"):
+            app.databases["default"].run(fail_with, number)
+
+
+# contract: V2
+@pytest.mark.databases("mariadb", "mysql", reason="the error numbers are theirs")
+def test_a_node_that_is_leaving_its_cluster_has_not_refused_the_login(database: Database) -> None:
+    for number in (1047, 1205, 1213, 4094):
+        command = f"SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = {number}"
+        app = App(database.parsed.update_query_dict({"init_command": command}))
+        with pytest.raises(DatabaseUnavailable, match=f"error {number}"):
+            app.migrate()
+        app.close()
+
+
+def test_messages_of_a_silent_server_name_its_host(caplog: pytest.LogCaptureFixture) -> None:  # contract: V2
+    Outage(App("postgresql://db1/shop").databases["default"], Events(Hooks())).begun("claim", TimeoutError())
+    assert "(claim: postgresql://db1/shop: TimeoutError)" in caplog.text
+
+
 # contract: K2
-@pytest.mark.databases("mariadb", reason="Galera is MariaDB's")
-def test_a_galera_node_without_quorum_is_an_outage(app: App) -> None:
+@pytest.mark.databases("mariadb", "mysql", reason="the error numbers are theirs")
+@pytest.mark.parametrize("number", [1213, 3101], ids=["Galera", "group replication"])
+def test_conflicts_between_nodes_are_no_outage(app: App, number: int, caplog: pytest.LogCaptureFixture) -> None:
     db = app.databases["default"]
+    with pytest.raises(OperationalError) as conflict:
+        db.run(fail_with, number)
+    health = ServiceHealth(Outage(db, Events(Hooks())), Health().beat("claim"))
+    for _ in range(10):
+        health.failed(conflict.value)
+    assert not health.outage.is_recent
+    [line] = caplog.messages
+    assert "conflicted with other transactions" in line
+    assert f"error {number}" in line
 
-    def answer(conn: sa.Connection, _: object) -> None:
-        conn.exec_driver_sql(
-            "BEGIN NOT ATOMIC SIGNAL SQLSTATE '08S01' SET MYSQL_ERRNO = 1047,"
-            " MESSAGE_TEXT = 'WSREP has not yet prepared node for application use'; END"
-        )
 
-    with pytest.raises(DatabaseUnavailable, match="error 1047"):
-        db.run(answer)
+@pytest.mark.parametrize(
+    ("url", "hosts"),
+    [
+        ("postgresql://a:1,b/shop", "a:1,b:5432"),
+        ("postgresql:///shop?host=a,b&port=1,2", "a:1,b:2"),
+        ("postgresql:///shop?host=a&port=1", "a:1"),
+        ("postgresql://[::1]:1,b:2/shop", "[::1]:1,b:2"),
+    ],
+)
+def test_messages_have_the_port_of_each_host(url: str, hosts: str) -> None:  # contract: V2
+    assert where(App(url).databases["default"]) == f"postgresql://{hosts}/shop"
 
 
 # contract: K2

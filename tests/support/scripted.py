@@ -13,6 +13,8 @@ from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
 
+from sqlalchemy import make_url
+
 from rowlock import App, JobGroup
 from rowlock.model.job import Job
 from rowlock.model.settlement import Settlement
@@ -33,7 +35,8 @@ class ScriptedDatabase:
     """`answers[name]` is called with a statement's arguments; a coroutine function may wait. `calls` has them all."""
 
     name = declared_name = "default"
-    tenant = None
+    url = make_url("sqlite:///jobs.db")
+    tenant = schema = None
     pool = None
     writes_alone = False
 

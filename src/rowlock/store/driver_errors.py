@@ -28,6 +28,7 @@ from rowlock.errors import (
     RowlockError,
     TransactionConflict,
 )
+from rowlock.store.dialects.connector import listed
 from rowlock.store.types import driver_error, error_number
 
 if TYPE_CHECKING:
@@ -93,7 +94,10 @@ def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseU
     elif _BAD_LOGIN.search(reason):
         look_at = _LOGIN
     if _is_from_driver(db, error):
-        if not isinstance(error, OSError) and db.dialect.errors.is_statement_fault(error):
+        # A Galera node that is losing its quorum answers even a session's first reads with a lock timeout.
+        if not (isinstance(error, OSError) or _is_contention(db, error)) and db.dialect.errors.is_statement_fault(
+            error
+        ):
             look_at = look_at or _LOGIN
     else:
         # The application's creator or listener raised the error, perhaps because a token service is down. Hide the
@@ -183,9 +187,11 @@ def inactive_transaction_error(error: InvalidRequestError, what: str) -> Rowlock
 
 def _is_refusal(db: SqlContext, error: DBAPIError) -> bool:
     """Return whether the error is a refused connection, rather than a failed statement, deadlock or lock timeout."""
-    if error.statement is not None:
-        return False
-    return not (db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error))
+    return error.statement is None and not _is_contention(db, error)
+
+
+def _is_contention(db: SqlContext, error: BaseException) -> bool:
+    return db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error)
 
 
 def is_outage(db: SqlContext, error: BaseException) -> bool:
@@ -196,7 +202,7 @@ def is_outage(db: SqlContext, error: BaseException) -> bool:
         return False
     if error.connection_invalidated:
         return True
-    if db.dialect.errors.is_conflict(error) or db.dialect.errors.is_lock_timeout(error):
+    if _is_contention(db, error):
         return False
     # Drivers use different classes for "read-only" and "disk full". asyncpg raises a generic one for most errors.
     vague = isinstance(error, InterfaceError | OperationalError | InternalError) or type(error) is DBAPIError
@@ -224,8 +230,11 @@ def where(db: SqlContext) -> str:
 
 def address(url: URL, schema: str | None) -> str:
     """Return a URL's address for a message, without user and password."""
-    others = url.query.get("host", ())
-    hosts = [others] if isinstance(others, str) else [*others]
+    hosts, ports = listed(url, "host"), listed(url, "port")
+    if len(hosts) == len(ports):
+        hosts = [
+            f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in zip(hosts, ports, strict=True)
+        ]
     if url.host:
         hosts.insert(0, f"{url.host}:{url.port}" if url.port else url.host)
     within = "" if schema is None else f", schema {schema}"

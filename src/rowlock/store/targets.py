@@ -18,7 +18,7 @@ Target: TypeAlias = str | URL | Engine | AsyncEngine | tuple[Engine, AsyncEngine
 
 SCHEMES = {"postgres": "postgresql", "mysql2": "mysql"}
 """Schemes that hosting providers use, and SQLAlchemy doesn't know."""
-_SEVERAL_HOSTS = re.compile(r"(postgres[^:]*://(?:[^@]*@)?)([^@/?,]+(?:,[^@/?,]+)+)([/?][^@]*)?")
+_SEVERAL_HOSTS = re.compile(r"([^:]+://(?:[^@]*@)?)([^@/?,]+(?:,[^@/?,]+)+)([/?][^@]*)?")
 _UNENCODED_AT = re.compile(
     r"""[^:]+://[^:/]*:(
         [^@]*@(?![^@/?]*/[^@?]*\?[\w-]+=).*@  # user:pass@word@host, but not user:password@host/db?option=a@b

@@ -54,7 +54,7 @@ class GaleraNode(Node, OwnMariaDB):
 
 class Galera(Cluster[GaleraNode]):
     node_class = GaleraNode
-    settings = {"writers": "one"}  # noqa: RUF012
+    settings = {"writers": "one"}
     router_disconnects = True  # a former primary still accepts writes
 
     def bootstrap(self) -> None:

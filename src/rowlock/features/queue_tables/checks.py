@@ -10,12 +10,12 @@ from rowlock.errors import StartRefused
 from rowlock.features.queue_tables.handler import row_lease
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, is_held
 from rowlock.features.queue_tables.model.subscription import Subscription
-from rowlock.features.queue_tables.sql.dialects import table_dialect
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import where
 from rowlock.worker.application import AppView
 from rowlock.worker.findings import not_configured
+from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
 
@@ -32,15 +32,8 @@ async def refuse_useless_locks(app: AppView, db: Database, subscriptions: Sequen
             f"({where(db)}) is reached through a transaction pooler, such as PgBouncer, which gives each transaction "
             f"another session; give the database's own address, or use claim=Lease(…)"
         )
-    configured = app.settings.database.get(db.name)
-    if not locked or (configured is not None and configured.writers == "one"):
-        return
-    if cluster := await bounded(db, db.aread(lambda conn, db: table_dialect(db).cluster(conn)), TRY_S):
-        raise StartRefused(
-            f"subscription {locked[0]!r} holds its rows by locks, but database {db.name!r} ({where(db)}) is "
-            f"{cluster}, where a lock on one server doesn't stop workers on the others; use claim=Lease(…). Or let all "
-            f'programs write to one server, and say so in the settings: database.{db.name}.writers = "one"'
-        )
+    if locked and (problem := await bounded(db, multi_primary_problem(app, db), TRY_S)):
+        raise StartRefused(f"subscription {locked[0]!r} holds its rows by locks, but {problem}. Or use claim=Lease(…)")
 
 
 def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iterator[tuple[str, str]]:

@@ -49,3 +49,11 @@ class CatalogHooks(ABC):
 
     def unlock_migration(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - optional hook
         """Release the migration lock if the session holds it."""
+
+    def multi_primary_cluster(self, conn: Connection, db: DialectContext) -> str | None:
+        """Describe the cluster if it has several primaries, which don't share locks. Otherwise return None."""
+        return None
+
+    def lost_migration_race(self, error: BaseException) -> bool:
+        """Return whether the error can come from a migration on another primary, which the lock doesn't exclude."""
+        return False

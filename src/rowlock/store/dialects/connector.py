@@ -28,6 +28,11 @@ class EngineRecipe(NamedTuple):
     do_connect: Callable[..., Any] | None = None
 
 
+def listed(url: URL, option: str) -> list[str]:
+    """Return the values of a URL's option, which may be repeated or separated by commas."""
+    return [value for values in url.normalized_query.get(option, ()) for value in values.split(",")]
+
+
 class ConnectorHooks(ABC):
     """The hooks for engines and connection pools."""
 

@@ -181,7 +181,8 @@ class HandlerTransaction:
         try:
             self.sync.exec_driver_sql(f"RELEASE SAVEPOINT {self._mark}")
         except Exception as error:
-            if self.aborted_by_outage(error):
+            # Galera reports a conflict with another node at the next statement, which can be this one.
+            if self.aborted_by_outage(error) or self.db.dialect.errors.is_conflict(error):
                 raise
             raise TransactionMisuse(
                 "the handler ended or broke its own transaction: by COMMIT or ROLLBACK, by DDL where that commits, "

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from rowlock.errors import DatabaseError
+from rowlock.store.driver_errors import where
 from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.events import Event, Events
 from rowlock.worker.monitoring.health import Beat
@@ -28,7 +29,7 @@ DATABASE_FAILURES = (SQLAlchemyError, DatabaseError, OSError, TimeoutError)
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 5.0
 MAX_TRANSIENT_ERRORS = 3
-"""This many consecutive deadlocks or lock timeouts count as an outage."""
+"""This many consecutive lock timeouts count as an outage, and this many conflicts are logged."""
 FIRST_TIMEOUT_S = 10.0
 """The initial query timeout. Without one, an unresponsive server would block a service forever."""
 MAX_TIMEOUT_S = 60.0
@@ -97,9 +98,12 @@ class Outage:
             self._failing.add(loop)
             first, self.said = not self.said, True
         if first:
+            cause = describe_error(error, location=not isinstance(error, TimeoutError))
+            if not isinstance(error, DatabaseError):  # those name the host themselves
+                cause = f"{where(self.db)}: {cause}"
             log.warning(
                 "database %r fails (%s: %s); the worker tries again, at least every %g s",
-                *(self.db.name, loop, describe_error(error), LONGEST_PAUSE_S),
+                *(self.db.name, loop, cause, LONGEST_PAUSE_S),
             )
             if self._meter is not None:
                 self._meter.outage(self.db.name)
@@ -200,7 +204,14 @@ class ServiceHealth:
             # A statement that was sent before the outage ended belongs to that outage, and isn't a new one.
             passing = monotonic() - self.timeout_s < self.outage.over_since
             self.timeout_s = min(MAX_TIMEOUT_S, self.timeout_s * 2)
-        if not passing:
+        db = self.outage.db
+        if isinstance(error, DBAPIError) and db.dialect.errors.is_conflict(error):  # the other transaction succeeded
+            if self._in_a_row == MAX_TRANSIENT_ERRORS:
+                log.warning(
+                    "database %r: %s conflicted with other transactions repeatedly (%s), and tries again",
+                    *(db.name, self.beat.name, describe_error(error, location=False)),
+                )
+        elif not passing:
             self.outage.begun(self.beat.name, error)
         return self._pauses.next()
 

@@ -23,6 +23,7 @@ from rowlock.worker.forks import has_fork
 from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.monitoring.error_log import describe_error, log
 from rowlock.worker.monitoring.outage import DATABASE_FAILURES, Pauses
+from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.process.http import application
 from rowlock.worker.registry import served_databases
 from rowlock.worker.threads import on_a_thread
@@ -107,6 +108,8 @@ async def _check_database(app: AppView, db: Database, worker: Worker, dead: Coll
         raise StartRefused("\n".join(refusals))
     for consumer in worker.consumers[db.name]:
         await consumer.prepare()
+    if problem := await bounded(db, multi_primary_problem(app, db), TRY_S):
+        log.warning("%s. Otherwise claims conflict, and finished jobs can run again", problem)
     if dead:
         await bounded(db, db.arun(free, dead), TRY_S)
     return await bounded(db, db.aread(paused), TRY_S)

@@ -52,3 +52,15 @@ class MySQLCatalog(CatalogHooks):
 
     def unlock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql(f"DO RELEASE_LOCK({server.database_lock(db.schema, 'migrate')})")
+
+    def multi_primary_cluster(self, conn: Connection, db: DialectContext) -> str | None:
+        names = "'wsrep_on', 'group_replication_single_primary_mode'"
+        rows = conn.exec_driver_sql(f"SHOW VARIABLES WHERE variable_name IN ({names})")
+        variables = {row.Variable_name: row.Value for row in rows}
+        if variables.get("wsrep_on") == "ON":
+            return "a Galera cluster"
+        several = variables.get("group_replication_single_primary_mode") == "OFF"
+        return "a cluster with several primaries" if several else None
+
+    def lost_migration_race(self, error: BaseException) -> bool:
+        return server.code(error) in server.ALREADY_EXISTS | server.CONFLICTS

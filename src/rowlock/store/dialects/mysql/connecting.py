@@ -16,7 +16,7 @@ from sqlalchemy import Dialect
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe
+from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe, listed
 from rowlock.store.dialects.mysql.tls import Mode, Tls, split_tls
 
 CLIENT_SSL = 2048
@@ -34,6 +34,11 @@ def recipe(url: URL, backend: str, *, is_async: bool) -> EngineRecipe | None:
         raise MissingDriver(
             "a URL of MySQL or MariaDB needs a driver that is not installed: pymysql; pip install 'rowlock[mysql]', "
             "or give App your engine"
+        )
+    if len(listed(url, "host")) > 1:
+        raise UnsupportedDatabase(
+            "the database URL has several hosts, but the drivers of MySQL and MariaDB take only one; give the address "
+            "of a load balancer that leads to the primary"
         )
     url = url.difference_update_query(FOR_OTHER_CLIENTS)
     rest, tls = split_tls(url)

@@ -12,7 +12,7 @@ import sys
 from sqlalchemy.engine import URL
 
 from rowlock.errors import MissingDriver, UnsupportedDatabase
-from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe
+from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S, EngineRecipe, listed
 
 FOR_OTHER_CLIENTS = (
     *("pgbouncer", "supa", "connection_limit", "pool_timeout"),
@@ -35,6 +35,8 @@ def recipe(url: URL, *, is_async: bool, pooler: bool) -> EngineRecipe | None:
     if is_async and (driver == "psycopg2" or sys.platform == "win32"):  # psycopg refuses Windows' default loop
         return None
     query = {"connect_timeout": str(CONNECT_TIMEOUT_S), **url.query}
+    if len(listed(url, "host")) > 1:  # by default, libpq takes the first host that answers, even a standby
+        query.setdefault("target_session_attrs", "read-write")
     return EngineRecipe(url.set(drivername=f"postgresql+{driver}", query=query), {})
 
 
@@ -50,10 +52,9 @@ def _sync_driver(url: URL) -> str:
 
 def _suits_asyncpg(url: URL) -> bool:
     """Return whether asyncpg, the fastest driver, would connect exactly as libpq does."""
-    hosts = ",".join(url.normalized_query.get("host", ()))
     return (
         set(url.query) <= {"host", "port", "sslmode"}
-        and "," not in hosts  # asyncpg shares one timeout among hosts, so a hung host prevents failover
+        and len(listed(url, "host")) <= 1  # asyncpg shares one timeout among hosts, so a hung host prevents failover
         and url.query.get("sslmode") in (None, "disable", "prefer", "require")
         and not any(name.startswith(LIBPQ_VARIABLES) for name in os.environ)
         and importlib.util.find_spec("asyncpg") is not None

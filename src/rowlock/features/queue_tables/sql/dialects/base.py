@@ -21,10 +21,6 @@ class TableDialect:
         """Return the lock file for in-process advisory locks, or None if the database has native advisory locks."""
         return None
 
-    def cluster(self, conn: Connection) -> str | None:
-        """Describe the cluster if it has several primaries, which don't share locks. Otherwise return None."""
-        return None
-
     locks_what_it_reads: ClassVar[bool] = False
     """Whether SKIP LOCKED locks every scanned row. If so, claims read without locks first, then lock by id."""
 

@@ -28,15 +28,6 @@ class MySQLTables(TableDialect):
         self._dialect = dialect
         self._optimizer_hints = optimizer_hints
 
-    def cluster(self, conn: Connection) -> str | None:
-        names = "'wsrep_on', 'group_replication_single_primary_mode'"
-        rows = conn.exec_driver_sql(f"SHOW VARIABLES WHERE variable_name IN ({names})")
-        variables = {row.Variable_name: row.Value for row in rows}
-        if variables.get("wsrep_on") == "ON":
-            return "a Galera cluster"
-        several = variables.get("group_replication_single_primary_mode") == "OFF"
-        return "a cluster with several primaries" if several else None
-
     def session_id(self, conn: Connection) -> Any:
         return conn.exec_driver_sql(f"{self._sessions()} WHERE id = CONNECTION_ID()").scalar_one()
 

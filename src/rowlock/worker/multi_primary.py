@@ -1,0 +1,19 @@
+"""Detect a cluster whose nodes all accept writes, and don't share locks."""
+
+from __future__ import annotations
+
+from rowlock.store.database import Database
+from rowlock.store.driver_errors import where
+from rowlock.worker.application import AppView
+
+
+async def multi_primary_problem(app: AppView, db: Database) -> str | None:
+    """Return the problem and its remedy for a message. Return None if all programs write to one server."""
+    configured = app.settings.database.get(db.name)
+    if configured is not None and configured.writers == "one":
+        return None
+    cluster = await db.aread(db.dialect.catalog.multi_primary_cluster)
+    return cluster and (
+        f"database {db.name!r} ({where(db)}) is {cluster}, where a lock on one server doesn't stop workers on the "
+        f'others. Let all programs write to one server, and say so in the settings: database.{db.name}.writers = "one"'
+    )

@@ -1,0 +1,158 @@
+"""A real Galera cluster in which clients write to two nodes, which share no locks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from chaos.clusters.galera import GaleraNode
+from chaos.clusters.node import wait_for
+from rowlock import AdvisoryLock, App, Context, QueueTable, RowLock
+from rowlock.errors import StartRefused
+from rowlock.store import migrations
+from support.own import CannotStart
+from support.urls import plain
+from support.waiting import in_threads, wait_until
+
+pytestmark = [pytest.mark.rest, pytest.mark.mariadb, pytest.mark.timeout(400)]
+Nodes = tuple[GaleraNode, GaleraNode]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Nodes]:
+    try:
+        first, second = GaleraNode("first"), GaleraNode("second")
+    except CannotStart as error:
+        (pytest.fail if os.environ.get("CI") == "true" else pytest.skip)(f"V1 NOT TESTED: {error}")
+    second.peers = [first]
+    with ExitStack() as cleanup:
+        for node in (first, second):
+            cleanup.callback(node.remove)
+            node.launch()
+            wait_for(node.name, node.is_writable)
+        yield first, second
+
+
+@pytest.fixture
+def nodes(cluster: Nodes) -> Nodes:
+    """The nodes, with an empty database."""
+    cluster[0].execute("CREATE OR REPLACE DATABASE test")
+    wait_for("the new database", lambda: cluster[1].ask("SELECT 1"))
+    return cluster
+
+
+def app_on(node: GaleraNode, **settings: str) -> closing[App]:
+    database = {"default": {"url": plain(node.url), **settings}}
+    return closing(App(settings={"database": database}, max_attempts=1, timeout=60))
+
+
+@pytest.mark.parametrize("claim", [RowLock(), AdvisoryLock("mail")], ids=["row", "advisory"])
+def test_claims_by_lock_are_refused(nodes: Nodes, claim: Any) -> None:  # contract: V1
+    nodes[0].execute("CREATE TABLE mail (id int PRIMARY KEY)")
+    table = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+
+    def start(**settings: str) -> None:
+        with app_on(nodes[0], **settings) as app:
+
+            @app.subscribe(QueueTable(table, id="id", claim=claim))
+            def send() -> None: ...
+
+            app.migrate()
+            with app.worker_thread():
+                pass
+
+    with pytest.raises(StartRefused, match=r"'mail' .* a Galera cluster.*database\.default\.writers = \"one\""):
+        start()
+    start(writers="one")
+
+
+def test_a_worker_warns_unless_there_is_one_writer(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+    """contract: V1"""
+    for settings, warnings in (({"writers": "one"}, 0), ({}, 1)):
+        with app_on(nodes[0], **settings) as app:
+
+            @app.job
+            def works() -> None: ...
+
+            app.migrate()
+            with app.worker_thread():
+                assert caplog.text.count("is a Galera cluster") == warnings
+
+
+@pytest.mark.parametrize("before", ["CREATE TABLE", "CREATE INDEX", "INSERT INTO rowlock_meta"])
+def test_a_migration_can_be_overtaken_from_another_node(nodes: Nodes, before: str) -> None:  # contract: V1
+    with app_on(nodes[0]) as slow, app_on(nodes[1]) as fast:
+        waiting = [fast]
+
+        def overtake(_conn: Any, _cursor: Any, statement: str, *_: Any) -> None:
+            if statement.startswith(before) and waiting:
+                waiting.pop().migrate()
+
+        def migrate(conn: sa.Connection, db: Any) -> None:
+            sa.event.listen(conn, "before_cursor_execute", overtake)
+            migrations.migrate(conn, db)
+
+        slow.databases["default"].run(migrate)
+        assert not waiting
+        assert slow.databases["default"].run(migrations.check) == []
+
+
+def test_both_nodes_can_migrate_at_once(nodes: Nodes) -> None:  # contract: V1
+    with app_on(nodes[0]) as first, app_on(nodes[1]) as second:
+        in_threads(first.migrate, second.migrate, timeout=120)
+        assert first.databases["default"].run(migrations.check) == []
+
+
+def test_a_key_is_unique_across_nodes(nodes: Nodes) -> None:  # contract: V1
+    def enqueue(app: App) -> list[int]:
+        @app.job(name="works")
+        def works() -> None: ...
+
+        return [works.using(key=str(number)).enqueue().id for number in range(30)]
+
+    with app_on(nodes[0]) as first, app_on(nodes[1]) as second:
+        first.migrate()
+        here, there = in_threads(partial(enqueue, first), partial(enqueue, second), timeout=120)
+    assert here == there
+    assert nodes[0].execute("SELECT count(*) FROM rowlock_job") == 30
+
+
+def test_of_two_claims_under_locks_and_limits_only_one_commits(nodes: Nodes) -> None:  # contract: V1
+    def claim(conn: sa.Connection, db: Any, meanwhile: App | None = None) -> None:
+        with db.limit_lock(conn):
+            if meanwhile:
+                meanwhile.databases["default"].run(claim)
+
+    with app_on(nodes[0]) as first, app_on(nodes[1]) as second:
+        first.migrate()
+        for _ in ("the lock's row is inserted", "it is updated"):
+            with pytest.raises(sa.exc.OperationalError, match="1213"):
+                first.databases["default"].run(claim, second)
+
+
+def test_a_conflict_is_not_reported_as_misuse_of_the_transaction(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    """contract: L8"""
+    here, there = nodes
+    here.execute("CREATE TABLE stock (id int PRIMARY KEY)")
+    with app_on(here) as app:
+
+        @app.job(transactional=True)
+        def works(ctx: Context) -> None:
+            ctx.connection.exec_driver_sql("INSERT INTO stock VALUES (1)")
+            there.execute("INSERT INTO stock VALUES (1)")
+            wait_until(lambda: here.execute("SELECT id FROM stock"))
+
+        app.migrate()
+        works.enqueue()
+        with app.worker_thread():
+            wait_for("the failure", lambda: here.execute("SELECT state FROM rowlock_job") == "dead")
+    assert "OperationalError" in caplog.text
+    assert "TransactionMisuse" not in caplog.text
