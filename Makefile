@@ -3,6 +3,7 @@
 #   make test-all   everything on every database, and real workers that are killed
 #   make test-mysql   everything but the slowest on MySQL
 #   make test-citus   the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
+#   make test-clusters  fail-overs of Patroni, Galera and MySQL group replication; needs micromamba
 #   make test-matrix  the oldest and newest Python, PostgreSQL, MySQL and dependencies; needs micromamba
 #   make test-django  the newest Django, and Django's own task tests; needs micromamba
 #   WORKERS=4       how many processes share the tests, a file each; 0 is one, for a debugger
@@ -99,6 +100,14 @@ chaos: export ROWLOCK_CHAOS_URL ?= $(call given,URL)
 chaos: $(STAMP)
 	@PYTHONPATH=tests $(BIN)/python -m chaos $(call given,TARGET,--target=) $(call given,SEED,--seed=) \
 		$(call given,DURATION,--duration=) $(call given,JOBS,--jobs=) $(call given,FAULTS,--faults=) $(ARGS)
+
+.PHONY: test-clusters
+CLUSTERS := patroni patroni-multi-host galera group-replication
+# The three kinds of fault take turns, so at least five of eight replace the primary.
+test-clusters: $(STAMP)
+	@failed=; for cluster in $(CLUSTERS); do \
+		$(MAKE) chaos TARGET=$$cluster JOBS=10000 ARGS="--target-faults=8 --rate=100 $(ARGS)" || failed="$$failed $$cluster"; \
+	done; test -z "$$failed" || { echo "Failed:$$failed"; exit 1; }
 
 demo: $(STAMP)
 	@$(BIN)/python -m rowlock demo $(if $(INPUT),--input "$(INPUT)",--input README.md --input docs) --output demo-out $(ARGS)

@@ -50,6 +50,11 @@ def rowlock(place: Place, *, records: int, slots: int, loop: str, limits: str = 
     some = random.Random(1)
     noop.enqueue_many([program.Input(n, some.randrange(1_000)) for n in range(records)])
     app.close()
+    return enqueued(place, records=records, slots=slots, loop=loop, limits=limits)
+
+
+def enqueued(place: Place, *, records: int, slots: int, loop: str, limits: str = "") -> Run:
+    """Rowlock, on jobs of `bench.program` that are enqueued already."""
     unsettled = "SELECT count(*) FROM rowlock_job WHERE state IN ('pending', 'running')"
     return _drain(place, "bench.program", unsettled, records, slots, loop, limits)
 

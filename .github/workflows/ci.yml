@@ -28,6 +28,7 @@ jobs:
       matrix:
         leg:
           - all # .ci/run, which includes the lowest allowed dependencies
+          - clusters # fail-overs of Patroni, Galera and MySQL group replication
           - python=3.11 # the Python legs use the newest dependencies, not the lock file
           - python=3.15
           - postgresql=13
@@ -44,7 +45,9 @@ jobs:
         run: apt-get update -qq && apt-get install -y -qq postgresql mariadb-server pgbouncer redis-server
       - if: matrix.leg == 'all'
         run: bash .ci/run
-      - if: matrix.leg != 'all'
+      - if: matrix.leg == 'clusters'
+        run: ROWLOCK_TEST_MYSQLD="$(.ci/install mysql-server=8.4)/mysqld" make test-clusters
+      - if: contains(matrix.leg, '=')
         run: make test-matrix
         env:
           LEGS: ${{ matrix.leg }}

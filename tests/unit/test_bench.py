@@ -155,3 +155,15 @@ def test_each_database_is_within_ten_times_the_bounds(tmp_path: Path, kind: str)
     parts |= {"everyday", "idle", "memory"}
     assert {row["part"] for row in found} == parts | ({"notify"} if kind == "postgresql" else set())
     within_ten_times_the_bounds(found)
+
+
+@pytest.mark.slow
+def test_sizing_measures_cpu_and_log_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests"))
+    command = [sys.executable, "-m", "bench.sizing", "--database=postgresql", "--jobs=2000"]
+    _header, *lines = subprocess.check_output(command, cwd=ROOT, text=True).replace(",", "").splitlines()
+    assert [line.split()[1] for line in lines] == ["bulk", "single"]
+    for line in lines:
+        server_us, enqueuer_us, _worker_us, log_bytes = map(float, line.split()[2:])
+        assert min(server_us, enqueuer_us) > 0
+        assert log_bytes > 500
