@@ -55,7 +55,7 @@ class Run:
         self._log = EffectsLog(options.output)
         self._stop_faults, self._finished = threading.Event(), threading.Event()
         self._threads: list[threading.Thread] = []
-        self._backlog = 0
+        self._backlog = self._ended = 0
         self._started = self._printed = time.monotonic()
 
         url = target.start(cleanup, options.output / "logs")
@@ -124,7 +124,7 @@ class Run:
         for injector in self._injectors:
             arguments = (options.seed, options.only, self._log, self._stop_faults, self._is_fault_due)
             self._threads.append(self._spawn(injector.name, injector.run, *arguments))
-        self._wait("injecting faults", lambda: not self._is_complete(), progress=lambda: self._jobs)
+        self._wait("injecting faults", lambda: not self._is_complete(), progress=lambda: self._ended)
         self._stop_faults.set()
         self._wait("repairing", lambda: sum(thread.is_alive() for thread in self._threads))
 
@@ -219,7 +219,9 @@ class Run:
     def _monitor(self) -> None:
         while not self._finished.wait(1):
             with suppress(sa.exc.DBAPIError), self._engine.connect() as connection:
+                enqueued = self._jobs
                 self._backlog = snapshot.backlog(connection)
+                self._ended = enqueued - self._backlog
                 self._log.write("backlog", count=self._backlog)
 
     def _spawn(self, name: str, function: Callable[..., None], *arguments: Any) -> threading.Thread:
