@@ -21,7 +21,7 @@ from rowlock.django import registry, results
 from rowlock.django.config import Config, get_config
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.databases import DjangoDatabases
-from rowlock.django.runner import TaskRunner
+from rowlock.django.runner import TaskRunner, silence_duplicate_logs
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
 from rowlock.errors import DeclarationError, RowlockError, StartRefused
@@ -179,10 +179,11 @@ class DjangoApp(App):
             )
         self.load_tasks()
         super().validate(queues=queues)
-        self.configure_connections()
+        self.configure_for_worker()
 
-    def configure_connections(self) -> None:
-        """Adjust `DATABASES` for the connections that tasks open in this process."""
+    def configure_for_worker(self) -> None:
+        """Adjust Django's logging and `DATABASES` in a process that runs tasks."""
+        silence_duplicate_logs()
         entries: Any = connections.settings
         for entry in entries.values():
             entry["CONN_HEALTH_CHECKS"] = True  # otherwise each slot fails one task after a database restart

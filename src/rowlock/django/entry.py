@@ -19,4 +19,4 @@ def load() -> DjangoApp:
 
 def load_for_handlers() -> None:
     """Set up a process that runs tasks with `executor="process"`."""
-    load().configure_connections()
+    load().configure_for_worker()

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Protocol
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
+from django.conf import settings
 
 from rowlock.django import results
 from rowlock.django.compat import TaskContext, TaskResultStatus, signals
@@ -128,6 +130,7 @@ class TaskRunner:
             await sync_to_async(self._send_batch)(batch)  # receivers may use the ORM
             for _ in batch:
                 queue.task_done()
+            await asyncio.sleep(self._app.database.signal_pause_s)
 
     def _send_batch(self, batch: Sequence[tuple[Event, Any]]) -> None:
         with self._app.database.attempt_scope():
@@ -151,6 +154,12 @@ class TaskRunner:
             raise event.error  # noqa: TRY301 - Django's receivers expect the exception in `sys.exc_info()`
         except BaseException:  # noqa: BLE001
             _send(signals.task_finished, result)
+
+
+def silence_duplicate_logs() -> None:
+    """Drop Django's two INFO lines for each attempt, unless the project configures logging. The worker logs its own."""
+    if settings.LOGGING_CONFIG and not settings.LOGGING and signals.logger.level == logging.NOTSET:
+        signals.logger.setLevel(logging.WARNING)
 
 
 def _send(signal: Any, result: Any) -> None:

@@ -40,6 +40,8 @@ request_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("rowlock
 class SharedDatabase(DjangoDatabase):
     """A database without connections of its own, and with a clock that tests can move."""
 
+    signal_pause_s = 0.0
+
     def __init__(self, alias: str, settings: Settings) -> None:
         super().__init__(alias, settings)
         self.schema = self.dialect.catalog.test_schema(self.url, self.schema)
