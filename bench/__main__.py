@@ -77,7 +77,7 @@ def _options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("parts", nargs="*", choices=[*parts, []], help="all if none is named")
     parser.add_argument("--scenario", action="append", choices=scenarios.SCENARIOS, help="of the everyday part")
     parser.add_argument("--library", action="append", choices=["rowlock", *PEERS], help="of the everyday part")
-    parser.add_argument("--jobs", type=int, help="of one everyday run: 3,000")
+    parser.add_argument("--jobs", type=int, help="of one everyday or django run: 3,000")
     parser.add_argument("--backlog", type=int, default=20_000, help="due rows of one sweep")
     parser.add_argument("--quick", action="store_true", help="a minute's look: small numbers, one round, asyncio alone")
     parser.add_argument("--resume", action="store_true", help="leave out what stands in the results' file already")
@@ -322,9 +322,8 @@ def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
     for task in django_backends.TASKS if libraries else ():
         if results.has(here.kind, "django", {"task": task, "library": "rowlock"}):
             continue
-        jobs = options.jobs // 3  # the other backends would take minutes
         rounds = [
-            {name: django_backends.measure(here.kind, name, task, jobs) for name in libraries}
+            {name: django_backends.measure(here.kind, name, task, options.jobs) for name in libraries}
             for _ in range(options.rounds)
         ]
         rows = {
@@ -332,10 +331,10 @@ def _django(here: Place, options: argparse.Namespace, results: Results) -> None:
             for name in libraries
         }
         for name, row in rows.items():
-            text = f"{task:<6}{name:<16}{row['rate']:>7,.0f}/s   enqueue {row['enqueue_us']:>6,.0f} us"
-            text += f", cpu {row['enqueue_cpu_us']:,.0f}"
+            text = f"{task:<6}{name:<16}{row['rate']:>7,.0f}/s, cpu {row['cpu_us']:>5,.0f} us"
+            text += f"   enqueue {row['enqueue_us']:>6,.0f} us, cpu {row['enqueue_cpu_us']:,.0f}"
             text += f"   Rowlock runs {rows['rowlock']['rate'] / row['rate']:.2f} times as many"
-            results.add(here.kind, "django", {"task": task, "library": name}, {**row, "jobs": jobs}, text)
+            results.add(here.kind, "django", {"task": task, "library": name}, {**row, "jobs": options.jobs}, text)
 
 
 PART: dict[str, Callable[[Place, argparse.Namespace, Results], None]] = {

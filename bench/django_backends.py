@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from typing import NamedTuple
 
 import sqlalchemy as sa
 
+from bench.drain import cpu_s
 from bench.places import Place, place, settle_down
 
 PYTHON = os.environ.get("ROWLOCK_TEST_DJANGO_PYTHON", sys.executable)  # django-ox needs Python 3.12
@@ -72,19 +74,28 @@ def measure(kind: str, name: str, task: str, jobs: int) -> dict[str, float]:
         figures = json.loads(subprocess.check_output([PYTHON, "-m", "bench.django_project", task, str(jobs)], env=env))
         settle_down(here)
         command = [PYTHON, "-m", "django", *library.worker.split()]
+        workers: list[subprocess.Popen[bytes]] = []
         for _ in range(library.processes):
             worker = stack.enter_context(
                 subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
             )
             stack.callback(worker.kill)
+            workers.append(worker)
         engine = here.engine()
         stack.callback(engine.dispose)
         conn = stack.enter_context(engine.connect())
         deadline = time.monotonic() + 60 + jobs / 10
-        while conn.exec_driver_sql(f"SELECT count(*) FROM {library.succeeded}").scalar_one() < jobs:
-            if time.monotonic() > deadline:
-                raise TimeoutError(f"{name} didn't finish its tasks")
+        done = warm = 0
+        cpu = warm_cpu = 0.0
+        while done < jobs:
+            if time.monotonic() > deadline or any(worker.poll() is not None for worker in workers):
+                raise RuntimeError(f"{name} didn't finish its tasks with all its workers")
+            if warm < jobs // 5:
+                warm, warm_cpu = done, cpu
             time.sleep(0.2)
+            done = conn.exec_driver_sql(f"SELECT count(*) FROM {library.succeeded}").scalar_one()
+            cpu = sum(cpu_s(worker.pid) or math.nan for worker in workers)
+        figures["cpu_us"] = (cpu - warm_cpu) / (jobs - warm) * 1e6
         finished = conn.exec_driver_sql(f"SELECT finished_at FROM {library.succeeded}").scalars()
         times = sorted(datetime.fromisoformat(str(each)) for each in finished)[jobs // 5 :]
     return {"rate": (len(times) - 1) / (times[-1] - times[0]).total_seconds(), **figures}

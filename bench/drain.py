@@ -71,14 +71,14 @@ def measured(command: list[str], place: Place, unsettled: str, records: int) -> 
         process = subprocess.Popen(command, env=env, stderr=subprocess.PIPE)
         try:
             begun = _until(process, Path(events.name), "first")
-            cpu = _cpu_s(process.pid)
+            cpu = cpu_s(process.pid)
             _until(process, Path(events.name), "all")
             engine = place.engine()
             with engine.connect() as conn:
                 while conn.execute(sa.text(unsettled)).scalar_one():
                     time.sleep(0.01)
             ended = time.time()
-            used = _cpu_s(process.pid)
+            used = cpu_s(process.pid)
             engine.dispose()
         finally:
             process.kill()
@@ -86,7 +86,7 @@ def measured(command: list[str], place: Place, unsettled: str, records: int) -> 
     return Run(records / (ended - begun), None if cpu is None or used is None else (used - cpu) / records * 1e6)
 
 
-def _cpu_s(pid: int) -> float | None:
+def cpu_s(pid: int) -> float | None:
     """The CPU time of all threads so far, by Linux' scheduler; on a shared machine it scatters less than the clock."""
     try:
         return (
