@@ -178,9 +178,10 @@ def run(db: Database, operation: Operation[T], connection: Sync | None, *, who: 
 
 async def arun(db: Database, operation: Operation[T], connection: Async | None, *, who: str) -> T:
     """`run` for async code, with the same arguments, result and errors."""
-    return await operate.arun(
-        db, operation, None if connection is None else await async_connection(connection, who=who)
-    )
+    if connection is not None:
+        return await operate.arun(db, operation, await async_connection(connection, who=who))
+    joined = db.on_framework_thread(lambda: run(db, operation, None, who=who))
+    return await (operate.arun(db, operation) if joined is None else joined)
 
 
 def _open(connection: Connection, who: str) -> Connection:

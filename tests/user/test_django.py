@@ -98,6 +98,8 @@ def test_real_worker(database: Database, driver: str, tmp_path: Path) -> None:  
         worker.term()
         assert worker.wait(60) == 0
         assert "an on_commit callback failed" in worker.stderr
+        assert "attempt 1 succeeded" in worker.stderr
+        assert "state=RUNNING" not in worker.stderr  # Django's line about the same attempt
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="L8: on SQLite nobody else can write meanwhile")

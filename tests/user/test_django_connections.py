@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from support.databases import Database
+from support.databases import Database, new_name
 from support.django_site import DRIVERS, Site
 
 pytestmark = [pytest.mark.rest, pytest.mark.timeout(300)]
@@ -70,6 +70,57 @@ def test_aenqueue_joins_an_async_batch(database: Database, tmp_path: Path) -> No
 
         kept = asyncio.run(main())
         assert [str(job.id) for job in app.jobs.list().items] == [kept.id]
+        """,
+        migrate=True,
+    )
+
+
+@pytest.mark.databases("postgresql", "mariadb", reason="G2: on SQLite nothing can be detached from a write")
+def test_async_operations_join_atomic(database: Database, tmp_path: Path) -> None:  # contract: G2
+    Site(tmp_path, database.url).run(
+        """
+        from asgiref.sync import async_to_sync
+        id = int(tasks.echo.enqueue().id)
+
+        @async_to_sync
+        async def change():
+            await app.schedules.aput("detached", tasks.echo.using(detached=True).prepare(), "@daily")
+            await app.schedules.aput("joined", tasks.echo.prepare(), "@daily")
+            await app.jobs.acancel(id)
+
+        with transaction.atomic():
+            change()
+            transaction.set_rollback(True)
+        assert (app.jobs.get(id).state, app.schedules.delete("joined")) == ("pending", False)
+        assert app.schedules.delete("detached")
+        change()
+        assert (app.jobs.get(id).state, app.schedules.delete("joined")) == ("cancelled", True)
+        """,
+        migrate=True,
+    )
+
+
+@pytest.mark.databases("postgresql", reason="G1: only it has a search path")
+def test_own_schema_with_a_changing_search_path(database: Database, tmp_path: Path) -> None:  # contract: G1, G2
+    schema = new_name()
+    settings = f"""
+        OPTIONS["SETTINGS"] = {{"database": {{"default": {{"schema": {schema!r}}}}}}}
+        DB["OPTIONS"]["server_side_binding"] = True
+        DB["TIME_ZONE"] = "America/New_York"
+    """
+    Site(tmp_path, database.url, settings=settings).run(
+        f"""
+        try:
+            assert "rowlock_job" not in connection.introspection.table_names()
+            with transaction.atomic():
+                connection.cursor().execute("SET LOCAL search_path = tenant")
+                result = tasks.book.using(key="k", debounce=0.01).enqueue("a")
+                result.refresh()
+            with app.worker_thread():
+                assert finished(result).return_value == {{"a": [1]}}
+            assert result.finished_at == app.jobs.get(int(result.id)).finished_at
+        finally:
+            connection.cursor().execute("DROP SCHEMA {schema} CASCADE")
         """,
         migrate=True,
     )

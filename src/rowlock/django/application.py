@@ -98,7 +98,9 @@ class DjangoApp(App):
                 if name not in self._task_jobs:
                     retention = min(self._lifecycles.own_window("rowlock_job") or MAX_DELAY, MAX_DELAY)
                     task = registry.tasks[name]
-                    self._task_jobs[name] = TaskJob(task, self._task_group, self._runner.handler, retention)
+                    task_job = TaskJob(task, self._task_group, self._runner.handler, retention)
+                    self._schedules.set_call(task_job.job, task_job.scheduled_call)
+                    self._task_jobs[name] = task_job
         return self._task_jobs[name]
 
     def load_tasks(self) -> None:

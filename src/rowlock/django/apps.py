@@ -2,7 +2,8 @@
 
 from django.apps import AppConfig
 from django.core import checks
-from django.db.models.signals import post_migrate, pre_migrate
+from django.db.backends.signals import connection_created
+from django.db.models.signals import pre_migrate
 
 
 class RowlockConfig(AppConfig):
@@ -20,4 +21,4 @@ class RowlockConfig(AppConfig):
         checks.register(check_configuration, "rowlock")
         checks.register(check_deployment, "rowlock", deploy=True)
         pre_migrate.connect(tables.before_migrate, sender=self)
-        post_migrate.connect(tables.after_flush, sender=self)
+        connection_created.connect(tables.extend_flush)

@@ -62,7 +62,12 @@ class Config(NamedTuple):
         given = self.options.get("SETTINGS", {})
         for path in Settings.load(given).paths:
             is_other = path.startswith("database.") and path.split(".")[1] != "default"
-            if is_other or path in ("database.default.url", "database.default.schemas"):
+            if path == "database.default.schemas":
+                raise SettingsError(
+                    f"TASKS: SETTINGS can't have {path}, because Django's tasks are stored in one schema; name it in "
+                    f"database.default.schema, and pass the tenant as an argument"
+                )
+            if is_other or path == "database.default.url":
                 raise SettingsError(
                     f"TASKS: SETTINGS can't have {path}, because the database comes from DATABASES; choose it with "
                     f"the option DATABASE, and configure it under database.default"

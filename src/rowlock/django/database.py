@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import datetime
 from typing import Any, ParamSpec, TypeVar
 
 import django.db
+from asgiref.sync import sync_to_async
 from django.db import connections
 from django.db.transaction import atomic
 from sqlalchemy import Connection, Engine
@@ -79,7 +80,8 @@ class DjangoDatabase(Database):
         """Return Django's connection as a SQLAlchemy connection. It is valid until Django closes it."""
         wrapper = self.wrapper
         wrapper.validate_no_broken_transaction()
-        wrapper.cursor().close()  # connects, with Django's health check and its guards for threads and tests
+        wrapper.close_if_health_check_failed()
+        wrapper.ensure_connection()
         borrowed: Any = BorrowedConnection(wrapper.connection, self.vendor)
         if self._borrowing_engine is None:
             engine = self.vendor.engine(wrapper)
@@ -123,6 +125,10 @@ class DjangoDatabase(Database):
     @override
     def ambient_connection(self) -> AbstractContextManager[Connection | None]:
         return self.joined() if self.wrapper.in_atomic_block else nullcontext()
+
+    @override
+    def on_framework_thread(self, function: Callable[[], T]) -> Awaitable[T]:
+        return sync_to_async(function)()
 
     @override
     @contextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from datetime import UTC
 from typing import Any
 
 from sqlalchemy import URL, Engine, create_engine
@@ -114,11 +115,15 @@ class PostgreSQL(Vendor):
     @override
     def cursor(self, raw: Any) -> Any:
         cursor = raw.cursor()
-        if hasattr(cursor, "adapters"):  # with USE_TZ = False, Django's loader for psycopg 3 drops the UTC offset
+        if hasattr(cursor, "adapters"):  # psycopg 3
             from psycopg import adapters, pq
 
-            loader = adapters.get_loader(adapters.types["timestamptz"].oid, pq.Format.TEXT)
-            cursor.adapters.register_loader("timestamptz", loader)
+            # Django's loader replaces the UTC offset with its own time zone. That is harmless if both are UTC, and
+            # overriding one loader copies them all.
+            key = adapters.types["timestamptz"].oid, pq.Format.TEXT
+            zone = getattr(cursor.adapters.get_loader(*key), "timezone", None)
+            if zone is not UTC or raw.info.parameter_status("TimeZone") != "UTC":
+                cursor.adapters.register_loader("timestamptz", adapters.get_loader(*key))
         return cursor
 
     @override

@@ -54,6 +54,11 @@ class SharedDatabase(DjangoDatabase):
         self._has_functions: object = None
 
     @override
+    def borrow(self) -> Connection:
+        self.wrapper.cursor().close()  # raises in a test that may not use this database
+        return super().borrow()
+
+    @override
     @contextmanager
     def joined(self) -> Generator[Connection]:
         with nullcontext() if self.wrapper.in_atomic_block else self._atomic(), super().joined() as conn:

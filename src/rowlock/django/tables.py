@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.db import connections
+
 from rowlock.django.application import get_app
 from rowlock.django.config import get_config, in_test_environment
 from rowlock.django.shared_database import SharedDatabase
@@ -16,14 +18,27 @@ def install(_apps: object, schema_editor: Any) -> None:
 
 def before_migrate(*, using: str, plan: Any = (), **_kwargs: object) -> None:
     """Create the tables first, because another app's data migration may enqueue, and tests may skip migrations."""
+    extend_flush(connection=connections[using])  # an in-memory database may have been open before the tests
     if in_test_environment() or any(each.app_label == "rowlock" and not backwards for each, backwards in plan):
         _install(using)
 
 
-def after_flush(*, using: str, **kwargs: object) -> None:
-    """Empty the tables of a test database. `flush` skips them, and sends `post_migrate` without a plan."""
-    if "plan" not in kwargs and isinstance(db := get_app().database, SharedDatabase) and db.alias == using:
-        db.flush()
+def extend_flush(*, connection: Any, **_kwargs: object) -> None:
+    """In tests, make `flush` on this connection empty Rowlock's tables too.
+
+    `flush` skips unmanaged tables, and sends no signal in a test with `serialized_rollback` or `available_apps`.
+    """
+    operations = connection.ops
+    if not in_test_environment() or "execute_sql_flush" in vars(operations):
+        return
+    flush_models = operations.execute_sql_flush
+
+    def flush(statements: list[str]) -> None:
+        flush_models(statements)
+        if isinstance(db := get_app().database, SharedDatabase) and db.alias == connection.alias:
+            db.flush()
+
+    operations.execute_sql_flush = flush
 
 
 def _install(alias: str) -> None:

@@ -89,9 +89,8 @@ class TaskJob:
         if task.run_after is not None:
             options.pop("delay", None)
         options |= getattr(task, "enqueue_options", {})
-        if self._key is not None and "key" not in options:
-            payload = self.job.prepare(*args, **kwargs).request.payload
-            options["key"] = fill(self._key.text, self.job._parameters.template_values(payload))
+        if "key" not in options:
+            options["key"] = self._key_of(args, kwargs)
         if task.queue_name != self.task.queue_name:
             options["queue"] = task.queue_name
         priority = None if task.priority == self.task.priority else int(task.priority)
@@ -105,6 +104,16 @@ class TaskJob:
         info = CallInfo(_plain(now), _plain(run_at), backend, priority, len(args) if kwargs else None)
         options["headers"] = {**(options.get("headers") or {}), HEADER: msgspec.json.encode(info).decode()}
         return self.job.using(**options).prepare(*args, **kwargs)
+
+    def scheduled_call(self) -> Call:
+        """Return the call for the task's own schedule. The schedule sets the time, so it has no delay or debounce."""
+        return self.job.using(key=self._key_of((), {}), headers=self._enqueue_defaults.get("headers")).prepare()
+
+    def _key_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        if self._key is None:
+            return None
+        payload = self.job.prepare(*args, **kwargs).request.payload
+        return fill(self._key.text, self.job._parameters.template_values(payload))
 
     def result(
         self, id: int, queue: str, info: CallInfo, args: Sequence[Any], kwargs: Mapping[str, Any], **fields: Any

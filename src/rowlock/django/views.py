@@ -8,7 +8,9 @@ from functools import cache
 from typing import Any
 
 from asgiref.sync import async_to_sync
+from django.apps import apps
 from django.conf import global_settings, settings
+from django.contrib import admin
 from django.contrib.auth.decorators import login_not_required
 from django.contrib.auth.views import redirect_to_login
 from django.core.exceptions import PermissionDenied
@@ -50,8 +52,8 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
         if "HX-Request" in request.headers:  # the session has expired during an automatic refresh
             return HttpResponse(status=204, headers={"HX-Refresh": "true"})
         return redirect_to_login(request.get_full_path(), _login_url())
-    if (access := access_of(request.user)) is None:
-        raise PermissionDenied("The dashboard needs the permission rowlock.view_job.")
+    if not _is_staff(request) or (access := access_of(request.user)) is None:
+        raise PermissionDenied("The dashboard needs a staff account with the permission rowlock.view_job.")
     get_app().load_tasks()
     headers = {name.lower(): value for name, value in request.headers.items()} | {"host": request.get_host()}
     scope = {
@@ -67,6 +69,13 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
         _ACCESS: access,
     }
     return async_to_sync(_call)(scope, request.body)
+
+
+def _is_staff(request: Any) -> bool:
+    """Apply the default admin site's rule, which may include a second factor. Some user models have no `is_staff`."""
+    if apps.is_installed("django.contrib.admin"):
+        return admin.site.has_permission(request)
+    return getattr(request.user, "is_staff", True)
 
 
 def _login_url() -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, Concatenate, ParamSpec, TypeVar
@@ -248,6 +248,10 @@ class Database(SqlContext):
     def ambient_connection(self) -> AbstractContextManager[Connection | None]:
         """Yield the connection of a web framework's open transaction, for operations that were given none."""
         return nullcontext()
+
+    def on_framework_thread(self, function: Callable[[], T]) -> Awaitable[T] | None:
+        """Run `function` on the thread that has the caller's `ambient_connection`. Return None without a framework."""
+        return None
 
     def framework_transaction(self, source: Any) -> AbstractContextManager[Any] | None:
         """Return a `HandlerTransaction` on a web framework's connection, or None to use Rowlock's own."""

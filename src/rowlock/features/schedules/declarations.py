@@ -42,6 +42,7 @@ class DeclaredSchedules:
         self.follow = changes == "follow"
         self._jobs = jobs
         self._named: dict[str, Definition] = {}
+        self._calls: dict[str, Callable[[], Call]] = {}
         self.queues: set[str] = set()
         """The queues that scheduled calls name with `using(queue=…)`, other than those of their jobs."""
 
@@ -63,6 +64,10 @@ class DeclaredSchedules:
         if call.request.queue != call.job.queue:
             self.queues.add(call.request.queue)
 
+    def set_call(self, job: Job[Any, Any], call: Callable[[], Call]) -> None:
+        """Make the job's own schedule enqueue `call()` instead of `job.prepare()`."""
+        self._calls[job.name] = call
+
     def check_job(self, job: Job[Any, Any]) -> None:
         """Raise `DeclarationError` if a new job's schedule would have the name of another schedule."""
         if job.schedule is not None and (taken := self._named.keys() & job.names):
@@ -73,7 +78,7 @@ class DeclaredSchedules:
         job = self._jobs().get(name)
         if job is None or job.schedule is None:
             return self._named.get(name)
-        return Definition(job.names, job, job.schedule, job.prepare, job.where)
+        return Definition(job.names, job, job.schedule, self._calls.get(job.name, job.prepare), job.where)
 
     def in_database(self, database: str) -> list[Definition]:
         """Return the schedules of one database, sorted by name."""

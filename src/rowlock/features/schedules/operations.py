@@ -89,6 +89,8 @@ class Schedules:
     ) -> bool:
         """`put` for async code, with the same arguments, result and errors."""
         db, definition, joined = self._definition(name, call, when, connection, options)
+        if joined is None and definition.call().options.get("detached"):
+            return await operate.arun(db, _put(db, definition))
         return await arun(db, _put(db, definition), joined, who="schedules.aput")
 
     def delete(self, name: str, *, connection: Sync | None = None, **options: Unpack[ActionOptions]) -> bool:

@@ -17,7 +17,7 @@ from rowlock import Every
 from rowlock.django import app
 from rowlock.django.compat import TaskResultDoesNotExist, signals
 from rowlock.django.testing import aadvance, adrain, advance, drain, enqueued
-from rowlock.errors import StartRefused, TransactionMisuse
+from rowlock.errors import EncodeError, StartRefused, TransactionMisuse
 from shop import tasks
 from shop.models import texts
 
@@ -131,6 +131,24 @@ class Tasks(TestCase):  # contract: G1
             assert [result.status for result in enqueued(tasks.echo)] == ["SUCCESSFUL"]
         assert set(texts()) - {"leap day"} == {"kept"}
 
+    def test_scheduled_run_has_the_key_and_headers(self):
+        options = {"schedule": Every("1h"), "key": "echo:{value}", "headers": {"a": "b"}, "debounce": "1d"}
+        with with_options(TASKS={"shop.tasks.greet": options}):
+            advance(hours=1)
+            assert drain(task=tasks.greet) == 1
+            [result] = enqueued(tasks.greet)
+            assert (app.jobs.get(int(result.id)).key, result.return_value) == ("echo:all", "b")
+            waiting = tasks.greet.enqueue()
+            advance(hours=1)
+            assert drain(task=tasks.greet) == 0
+            assert {each.id for each in enqueued(tasks.greet)} == {result.id, waiting.id}
+
+    def test_numbers_out_of_range(self):
+        for number in (2**70, float("inf"), float("nan")):
+            with pytest.raises(EncodeError, match=r"shop\.tasks\.echo.*value"):
+                tasks.echo.enqueue(number)
+        assert enqueued(tasks.echo) == []
+
     def test_debounce_and_expiry(self):
         with with_options(TASKS={"shop.tasks.index": {"debounce": "10m"}, "shop.tasks.echo": {"expires": "5m"}}):
             first, _, late = tasks.index.enqueue(7, 1), tasks.index.enqueue(7, version=2), tasks.echo.enqueue()
@@ -218,6 +236,20 @@ class InTransactionTestCase(TransactionCases, TransactionTestCase):
     pass
 
 
+class WithSerializedRollback(TransactionCases, TransactionTestCase):
+    serialized_rollback = True
+
+    @classmethod
+    def setUpClass(cls):
+        # Remove the content types that an earlier test's flush has created. The serialized ones would collide.
+        call_command("flush", interactive=False, inhibit_post_migrate=True)
+        super().setUpClass()
+
+
+class WithAvailableApps(TransactionCases, TransactionTestCase):
+    available_apps = ("shop",)
+
+
 class OtherRouter:
     def allow_migrate(self, db, app_label, **hints):
         return app_label != "rowlock"
@@ -242,6 +274,7 @@ class WithoutDatabase(SimpleTestCase):  # contract: G4, G5
             (with_options(ERRORS="all"), "E002", "full"),
             (with_options(LIMITS={"a": {"rat": 1}}), "E002", "rat"),
             (with_options(SETTINGS={"job": {"worker": 1}}), "E002", "workers"),
+            (with_options(SETTINGS={"database": {"default": {"schemas": ["a"]}}}), "E002", "one schema"),
             (with_options(IMPORTS=["shop.missing"]), "E003", "shop.missing"),
             (echo(max_attempts=0), "E004", "max_attempts"),
             (echo(key="{missing}"), "E004", "value"),

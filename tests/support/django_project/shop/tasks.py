@@ -44,6 +44,11 @@ def fail(context):
 
 
 @task
+def greet(value="all"):
+    return rowlock.current_context().headers["a"]
+
+
+@task
 def not_json():
     return {1, 2}
 

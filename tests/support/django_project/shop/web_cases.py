@@ -1,6 +1,9 @@
 """The admin and the dashboard, through Django's test clients."""
 
+from unittest.mock import patch
+
 from asgiref.sync import async_to_sync
+from django.contrib.admin import AdminSite
 from django.contrib.auth.models import Permission, User
 from django.test import TestCase
 
@@ -33,6 +36,18 @@ class Permissions(TestCase):  # contract: G3, G6
         self.assertContains(async_to_sync(self.async_client.get)(self.page, {"show": "arguments"}), "private-argument")
         self.client.logout()
         self.assertRedirects(self.client.get(self.page), f"/admin/login/?next={self.page}")
+
+    def test_dashboard_follows_the_admin_site(self):
+        self.grant("view_job")
+        assert self.client.get(self.page).status_code == 200
+        with patch.object(AdminSite, "has_permission", return_value=False):  # such as a missing second factor
+            assert self.client.get(self.page).status_code == 403
+        User.objects.update(is_staff=False, is_superuser=True)
+        assert self.client.get(self.page).status_code == 403
+        with self.modify_settings(INSTALLED_APPS={"remove": "django.contrib.admin"}):
+            assert self.client.get(self.page).status_code == 403
+            User.objects.update(is_staff=True)
+            assert self.client.get(self.page).status_code == 200
 
     def test_changing(self):
         self.grant("view_job")
