@@ -36,6 +36,7 @@ from rowlock.features.batches.block import NewBatch
 from rowlock.features.batches.callbacks import callback_of
 from rowlock.features.batches.operations import Batches
 from rowlock.features.installed import FEATURES
+from rowlock.features.queue_tables.model.declarations import DeclaredSubscriptions
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.results.operations import Results
 from rowlock.features.retention.declarations import RetentionDeclarations
@@ -148,6 +149,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         defaults = AttemptLimits.read({"max_attempts": max_attempts, "timeout": timeout}, "App")
         self._declared = Declarations(defaults, loaded.job, on_job=self._on_job)
         self._schedules = DeclaredSchedules(schedule_changes, lambda: self.declared_jobs)
+        self._subscriptions = DeclaredSubscriptions()
         self._own_group = JobGroup()
         self._hooks = Hooks()
         if any(loaded.tenants(name) for name in loaded.database):
@@ -201,7 +203,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
     @property
     def subscriptions(self) -> Sequence[Subscription[Any]]:
         """The included subscriptions to queue tables."""
-        return self._declared.subscriptions
+        return self._subscriptions.all
 
     @property
     def declared_queues(self) -> Mapping[str, int | None]:
@@ -274,7 +276,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._retain_for_dedupe(job)
 
     def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
-        self._declared.add_subscriptions(subscriptions)
+        self._subscriptions.add(subscriptions, self._declared.settings)
 
     def queue(self, name: str, *, workers: int | None = None) -> None:
         """Declare a queue, and how many of its jobs one process runs at once.

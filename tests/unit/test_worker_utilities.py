@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock import App, JobGroup
 from rowlock.errors import DatabaseUnavailable
+from rowlock.testing import fault
 from rowlock.worker import fault_points
 from rowlock.worker.attempts import stray_tasks
 from rowlock.worker.background_service import supervised
@@ -264,8 +265,8 @@ def test_a_fault_is_raised_once_and_only_where_it_was_armed() -> None:
     with pytest.raises(ValueError, match="armed"):
         fault_points.hit("renewer")
     fault_points.hit("renewer")
-    with pytest.raises(ValueError, match="no fault point"):
-        fault_points.arm("nowhere", ValueError())
+    with pytest.raises(ValueError, match="no fault point"), fault("nowhere", ValueError()):
+        pass
 
 
 async def test_known_jobs_are_announced_at_startup_and_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:

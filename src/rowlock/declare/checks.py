@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from datetime import timedelta
 from typing import Any
 
 from rowlock.declare.declarations import shadowed_path
@@ -17,8 +16,7 @@ from rowlock.store.database import Database
 from rowlock.worker.application import AppView
 from rowlock.worker.connection_budget import needs_of, refuse_small_pool
 from rowlock.worker.feature import features_of
-from rowlock.worker.findings import Finding, not_configured
-from rowlock.worker.lease_length import lease_of
+from rowlock.worker.findings import Finding, handler_problems, not_configured
 
 
 def findings(app: AppView, site: Site, queues: Collection[str] | None = None) -> list[Finding]:
@@ -100,14 +98,8 @@ def _of_job(app: AppView, job: Job[Any, Any], databases: Mapping[str, Database])
     if db is None:
         yield "database", not_configured(job.where, job.database, databases)
         return
-    if not job.has_handler:
-        return
-    try:
-        lease_of(job, timedelta(milliseconds=app.settings.job.lease_ms), db)
-    except StartRefused as exc:
-        yield "lease", str(exc)
-    if job.transactional and job.is_async and (why := db.driver_problem(is_async=True)):
-        yield "driver", f"{job.where}: {why}"
+    if job.has_handler:
+        yield from handler_problems(job, job.lease, db)
 
 
 def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""The jobs, subscriptions and queues that an application has collected."""
+"""The jobs, queues and limits that an application has collected."""
 
 from __future__ import annotations
 
@@ -6,36 +6,31 @@ import importlib
 import pkgutil
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType, ModuleType
 from typing import Any
 
 from rowlock.declare.group import JobGroup
 from rowlock.errors import DeclarationError
-from rowlock.features.queue_tables.model.claim_forms import declared_lease
-from rowlock.features.queue_tables.model.subscription import Subscription, refuse_twice
-from rowlock.model.durations import show
 from rowlock.model.job import Job
-from rowlock.model.job_options import AttemptLimits
+from rowlock.model.job_options import AttemptLimits, check_caps
 from rowlock.model.limits import Limit
 from rowlock.model.settings.settings import JobSettings
 from rowlock.model.validation import QUEUE_BYTES, check_int, check_text, shown
 
 
 class Declarations:
-    """The jobs, subscriptions, queues and limits of an application."""
+    """The jobs, queues and limits of an application."""
 
     def __init__(self, defaults: AttemptLimits, settings: JobSettings, on_job: Callable[[Job[Any, Any]], None]) -> None:
         self._defaults = defaults
-        self._settings = settings
-        self._check_caps("App", defaults.timeout)
+        self.settings = settings
+        check_caps(self.settings, "App", defaults.timeout)
         self._on_job = on_job
         """Called before a job is added. It can refuse the job with a DeclarationError."""
         self._lock = threading.Lock()
         self.jobs: Mapping[str, Job[Any, Any]] = MappingProxyType({})
         """The jobs by name and by alias. The mapping is replaced, never mutated."""
-        self.subscriptions: tuple[Subscription[Any], ...] = ()
         self.limits: dict[str, Limit] = {}
         self.queues: dict[str, int | None] = {}
         """The concurrency of each declared queue. None means that the settings apply."""
@@ -51,7 +46,7 @@ class Declarations:
             for job in jobs:
                 job._inherit(self._defaults)
                 _ = job.max_attempts  # raises if neither the job, its group nor the app sets `max_attempts`
-                self._check_caps(job.where, job.timeout, job.lease, job.overrun)
+                check_caps(self.settings, job.where, job.timeout, job.lease, job.overrun)
                 for name in job.names:
                     other = taken.setdefault(name, job)
                     if other is not job:
@@ -66,39 +61,10 @@ class Declarations:
     def reconfigure(self, settings: JobSettings, jobs: Sequence[Job[Any, Any]], limits: Iterable[str]) -> None:
         """Switch to other settings, and remove the jobs and limits that were derived from the old ones."""
         with self._lock:
-            self._settings = settings
+            self.settings = settings
             self.jobs = MappingProxyType({name: job for name, job in self.jobs.items() if job not in jobs})
             for name in limits:
                 self.limits.pop(name, None)
-
-    def add_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
-        """Add subscriptions, all or none. Raises DeclarationError if one has the same table and group as another."""
-        with self._lock:
-            taken = self.subscriptions
-            for subscription in subscriptions:
-                refuse_twice(subscription, taken)
-                self._check_caps(
-                    subscription.where,
-                    subscription.timeout,
-                    declared_lease(subscription.table.claim),
-                    subscription.overrun,
-                )
-                taken = (*taken, subscription)
-            self.subscriptions = taken
-
-    def _check_caps(
-        self, where: str, timeout: timedelta | None, lease: timedelta | None = None, overrun: timedelta | None = None
-    ) -> None:
-        for option, value, cap_ms in (
-            ("timeout", timeout, self._settings.timeout_max_ms),
-            ("lease", lease, self._settings.lease_max_ms),
-            ("overrun", overrun, self._settings.lease_max_ms),
-        ):
-            if value is not None and value > (cap := timedelta(milliseconds=cap_ms)):
-                raise DeclarationError(
-                    f"{where}: {option} is {show(value)}, which is out of bounds; give at most {show(cap)}, or raise "
-                    f"the setting job.timeout_max_ms"
-                )
 
     def queue(self, name: str, *, workers: int | None = None) -> None:
         """Validate and add a queue. See `App.queue`."""

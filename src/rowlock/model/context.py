@@ -264,6 +264,11 @@ class ProcessContext(Context):
     answer: object
     """The handler's return value. Tracing reads it here, because the job is settled in another process."""
 
+    def _run(self, handler: Callable[[Any, Context], object], arguments: Any) -> object:
+        """Call the handler with this context, and keep its return value."""
+        self.answer = handler(arguments, self)
+        return self.answer
+
     @property
     def state(self) -> NoReturn:  # type: ignore[override]
         """Raise `NotShared`."""

@@ -513,20 +513,20 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         """Whether the handler takes a Context."""
         return self._parameters.context is not None
 
-    def _caller(self, result_max: int) -> Callable[[Arguments, Any], Any]:
+    def _caller(self, payload_max: int) -> Callable[[Arguments, Any], Any]:
         """Return the function that every executor calls with decoded arguments and a Context.
 
-        It is async if the handler is, and returns None or an outcome. A kept result can have `result_max` bytes.
+        It is async if the handler is, and returns None or an outcome. A kept result can have `payload_max` bytes.
         """
         handler: Any = self.handler
         call = self._parameters.call
         outcome_of = ignore_result if self._kept_result is None else self._kept_result.outcome_of
 
         async def run_async(arguments: Arguments, context: Any) -> Any:
-            return outcome_of(await call(handler, arguments, context), result_max)
+            return outcome_of(await call(handler, arguments, context), payload_max)
 
         def run(arguments: Arguments, context: Any) -> Any:
-            return outcome_of(call(handler, arguments, context), result_max)
+            return outcome_of(call(handler, arguments, context), payload_max)
 
         return run_async if self.is_async else run
 

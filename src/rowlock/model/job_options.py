@@ -10,8 +10,9 @@ from typing import Any, Literal, NamedTuple, TypedDict, cast
 
 from rowlock.errors import DeclarationError
 from rowlock.model.backoff import Backoff
-from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration
+from rowlock.model.durations import MAX_DELAY, MILLISECOND, Duration, show
 from rowlock.model.limits import NAME_MAX, Template
+from rowlock.model.settings.settings import JobSettings
 from rowlock.model.validation import (
     NAME_BYTES,
     PRIORITY_MAX,
@@ -217,3 +218,23 @@ def _accepts(value: object, *, job: str) -> tuple[Earlier, ...]:
             raise DeclarationError(f"{job}: accepts has {shown(upgrade)} as an upgrade; {usage}")
         pairs.append((old, upgrade))
     return tuple(pairs)
+
+
+def check_caps(
+    settings: JobSettings,
+    where: str,
+    timeout: timedelta | None,
+    lease: timedelta | None = None,
+    overrun: timedelta | None = None,
+) -> None:
+    """Raise DeclarationError if one of a handler's durations is longer than the settings allow."""
+    for option, value, cap_ms in (
+        ("timeout", timeout, settings.timeout_max_ms),
+        ("lease", lease, settings.lease_max_ms),
+        ("overrun", overrun, settings.lease_max_ms),
+    ):
+        if value is not None and value > (cap := timedelta(milliseconds=cap_ms)):
+            raise DeclarationError(
+                f"{where}: {option} is {show(value)}, which is out of bounds; give at most {show(cap)}, or raise "
+                f"the setting job.timeout_max_ms"
+            )

@@ -185,16 +185,3 @@ def is_outcome_type(annotation: Any) -> bool:
     """Return whether an annotation names an outcome, such as `Retry`."""
     plain = plain_type(annotation)
     return isinstance(plain, type) and issubclass(cast("type[object]", plain), Outcome)
-
-
-def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[str, Any]) -> Any:
-    """Return the handler's return type, excluding outcomes. None means no result, and Any means no annotation."""
-    function = require_function(handler, job=job)
-    annotation = inspect.signature(function).return_annotation
-    if annotation is inspect.Signature.empty:
-        return Any
-    members = members_of(resolve_annotation(function, "return", annotation, names, job=job))
-    results = [member for member in members if not is_outcome_type(member)]
-    if all(member is None or member is type(None) for member in results):
-        return None
-    return Union[tuple(results)]  # noqa: UP007  # the members are known only now

@@ -9,7 +9,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.store.db import SqlContext
 from rowlock.store.dialects.base import fetch
-from rowlock.store.feature import Attached, StoreFeature
+from rowlock.store.feature import Attached, feature_named
 
 
 def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None:
@@ -18,7 +18,7 @@ def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None
     for each in attached:
         by_feature.setdefault(each.attachment.feature, []).append(each)
     for name, of_feature in by_feature.items():
-        _feature(db, name).save(conn, db, of_feature)
+        feature_named(db, name).save(conn, db, of_feature)
 
 
 def save_if_current(conn: Connection, db: SqlContext, attached: Sequence[Attached]) -> None:
@@ -37,8 +37,4 @@ def save_if_current(conn: Connection, db: SqlContext, attached: Sequence[Attache
 
 def load(conn: Connection, db: SqlContext, feature: str, job_id: int) -> bytes | None:
     """Return what a feature has stored for a job, undecoded. None if there is nothing."""
-    return _feature(db, feature).load(conn, db, job_id)
-
-
-def _feature(db: SqlContext, name: str) -> StoreFeature:
-    return {each.name: each for each in db.features}[name]
+    return feature_named(db, feature).load(conn, db, job_id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple, Protocol
 
-from sqlalchemy import Table
+from sqlalchemy import Select, Table
 from sqlalchemy.engine import Connection
 
 from rowlock.model.attachments import Attachment
@@ -30,6 +30,15 @@ class Attached(NamedTuple):
     job_id: int
     token: str
     attachment: Attachment
+
+
+class JobSet(NamedTuple):
+    """The jobs that a feature's table lists under one id, in two forms of SQL."""
+
+    ids: Select[Any]
+    """Selects the job ids. An index must provide their order."""
+    source: str
+    """The jobs' rows, as SQL that follows FROM."""
 
 
 class EnqueueWrites(Protocol):
@@ -72,6 +81,10 @@ class StoreFeature:
     def after_expiry(self, conn: Connection, db: SqlContext, table: Table, ids: Sequence[Any]) -> None:
         """Clean up in the transaction that has deleted expired rows from one of `tables`."""
 
+    def job_set(self, id: int) -> JobSet:
+        """Return the jobs that this feature's filter of `app.jobs` selects."""
+        raise NotImplementedError
+
     def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
         """Return the fields that this feature fills in the `JobRecord` of `app.jobs.get`."""
         return {}
@@ -79,3 +92,8 @@ class StoreFeature:
     def explain(self, conn: Connection, job_id: int, state: State) -> tuple[str, Mapping[str, object]] | None:
         """Return a clause and facts for `app.jobs.explain`, if the feature has something to add."""
         return None
+
+
+def feature_named(db: SqlContext, name: str) -> StoreFeature:
+    """Return an installed feature."""
+    return {each.name: each for each in db.features}[name]

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from rowlock.errors import KitValueError
+from rowlock.features.installed import FEATURES
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.model.batches import HEADER, Batch
 from rowlock.model.context import Context, StopReason
@@ -15,6 +16,7 @@ from rowlock.model.job import Job
 from rowlock.store.sessions.protocols import NO_CAP
 from rowlock.testing.transactions import Given, GivenTransaction
 from rowlock.worker import fault_points
+from rowlock.worker.feature import Feature
 
 
 def context(
@@ -98,6 +100,9 @@ def fault(point: str, exc: BaseException, times: int = 1) -> Generator[None]:
     The points are claiming, claimed, cursor-advanced, settling, rescuer, announcer, scheduler, sweeper, batches,
     renewer and listener. After the block, nothing is raised any more. Raises ValueError for another point.
     """
+    of_features = [name for each in FEATURES if isinstance(each, Feature) for name in each.fault_points]
+    if point not in (points := [*fault_points.POINTS, *of_features]):
+        raise ValueError(f"{point!r} is no fault point; the points are {', '.join(points)}")
     fault_points.arm(point, exc, times)
     try:
         yield

@@ -2,19 +2,8 @@
 
 from __future__ import annotations
 
-POINTS = (
-    "claiming",
-    "claimed",
-    "cursor-advanced",
-    "settling",
-    "rescuer",
-    "announcer",
-    "scheduler",
-    "sweeper",
-    "renewer",
-    "listener",
-    "batches",
-)
+POINTS = ("claiming", "claimed", "settling", "rescuer", "announcer", "renewer", "listener")
+"""The engine's points. A feature lists its own in `Feature.fault_points`."""
 
 _armed: dict[str, list[BaseException]] = {}
 
@@ -26,9 +15,7 @@ def hit(point: str) -> None:
 
 
 def arm(point: str, error: BaseException, times: int = 1) -> None:
-    """Make the next `times` hits of `point` raise `error`, on any thread. Raises ValueError for an unknown point."""
-    if point not in POINTS:
-        raise ValueError(f"{point!r} is no fault point; the points are {', '.join(POINTS)}")
+    """Make the next `times` hits of `point` raise `error`, on any thread."""
     _armed[point] = [error] * times
 
 

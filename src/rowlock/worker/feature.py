@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from sqlalchemy import ColumnElement
 from sqlalchemy.engine import Connection
@@ -61,12 +61,19 @@ class ConsumedTable:
 class Feature(StoreFeature):
     """The base class of a feature that also has startup checks or background services."""
 
+    fault_points: ClassVar[Sequence[str]] = ()
+    """The points in this feature at which `rowlock.testing.fault` can raise an error."""
+
     def has_work(self, app: AppView) -> bool:
         """Return whether the application needs a worker even if it has no handlers."""
         return False
 
     def check(self, app: AppView) -> Iterable[Finding]:
         """Return the problems that prevent a start and can be found without a query."""
+        return ()
+
+    def check_strict(self, job: Job[Any, Any]) -> Iterable[Finding]:
+        """Return what only `rowlock check --strict` reports about a job."""
         return ()
 
     def consumed_tables(self, app: AppView) -> Iterable[ConsumedTable]:

@@ -1,11 +1,13 @@
-"""The results of static checks."""
+"""The results of static checks, and the checks that apply to every kind of handler."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from datetime import timedelta
 from typing import NamedTuple
 
 from rowlock.store.database import Database
+from rowlock.worker.lease_length import DeclaredHandler, lease_problem
 
 
 class Finding(NamedTuple):
@@ -27,3 +29,11 @@ def not_configured(where: str, database: str, databases: Mapping[str, Database])
         f"{where} is declared on the database {database!r}, but {there}; give its URL in the settings, "
         f"in App(url) or in App(databases={{{database!r}: url}})"
     )
+
+
+def handler_problems(handler: DeclaredHandler, lease: timedelta | None, db: Database) -> Iterator[tuple[str, str]]:
+    """Yield a code and a message if the handler's declared `lease` is too short, or its driver is missing."""
+    if why := lease_problem(handler, lease, db):
+        yield "lease", why
+    if handler.transactional and handler.is_async and (why := db.driver_problem(is_async=True)):
+        yield "driver", f"{handler.where}: {why}"

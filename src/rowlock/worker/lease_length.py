@@ -13,8 +13,8 @@ LEASE_MARGIN = timedelta(seconds=10)
 """On SQLite, a derived lease is this much longer than the timeout."""
 
 
-class Leased(Protocol):
-    """A declared handler whose records are held by leases."""
+class DeclaredHandler(Protocol):
+    """The options that every kind of declared handler has."""
 
     @property
     def where(self) -> str:
@@ -24,6 +24,11 @@ class Leased(Protocol):
     @property
     def timeout(self) -> timedelta:
         """The timeout of an attempt."""
+        ...
+
+    @property
+    def is_async(self) -> bool:
+        """Whether the handler is a coroutine function."""
         ...
 
     @property
@@ -37,17 +42,24 @@ def lease_of(job: Job[Any, Any], default: timedelta, db: Database) -> timedelta:
     return effective_lease(job, job.lease, default, db)
 
 
-def effective_lease(served: Leased, given: timedelta | None, default: timedelta, db: Database) -> timedelta:
+def effective_lease(served: DeclaredHandler, given: timedelta | None, default: timedelta, db: Database) -> timedelta:
     """Return the lease for a handler that declared `given`. Raises `StartRefused` if that is too short."""
     if not db.writes_alone:
         return given or default
     if given is None:
         return max(default, served.timeout + LEASE_MARGIN)
-    if given > served.timeout or not served.transactional:
-        return given
-    if db.clock.bound is not None:  # the test kit may use SQLite in place of a server
-        return served.timeout + LEASE_MARGIN
-    raise StartRefused(
+    if why := lease_problem(served, given, db):
+        raise StartRefused(why)
+    return served.timeout + LEASE_MARGIN if served.transactional and given <= served.timeout else given
+
+
+def lease_problem(served: DeclaredHandler, given: timedelta | None, db: Database) -> str | None:
+    """Return why the declared lease is too short on this database, or None."""
+    if given is None or not served.transactional or not outlives_lease(served.timeout, given, db):
+        return None
+    if db.clock.bound is not None:  # the test kit may use SQLite in place of a server, and gets a longer lease
+        return None
+    return (
         f"{served.where}: its lease of {given.total_seconds():g} s doesn't cover "
         f"its timeout of {served.timeout.total_seconds():g} s. On SQLite, the transaction of its handler keeps the "
         f"lease from being renewed; give a longer lease, or none, so that Rowlock derives it from the timeout"

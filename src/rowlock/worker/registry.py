@@ -44,11 +44,11 @@ class JobHandler(HandlerSpec):
         lease: timedelta,
         backoff: Backoff,
         overrun_s: float,
-        result_max: int,
+        payload_max: int,
     ) -> None:
         self.job = job
         self.name = job.name
-        self.handler = job._caller(result_max)
+        self.handler = job._caller(payload_max)
         self.is_async = job.is_async
         self.wants = job.wants_context
         self.transactional = job.transactional

@@ -18,7 +18,7 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
-from rowlock.store.feature import EnqueueWrites, Expiry, Requests
+from rowlock.store.feature import EnqueueWrites, Expiry, JobSet, Requests
 from rowlock.store.types import Claimed
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
@@ -28,6 +28,7 @@ class BatchesFeature(Feature):
     """The feature that tracks which jobs belong to a batch, and ends finished batches."""
 
     name = "batches"
+    fault_points = ("batches",)
     tables = {
         schema.batch: Expiry("ended_at", "7d"),
         schema.batch_job: None,  # deleted with its job or its batch
@@ -46,6 +47,10 @@ class BatchesFeature(Feature):
     def after_expiry(self, conn: Connection, db: SqlContext, table: Table, ids: Sequence[Any]) -> None:
         if table is schema.batch:
             sql.forget(conn, db, ids)
+
+    @override
+    def job_set(self, id: int) -> JobSet:
+        return sql.job_set(id)
 
     @override
     def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:

@@ -23,6 +23,7 @@ from rowlock.model.settlement import State
 from rowlock.store import schema
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.feature import JobSet
 from rowlock.store.types import one_of
 
 if TYPE_CHECKING:
@@ -363,3 +364,12 @@ def open_of(conn: Connection, record: int) -> list[int]:
     batch, member = schema.batch.c, schema.batch_job.c
     wanted = select(batch.id).join(schema.batch_job, member.batch == batch.id).order_by(batch.id)
     return list(conn.execute(wanted.where(member.job_id == record, batch.ended_at.is_(None))).scalars())
+
+
+def job_set(id: int) -> JobSet:
+    """Return the members of a batch, for `app.jobs.list(batch=id)`."""
+    member = schema.batch_job.c
+    return JobSet(
+        ids=select(member.job_id).where(member.batch == id),
+        source=f"rowlock_batch_job JOIN rowlock_job ON id = job_id WHERE batch = {id:d}",
+    )

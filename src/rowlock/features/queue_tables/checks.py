@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import StartRefused
-from rowlock.features.queue_tables.handler import row_lease
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, is_held
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, Form, RowLock, declared_lease, is_held
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.pooler_check import changes_sessions
 from rowlock.store.database import Database
 from rowlock.store.driver_errors import where
 from rowlock.worker.application import AppView
-from rowlock.worker.findings import not_configured
+from rowlock.worker.findings import handler_problems, not_configured
 from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
@@ -52,12 +50,7 @@ def subscription_findings(app: AppView, subscription: Subscription[Any]) -> Iter
                 f"in the settings; give the number in one place"
             ),
         )
-    try:
-        row_lease(subscription, timedelta(milliseconds=app.settings.job.lease_ms), db)
-    except StartRefused as exc:
-        yield "lease", str(exc)
-    if subscription.transactional and subscription.is_async and (why := db.driver_problem(is_async=True)):
-        yield "driver", f"{subscription.where}: {why}"
+    yield from handler_problems(subscription, declared_lease(subscription.table.claim), db)
 
 
 def _refused_form(claim: Form | None, db: Database) -> str | None:

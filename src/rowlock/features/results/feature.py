@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from sqlalchemy.engine import Connection
@@ -10,11 +10,14 @@ from typing_extensions import override
 
 from rowlock.features.results import sql
 from rowlock.features.results.poller import ResultPoller
+from rowlock.features.results.return_type import returns_value
+from rowlock.model.job import Job
 from rowlock.store import schema
 from rowlock.store.db import SqlContext
 from rowlock.store.feature import Attached, Expiry
 from rowlock.worker.background_service import Service
 from rowlock.worker.feature import Feature, ServiceContext
+from rowlock.worker.findings import Finding
 
 
 class ResultsFeature(Feature):
@@ -34,6 +37,12 @@ class ResultsFeature(Feature):
     @override
     def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:
         return {"result_expires_at": sql.kept_until(conn, job_id)}
+
+    @override
+    def check_strict(self, job: Job[Any, Any]) -> Iterator[Finding]:
+        if job.has_handler and job._kept_result is None and returns_value(job):
+            message = f'job {job.name!r} returns a value that nobody keeps; return None, or add keep_result="1h"'
+            yield Finding(job.file, job.line, "result", message)
 
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:

@@ -21,6 +21,7 @@ class RetentionFeature(Feature):
     """Runs a sweeper for each database, and refuses lifecycles that would delete unprocessed rows."""
 
     name = "retention"
+    fault_points = ("sweeper",)
     tables = {schema.sweep: None}
 
     @override

@@ -23,6 +23,7 @@ class SchedulesFeature(Feature):
     """The feature that runs the scheduler. By default, workers refuse to start until changed schedules are accepted."""
 
     name = "schedules"
+    fault_points = ("scheduler", "cursor-advanced")
     tables = {schema.schedule: None, schema.scheduler: None}
 
     @override

@@ -21,6 +21,7 @@ from rowlock.store.database import Database
 from rowlock.store.db import database_now
 from rowlock.store.dialects.claim_queries import BY_VERSION
 from rowlock.store.failed_attempts import locations_of
+from rowlock.store.feature import JobSet, feature_named
 from rowlock.store.utc_datetime import Instant
 
 if TYPE_CHECKING:
@@ -103,6 +104,14 @@ class Filter:
     worker: str | None = None
     batch: int | None = None
     search: TextSearch | None = None
+
+    def job_set(self, db: SqlContext) -> JobSet | None:
+        """Return the part of this filter that reads a feature's table, if it has one."""
+        return None if self.batch is None else feature_named(db, "batches").job_set(self.batch)
+
+    def without_job_set(self) -> Filter:
+        """Return the part of this filter that reads only the job table."""
+        return replace(self, batch=None)
 
 
 def no_record(db: SqlContext, id: int) -> NotFound:
@@ -209,8 +218,8 @@ def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnE
         wanted.append(column("created_at", Instant) >= database_now(conn, db) - filter.since)
     if filter.phase is not None:
         wanted.append(in_phase(filter.phase, database_now(conn, db)))
-    if filter.batch is not None:
-        wanted += _in_batch(conn, filter.batch)
+    if (jobs := filter.job_set(db)) is not None:
+        wanted += _in_set(conn, jobs)
     if filter.search is not None:
         wanted.append(filter.search.condition(db))
     return wanted
@@ -233,12 +242,11 @@ def phase_of(record: JobRecord, now: datetime) -> State | Phase:
     return Phase.RETRYING if record.attempt > 0 else Phase.SCHEDULED
 
 
-def _in_batch(conn: Connection, batch: int) -> list[ColumnElement[bool]]:
-    member, id = schema.batch_job.c, column("id", BigInteger)
-    members = select(member.job_id).where(member.batch == batch)
+def _in_set(conn: Connection, jobs: JobSet) -> list[ColumnElement[bool]]:
+    [member], id = jobs.ids.selected_columns, column("id", BigInteger)
     # The id range keeps a plan that reads jobs in id order from scanning all newer jobs.
-    first, last = (conn.scalar(members.order_by(order).limit(1)) for order in (member.job_id, member.job_id.desc()))
-    return [id.between(first or 0, last or 0), id.in_(members)]
+    first, last = (conn.scalar(jobs.ids.order_by(order).limit(1)) for order in (member, member.desc()))
+    return [id.between(first or 0, last or 0), id.in_(jobs.ids)]
 
 
 def _records(conn: Connection, rows: Sequence[Row[Any]]) -> list[JobRecord]:

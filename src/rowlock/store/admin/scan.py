@@ -19,6 +19,7 @@ from rowlock.store.admin.counts import table_of
 from rowlock.store.admin.records import MAX_ID, Filter, JobRecord, Page, conditions, in_phase, list_, list_among
 from rowlock.store.db import database_now
 from rowlock.store.dialects.base import fetch
+from rowlock.store.feature import JobSet
 
 if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
@@ -45,7 +46,7 @@ class Matches(NamedTuple):
 
 def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after: int | None, timeout_s: float) -> Page:
     """Return a page as `list_` does, but stop at the time limit. Every call reads at least one window of jobs."""
-    if _is_indexed(filter):
+    if _is_indexed(db, filter):
         return list_(conn, db, filter, limit=limit, after=after)
     c, deadline = schema.job.c, monotonic() + timeout_s
     state = None if filter.state is State.SUCCEEDED else filter.state
@@ -76,11 +77,11 @@ def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after:
             size = min(size * 2, MAX_SEARCH_WINDOW) if fast else max(size // 2, SEARCH_WINDOW)
 
 
-def _is_indexed(filter: Filter) -> bool:
+def _is_indexed(db: SqlContext, filter: Filter) -> bool:
     """Return whether an index narrows this filter enough to list its jobs without a time limit."""
     if filter.search is not None:
         return False
-    if filter.batch is not None or filter == Filter(filter.state):
+    if filter.job_set(db) is not None or filter == Filter(filter.state):
         return True
     unindexed = (filter.key, filter.lock, filter.worker, filter.since)
     return filter.state not in {None, State.SUCCEEDED} and all(each is None for each in unindexed)
@@ -102,9 +103,9 @@ def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: f
     deadline, now = monotonic() + timeout_s, database_now(conn, db)
     state = column("state", Text)
     phases = [((state == State.PENDING.value) & in_phase(each, now), each.value) for each in Phase]
-    matches = and_(true(), *conditions(conn, db, replace(filter, state=None, phase=None, batch=None)))
+    matches = and_(true(), *conditions(conn, db, replace(filter.without_job_set(), state=None, phase=None)))
     jobs = select(case((matches, case(*phases, else_=state))).label("matched"))
-    sources = _sources(db, filter.batch)
+    sources = _sources(db, filter.job_set(db))
     found: dict[str, Matches] = {}
     size = SEARCH_WINDOW if filter.search else FILTER_SAMPLE
     while sources:
@@ -123,12 +124,11 @@ def count_matches(conn: Connection, db: SqlContext, filter: Filter, timeout_s: f
     return found
 
 
-def _sources(db: SqlContext, batch: int | None) -> dict[tuple[str, ...], str]:
+def _sources(db: SqlContext, job_set: JobSet | None) -> dict[tuple[str, ...], str]:
     """Return the index ranges to sample, as SQL that follows FROM, keyed by the states and phases of their jobs."""
     ended = [state for state in State if state not in {State.PENDING, State.RUNNING}]
-    if batch is not None:
-        members = f"rowlock_batch_job JOIN rowlock_job ON id = job_id WHERE batch = {batch:d}"
-        return {(*Phase, State.RUNNING, *ended): members}
+    if job_set is not None:
+        return {(*Phase, State.RUNNING, *ended): job_set.source}
     return {
         tuple(Phase): table_of(db, State.PENDING),
         (State.RUNNING,): table_of(db, State.RUNNING),

@@ -17,7 +17,7 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from logging.handlers import QueueHandler
 from types import SimpleNamespace
 from typing import Any, cast
@@ -97,7 +97,6 @@ class Handlers:
 
     def _run(self, call: Call) -> None:
         job, app = _job(call.job)
-        result_max = app.settings.job.payload_max
         context = self._context
         assert context is not None
         context._connect(lambda attachment: self._forward(context, attachment))  # noqa: SLF001
@@ -106,11 +105,7 @@ class Handlers:
         current.set(here)
         job._knows(call.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
         value = job._decode(call.fingerprint, call.payload)
-
-        def run() -> object:
-            context.answer = job._caller(result_max)(value, context)
-            return context.answer
-
+        run = partial(context._run, job._caller(app.settings.job.payload_max), value)  # noqa: SLF001
         answer = middleware.call(run, _middleware_of(app, call.middleware), context, _event_loop)
         if answer is not None:  # outcomes travel to the worker as exceptions
             raise answer if is_outcome(answer) else not_an_outcome(answer)
