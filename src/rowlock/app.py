@@ -524,6 +524,20 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     # --- the lifecycle ------------------------------------------------------------------------------------
 
+    def _loaded_as(self, reference: str) -> None:
+        """Remember the command line's APP, so that handler processes load the application the same way."""
+        self._loaded_from = reference
+
+    @contextmanager
+    def _override(self, parts: Parts, results: Results | None = None) -> Generator[None]:
+        """Use a test case's parts, and its way to wait for results, during the block."""
+        own = self._parts, self._results
+        self._parts, self._results = parts, results or self._results
+        try:
+            yield
+        finally:
+            self._parts, self._results = own
+
     def _set_concurrency(self, slots: int) -> None:
         """Apply `rowlock run --concurrency`. Values in the settings take precedence."""
         settings = self.settings

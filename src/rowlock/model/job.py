@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import PurePath
 from typing import (
@@ -512,6 +513,15 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     def wants_context(self) -> bool:
         """Whether the handler takes a Context."""
         return self._parameters.context is not None
+
+    @contextmanager
+    def _override_handler(self, handler: Any) -> Generator[None]:
+        """Use the test kit's wrapper of the handler, in workers that are created during the block."""
+        own, self._handler = self._handler, handler
+        try:
+            yield
+        finally:
+            self._handler = own
 
     def _caller(self, payload_max: int) -> Callable[[Arguments, Any], Any]:
         """Return the function that every executor calls with decoded arguments and a Context.

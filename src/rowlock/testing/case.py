@@ -398,16 +398,13 @@ class TestApp:
             worker = self._worker(view, largest_lease=largest_lease)
             for name, db in self.databases.items():
                 await self._begin_schedules(db)
-                registry = worker.jobs[name]
-                registry.enqueueable = [job for job in registry.jobs if with_schedules and only in (None, job)]
+                worker.jobs[name].restrict(only, may_enqueue=with_schedules)
                 if only is not None:
-                    registry.claimed_names &= set(only.names)
-                    worker.consumers[name] = []
-                    if self._of(only).declared_name != db.declared_name or not only.has_handler:
-                        worker.served[name] = []
+                    runs_here = self._of(only).declared_name == db.declared_name and only.has_handler
+                    worker.restrict(name, [], jobs=runs_here)
                 elif subscriptions := [each for each in self.app.subscriptions if each.database == name]:
                     existing = await db.aread(rows.with_tables, subscriptions)
-                    worker.consumers[name] = [TableConsumer(view, db, existing, largest_lease=largest_lease)]
+                    worker.restrict(name, [TableConsumer(view, db, existing, largest_lease=largest_lease)])
             claimed = await worker.drain(limit)
         finally:
             self._draining = False
@@ -418,8 +415,7 @@ class TestApp:
         return Worker(view, jitter=lambda: 0.0, largest_lease=largest_lease, handlers=handlers_of)
 
     def _keep_failures(self) -> None:
-        failed, self._running_attempts.failed = self._running_attempts.failed, []
-        for error, context in failed:
+        for error, context in self._running_attempts.pop_failures():
             if isinstance(error, MissingDriver):  # the handler was never called
                 raise error
             self._failures.append(Failure(self._record(error, context), error))

@@ -31,10 +31,19 @@ class Attempt:
     """One run of the handler."""
 
     def __init__(self, line: Callable[[], int | None]) -> None:
-        self.line = line
+        self._line = line
         self.dead = False
         self.connections: set[Connection] = set()
         """The sync connections that the handler has used, except a transactional job's own connection."""
+
+    def follow(self, coroutine: Any) -> None:
+        """Read the current line from an async handler's coroutine, which isn't on the stack while it is suspended."""
+        self._line = lambda: coroutine.cr_frame and coroutine.cr_frame.f_lineno
+
+    def crash(self) -> int | None:
+        """Mark the handler as dead, and return its current line."""
+        self.dead = True
+        return self._line()
 
 
 _attempt: ContextVar[Attempt | None] = ContextVar("rowlock_crashes", default=None)
@@ -59,7 +68,7 @@ class Crashes:
     async def _run_async(self, /, *args: Any, **kwargs: Any) -> Any:
         handling = self._handler(*args, **kwargs)
         if (attempt := _attempt.get()) is not None:
-            attempt.line = lambda: handling.cr_frame and handling.cr_frame.f_lineno
+            attempt.follow(handling)
         return await self._steps(handling)
 
     @contextmanager
@@ -107,8 +116,8 @@ class Crashes:
         if not attempt.dead:
             self.passed += 1
             if self.passed == self._at:
-                attempt.dead = again = True
-                line = attempt.line()
+                again = True
+                line = attempt.crash()
                 self.where = what if line is None else f"{what} ({self._file}:{line})"
         if attempt.dead and again:
             raise Crash

@@ -96,12 +96,10 @@ def _run(
     t: TestApp, job: Job[Any, Any], id: int, crashes: Crashes, observe: Callable[[], object]
 ) -> tuple[State, object]:
     """Run the job until it finishes. Return its state and the observed effects."""
-    own = job._handler  # noqa: SLF001 - restored below
-    job._handler = crashes.handler()  # noqa: SLF001
     t.app._hooks.middleware.insert(0, crashes.middleware)
     try:
         for _ in range(ROUNDS):
-            with crashes.watched():
+            with job._override_handler(crashes.handler()), crashes.watched():  # noqa: SLF001
                 t.drain()
             record = t.jobs.get(id, database=in_current_schema(t.databases, job.database).name)
             if record.state is not State.PENDING:
@@ -109,7 +107,6 @@ def _run(
             t.advance(max(record.run_at - t.now, timedelta(0)))
     finally:
         t.app._hooks.middleware.remove(crashes.middleware)
-        job._handler = own  # noqa: SLF001
     raise KitError(f"job {job.name!r} was postponed {ROUNDS} times, and has not ended")
 
 

@@ -50,9 +50,7 @@ class Router(Mapping[str, Database]):
         self._ending.enter_context(
             block_real_databases(own, lambda: (db for case in self.open for db in case.databases.values()))
         )
-        self._ending.enter_context(other_parts(app, self, settings_of(app)))
-        self._ending.callback(setattr, app, "_results", app._results)
-        app._results = CaseResults(app, self._idle_case)
+        self._ending.enter_context(other_parts(app, self, settings_of(app), CaseResults(app, self._idle_case)))
 
     def end(self) -> None:
         """Restore the application's settings, databases and workers."""
@@ -77,20 +75,19 @@ class Router(Mapping[str, Database]):
 
 
 @contextmanager
-def other_parts(app: App, databases: Mapping[str, Database], settings: Settings) -> Generator[None]:
+def other_parts(
+    app: App, databases: Mapping[str, Database], settings: Settings, results: CaseResults | None = None
+) -> Generator[None]:
     """Let an application run on other databases and settings, and start no workers, during the block."""
-    own = app._parts  # noqa: SLF001 - shared with the test kit
-    app._parts = Parts(  # noqa: SLF001 - shared with the test kit
+    parts = Parts(
         settings,
-        Databases(own.databases.names, lambda: databases),
+        Databases(app._parts.databases.names, lambda: databases),  # noqa: SLF001 - shared with the test kit
         worker=_refuse,
         worker_thread=_refuse,
         lifespan=lambda _: nullcontext(),
     )
-    try:
+    with app._override(parts, results):  # noqa: SLF001 - shared with the test kit
         yield
-    finally:
-        app._parts = own  # noqa: SLF001 - shared with the test kit
 
 
 def _refuse(_app: App, *, queues: Collection[str] | None = None) -> Any:

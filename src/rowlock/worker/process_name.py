@@ -9,8 +9,18 @@ from functools import cache
 from pathlib import Path
 
 VARIABLE = "ROWLOCK_PROCESS_ID"
-is_of_handler = False
-"""Whether this process only runs handlers for a worker."""
+_is_handler_process = False
+
+
+def mark_handler_process() -> None:
+    """Record that this process only runs handlers for a worker."""
+    global _is_handler_process  # noqa: PLW0603 - a fact about the whole process
+    _is_handler_process = True
+
+
+def is_handler_process() -> bool:
+    """Return whether this process only runs handlers for a worker."""
+    return _is_handler_process
 
 
 def name() -> str:

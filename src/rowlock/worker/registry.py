@@ -79,9 +79,9 @@ class JobRegistry:
         self.db = db
         self.jobs = jobs_of(app, db)
         self.enqueueable = list(self.jobs)
-        """The jobs that background services may enqueue. The test kit can restrict them."""
+        """The jobs that background services may enqueue."""
         self.claimed_names = {name for job in self.jobs for name in job.names}
-        """The job names that the worker claims. The test kit can restrict them."""
+        """The job names that the worker claims."""
         settings = app.settings.job
         default = (
             timedelta(milliseconds=settings.lease_max_ms)
@@ -113,6 +113,12 @@ class JobRegistry:
 
     batch: int | None = None
     """Always None, because a job's handler takes one record per call."""
+
+    def restrict(self, only: Job[Any, Any] | None, *, may_enqueue: bool) -> None:
+        """Limit a drain to the job `only`, if given. Background services enqueue jobs only if `may_enqueue` is true."""
+        self.enqueueable = [job for job in self.jobs if may_enqueue and only in (None, job)]
+        if only is not None:
+            self.claimed_names &= set(only.names)
 
     def learn(self, found: Iterable[JobVersion]) -> set[JobVersion]:
         """Register the job versions whose stored schema is compatible with a handler. Return the new ones."""

@@ -97,6 +97,12 @@ class Worker:
         """Whether only one process at a time can run this worker."""
         return any(each.is_exclusive for each in self._all_consumers())
 
+    def restrict(self, database: str, consumers: list[Consumer], *, jobs: bool = True) -> None:
+        """Serve only these consumers in a database, and its job queues only if `jobs` is true. Call before a drain."""
+        self.consumers[database] = consumers
+        if not jobs:
+            self.served[database] = []
+
     def prepare_later(self, db: Database, prepare: Preparation) -> None:
         """Serve this listed schema only after `prepare` has succeeded. The running worker retries it."""
         self._unprepared[db.name] = prepare

@@ -47,7 +47,7 @@ PLAIN = (str, int, float, bool, type(None))
 def main(number: int) -> None:
     """Handle the worker's requests on this socket until the worker disconnects."""
     worker = socket.socket(fileno=number)
-    process_name.is_of_handler = True
+    process_name.mark_handler_process()
     printed: Any = sys.stdout
     with suppress(AttributeError):  # don't lose buffered output if the process is killed
         printed.reconfigure(line_buffering=True)

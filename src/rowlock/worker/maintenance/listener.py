@@ -49,6 +49,8 @@ class Listener(Service):
         self._wakes = wakes
         self._thread = Threads(resources.loop, 1)
         self._signals: Signals | None = None
+        self._watched: int | None = None
+        """The file descriptor that the event loop watches. Without one, this service polls."""
         self._notified_at = self._opened_at = monotonic()
         self._trusted_from = db.trusted_from
         """`db.trusted_from` at connect time. It changes when another connection fails, which triggers a reconnect."""
@@ -93,7 +95,7 @@ class Listener(Service):
             self._dispatch(notified)
         return (
             IDLE_HEARTBEAT_S
-            if signals.socket is not None
+            if self._watched is not None
             else adaptive_interval(self._notified_at, signals.longest_pause_s)
         )
 
@@ -112,10 +114,9 @@ class Listener(Service):
             )
         self._opened_at = monotonic()
         if self._signals is not None and self._signals.socket is not None:
-            try:
+            with suppress(NotImplementedError):  # the default event loop on Windows can't watch file descriptors
                 self._resources.loop.add_reader(self._signals.socket, self.wake)
-            except NotImplementedError:  # the default event loop on Windows can't watch file descriptors
-                self._signals.socket = None
+                self._watched = self._signals.socket
         return self._signals
 
     def _connect(self) -> Signals | None:
@@ -131,9 +132,10 @@ class Listener(Service):
 
     def _close(self) -> None:
         signals, self._signals = self._signals, None
+        watched, self._watched = self._watched, None
+        if watched is not None:
+            self._resources.loop.remove_reader(watched)
         if signals is not None:
-            if signals.socket is not None:
-                self._resources.loop.remove_reader(signals.socket)
             signals.close()
 
     def _enqueued_here(self, wake: Wake, queues: Collection[str]) -> None:

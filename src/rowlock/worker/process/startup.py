@@ -152,7 +152,7 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
 
 def planned(app: AppView, *, queues: Collection[str] | None = None) -> Worker:
     """Run the checks that need no database, and return an unstarted worker. Raises `StartRefused`."""
-    if process_name.is_of_handler:
+    if process_name.is_handler_process():
         raise StartRefused(
             'a process for executor="process" has imported this program, and that started a worker; start the worker '
             'under `if __name__ == "__main__":`'
