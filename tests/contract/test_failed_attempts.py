@@ -38,7 +38,7 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
         (
             "failed",
             State.PENDING,
-            {"category": ErrorCategory.FAILED, "error_class": "Boom", "place": "shop/pay.py:7 pay"},
+            {"category": ErrorCategory.FAILED, "error_class": "Boom", "location": "shop/pay.py:7 pay"},
         ),
         ("retry", State.PENDING, {}),
         ("dead", State.DEAD, {"category": ErrorCategory.REJECTED, "summary": "card refused"}),

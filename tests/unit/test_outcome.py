@@ -46,7 +46,7 @@ def settle(end: End, attempt: int = 1, max_attempts: int | None = 3, jitter: flo
         backoff=Backoff(base=1, cap=300),
         jitter=jitter,
     )
-    return msgspec.structs.replace(said, place=None)  # where this test raised
+    return msgspec.structs.replace(said, location=None)  # where this test raised
 
 
 def pending(outcome: str, **more: object) -> Settlement:

@@ -16,6 +16,7 @@ from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.output import instant, shortened
 from rowlock.model.durations import SPANS, parsed
+from rowlock.model.error_text import innermost_frame
 from rowlock.model.settlement import Phase, State
 from rowlock.model.validation import did_you_mean
 
@@ -258,7 +259,7 @@ def _count(count: Count) -> tuple[str, ...]:
 
 
 def _row(record: JobRecord) -> tuple[str, ...]:
-    place = (record.error_location or "").partition(" <- ")[0]
+    frame = innermost_frame(record.error_location)
     return (
         str(record.id),
         str(record.state),
@@ -267,7 +268,7 @@ def _row(record: JobRecord) -> tuple[str, ...]:
         f"{record.attempt}/{record.max_attempts}",
         instant(record.run_at),
         shortened(record.key or ""),
-        " at ".join(filter(None, (record.error_class or record.error_category, place))),
+        " at ".join(filter(None, (record.error_class or record.error_category, frame))),
     )
 
 

@@ -19,7 +19,9 @@ SUMMARY_LIMIT = 500
 ERROR_CLASS_LIMIT = 200
 LOCATION_LIMIT = 1_000
 MAX_FRAMES = 5
-PLACE = "rowlock_place"
+_FRAME_SEPARATOR = " <- "
+"""Part of the format of the column `error_location`."""
+LOCATION = "rowlock_location"
 """The name of the attribute that carries an exception's source location from a handler process."""
 CLASSES = "rowlock_classes"
 """The name of the attribute that carries an exception's `class_paths` from a handler process."""
@@ -109,14 +111,14 @@ def last_frame(error: BaseException) -> str | None:
 
 
 @_guarded
-def place(error: BaseException) -> str | None:
+def location(error: BaseException) -> str | None:
     """Return file, line and function of the 5 innermost frames of the user's code, innermost first.
 
     The user's code is what isn't in a library, and everything in the package of the outermost frame: a program can be
     installed like a library. In an exception group, the first exception tells more than the group itself.
     """
-    if isinstance(told := getattr(error, PLACE, None), str):
-        return told
+    if isinstance(forwarded := getattr(error, LOCATION, None), str):
+        return forwarded
     steps = [step for each in _down(error) for step in traceback.walk_tb(each.__traceback__)]
     frames = [(frame, line) for frame, line in steps if not _is_internal(frame)]
     own = [
@@ -124,7 +126,17 @@ def place(error: BaseException) -> str | None:
         for frame, line in frames
         if _package(frame) == _package(frames[0][0]) or not is_library(frame.f_code.co_filename)
     ]
-    return clean_summary(" <- ".join(reversed(own[-MAX_FRAMES:])), LOCATION_LIMIT) or None
+    return clean_summary(_FRAME_SEPARATOR.join(reversed(own[-MAX_FRAMES:])), LOCATION_LIMIT) or None
+
+
+def frames_of(stored: str | None) -> list[str]:
+    """Decode what `location` has returned into its frames, innermost first."""
+    return [frame for frame in (stored or "").split(_FRAME_SEPARATOR) if frame]
+
+
+def innermost_frame(stored: str | None) -> str:
+    """Return the frame that raised, or "" if the location is unknown."""
+    return next(iter(frames_of(stored)), "")
 
 
 def _down(error: BaseException) -> Iterator[BaseException]:

@@ -12,7 +12,15 @@ from rowlock.errors import HandlerKilled, OutcomeError, ResultError
 from rowlock.model.attachments import Attachment
 from rowlock.model.backoff import Backoff
 from rowlock.model.durations import whole_ms
-from rowlock.model.error_text import class_path, class_paths, error_class, full_summary, full_text, place, safe_summary
+from rowlock.model.error_text import (
+    class_path,
+    class_paths,
+    error_class,
+    full_summary,
+    full_text,
+    location,
+    safe_summary,
+)
 from rowlock.model.outcomes import Ack, AckWith, Dead, Drop, Outcome, Retry, Snooze
 
 
@@ -139,7 +147,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     category: ErrorCategory | None = None
     error_class: str | None = None
     summary: str | None = None
-    place: str | None = None
+    location: str | None = None
     text: str | None = None
     """The traceback, if it is kept."""
     attachment: Attachment | None = None
@@ -179,7 +187,7 @@ def decide(
             category=category,
             error_class=None if error is None else error_class(error),
             summary=(full_summary if keep_texts else safe_summary)(error),
-            place=place(raised),
+            location=location(raised),
             text=full_text(raised) if keep_texts else None,
         )
 

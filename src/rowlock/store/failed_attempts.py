@@ -52,7 +52,7 @@ def save_settled(conn: Connection, db: SqlContext, settlements: Sequence[Settlem
     """Write a row for each of these attempts, in the transaction that has settled them."""
     alike: dict[tuple[str | None, ...], list[int]] = {}
     for s in settlements:
-        told = (s.outcome, s.category, s.error_class, s.place, s.text or s.summary)
+        told = (s.outcome, s.category, s.error_class, s.location, s.text or s.summary)
         alike.setdefault(told, []).append(s.id)
     for (outcome, *error), ids in alike.items():
         assert outcome is not None

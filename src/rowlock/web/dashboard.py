@@ -22,6 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from rowlock.errors import DeclarationError
 from rowlock.model.durations import about
+from rowlock.model.error_text import frames_of, innermost_frame
 from rowlock.web import words
 from rowlock.web.access import Access, Authorize
 from rowlock.web.errors import check_request, report
@@ -83,6 +84,7 @@ class _Dashboard:
         )
         named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count)
         environment.filters.update({function.__name__: function for function in named})
+        environment.filters.update(frames_of=frames_of, innermost_frame=innermost_frame)
         environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
         parts: Any = environment.get_template("parts.html").module
         environment.globals.update(parts=parts)

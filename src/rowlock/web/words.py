@@ -7,6 +7,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
 from rowlock.model.durations import about
+from rowlock.model.error_text import innermost_frame
 from rowlock.model.settlement import ErrorCategory, Phase, State
 from rowlock.store.admin.explain import Explanation, Reason
 from rowlock.store.admin.records import JobRecord
@@ -109,8 +110,8 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
         cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES[
             ErrorCategory(record.error_category or "failed")
         ]
-        place = (record.error_location or "").partition(" <- ")[0]
-        last = f"The last time: {cause}{f' in {place}' if place else ''}"
+        frame = innermost_frame(record.error_location)
+        last = f"The last time: {cause}{f' in {frame}' if frame else ''}"
         return f"{how}, and won't run again by itself.", ": ".join(filter(None, (last, record.error_summary)))
     worker = "worker " if why.state is State.RUNNING else ""
     summary, *details = why.clauses

@@ -280,7 +280,7 @@ def _trigger(expr: str, timezone: str) -> Trigger:
 
 
 def _document(info: ScheduleInfo) -> dict[str, Any]:
-    fields = {name: value for name, value in asdict(info).items() if name != "arguments"}
+    fields = {name: value for name, value in asdict(info).items() if name not in ("arguments", "cause")}
     return fields | {"lag": info.lag.total_seconds()}
 
 

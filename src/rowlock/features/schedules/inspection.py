@@ -74,6 +74,8 @@ class ScheduleInfo:
     """The job ids of the last ten runs, newest first. Retention may have deleted the jobs."""
     problem: str | None
     """Why the schedule is changed, gone or broken, and what to do."""
+    cause: str | None = field(repr=False)
+    """`problem` without the advice."""
     arguments: str | None = field(repr=False)
     """The arguments as a JSON object, or None if they are unknown."""
 
@@ -112,7 +114,7 @@ def _describe(
         own = resolver.by_name.get(name)
         rows = rows_of(own, stored) if own else [stored[name]]
         row = sql.furthest(rows) if rows else None
-        state, problem = _state(resolver, own, rows)
+        state, cause = _state(resolver, own, rows)
         schedule = own.schedule if own else decode_schedule(rows[0].timing)
         next_at = None
         if schedule and state in (ScheduleState.OK, ScheduleState.NEW):
@@ -133,7 +135,8 @@ def _describe(
             last=row.last_run_at if row else None,
             last_state=states.get(row.last_id) if row else None,
             recent_ids=tuple(map(int, row.recent_ids.split())) if row else (),
-            problem=problem,
+            problem=f"{cause}; {ADVICE}" if state is ScheduleState.BROKEN else cause,
+            cause=cause,
             arguments=arguments,
         )
 
@@ -152,7 +155,7 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[Row]) -> t
     if resolved is Fault.UNDECLARED:
         return ScheduleState.GONE, "it was removed from the code, or belongs to another program"
     if problem := resolved if isinstance(resolved, Fault) else "" if own else row.problem:
-        return ScheduleState.BROKEN, f"{reason(problem, row.job)}; {ADVICE}"
+        return ScheduleState.BROKEN, reason(problem, row.job)
     return ScheduleState.PAUSED if any(each.paused_at for each in rows) else ScheduleState.OK, None
 
 

@@ -25,7 +25,7 @@ from typing import Any, cast
 from rowlock.errors import SafeError
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import Context, Middleware, ProcessContext
-from rowlock.model.error_text import class_paths, full_summary, place
+from rowlock.model.error_text import class_paths, full_summary, location
 from rowlock.model.group_registry import registered_groups
 from rowlock.model.job import Job
 from rowlock.model.settlement import is_outcome, not_an_outcome
@@ -199,6 +199,6 @@ def _end_of(function: Callable[[], None]) -> Ended:
         summary = cls.__module__, cls.__qualname__, full_summary(error) or ""
         if is_outcome(error):
             return Ended(summary, pickled)
-        return Ended(summary, pickled, place(error), "".join(traceback.format_exception(error)), class_paths(error))
+        return Ended(summary, pickled, location(error), "".join(traceback.format_exception(error)), class_paths(error))
     exit_if_forked(pid, None)
     return Ended()

@@ -60,7 +60,7 @@ class Ended(NamedTuple):
     """The exception's module, class name and message. None on success."""
     pickled: bytes = b""
     """The exception itself. Empty if it can't be sent."""
-    place: str | None = None
+    location: str | None = None
     traceback: str = ""
     classes: frozenset[str] = frozenset()
     """The classes of the exception, for `retry_on`."""

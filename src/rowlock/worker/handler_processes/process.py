@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from rowlock.errors import HandlerKilled
 from rowlock.model.attachments import Attachment
 from rowlock.model.context import StopReason
-from rowlock.model.error_text import CLASSES, PLACE
+from rowlock.model.error_text import CLASSES, LOCATION
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.forks import allow, forbid
@@ -189,6 +189,6 @@ def _error_of(ended: Ended) -> BaseException | None:
         error = type(name, (Exception,), {"__module__": module})(text)
     if ended.traceback:
         error.add_note(f"In the handler's process:\n{ended.traceback.rstrip()}")
-        setattr(error, PLACE, ended.place)
+        setattr(error, LOCATION, ended.location)
         setattr(error, CLASSES, ended.classes)
     return error
