@@ -110,7 +110,7 @@ def test_a_sweeper_that_lost_its_lease_deletes_nothing(table: JobTable) -> None:
     # contract: N3
     ids = ended(table, 3)
     mine = turn_of(table)
-    table.db.run(sweep_lease.give_back, mine, timedelta(0), {})
+    table.db.run(sweep_lease.release, mine, timedelta(0), {})
     assert table.another().run(sweep_lease.take, "two", EVERY, early=True) is not None
     with pytest.raises(sweep_lease.SweepLeaseLost):
         remove(table.db, [(id_,) for id_ in ids], mine)()

@@ -23,10 +23,10 @@ def test_one_holder_at_a_time(tmp_path: Path) -> None:
     assert not other.take()
     assert one.is_taken()
     assert other.is_taken()
-    one.give_back()
+    one.release()
     assert not other.is_taken()
     assert other.take()
-    other.give_back()
+    other.release()
 
 
 def test_the_lock_is_freed_when_its_process_dies(tmp_path: Path) -> None:
@@ -44,4 +44,4 @@ def test_the_lock_is_freed_when_its_process_dies(tmp_path: Path) -> None:
         holder.wait()
         place = FileLock(path)
         assert place.take()
-        place.give_back()
+        place.release()

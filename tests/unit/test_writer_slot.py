@@ -47,4 +47,4 @@ def test_the_write_lock_is_free_between_two_handlers(
     assert woken == ["wake"]
     assert elsewhere.take()
     assert not alone.take()
-    elsewhere.give_back()
+    elsewhere.release()

@@ -52,8 +52,8 @@ def save_settled(conn: Connection, db: SqlContext, settlements: Sequence[Settlem
     """Write a row for each of these attempts, in the transaction that has settled them."""
     alike: dict[tuple[str | None, ...], list[int]] = {}
     for s in settlements:
-        told = (s.outcome, s.category, s.error_class, s.location, s.text or s.summary)
-        alike.setdefault(told, []).append(s.id)
+        failure = (s.outcome, s.category, s.error_class, s.location, s.text or s.summary)
+        alike.setdefault(failure, []).append(s.id)
     for (outcome, *error), ids in alike.items():
         assert outcome is not None
         save(conn, db, ids, outcome, *error)
@@ -82,8 +82,8 @@ def save(
         " :outcome, :category, :class, :place, :kept"
         f" FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
     )
-    told = {"outcome": outcome, "category": category, "class": error_class, "place": place, "kept": kept}
-    conn.execute(statement, told | db.now_params())
+    failure = {"outcome": outcome, "category": category, "class": error_class, "place": place, "kept": kept}
+    conn.execute(statement, failure | db.now_params())
 
 
 def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:

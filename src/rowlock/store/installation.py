@@ -25,7 +25,7 @@ TRUSTED = "rowlock_trusted"
 """The `Connection.info` key for the `Database` that was configured from this very connection, which needs no check."""
 
 
-class _Seen(NamedTuple):
+class _CachedCheck(NamedTuple):
     """The cached result of checking a connection, and the transaction in which it was checked."""
 
     transaction: weakref.ref[object]
@@ -62,7 +62,7 @@ def _sees(conn: Connection, db: Database) -> bool:
 
 def _installation(conn: Connection, db: Database) -> str:
     """Return the connection's installation id. Check once per transaction, because a session can switch schemas."""
-    by_schema: dict[str | None, _Seen] = conn.info.setdefault(SEEN, {})
+    by_schema: dict[str | None, _CachedCheck] = conn.info.setdefault(SEEN, {})
     seen = by_schema.get(db.schema)
     transaction = conn.get_transaction()
     if seen is not None and transaction is not None and seen.transaction() is transaction:
@@ -71,7 +71,7 @@ def _installation(conn: Connection, db: Database) -> str:
     installation = seen.installation if seen and seen.place == place else migrations.verify(conn, db)
     transaction = conn.get_transaction()
     if transaction is not None:
-        by_schema[db.schema] = _Seen(weakref.ref(transaction), place, installation)
+        by_schema[db.schema] = _CachedCheck(weakref.ref(transaction), place, installation)
     return installation
 
 

@@ -43,7 +43,7 @@ class RunningAttempts:
         self._clock = clock
         self._running: dict[str, _Running] = {}
         self._lock = threading.RLock()
-        self._failed: list[tuple[BaseException, Context]] = []
+        self.failed: list[tuple[BaseException, Context]] = []
         """The exceptions that handlers raised, each with its context."""
 
     def begin(self, context: Context) -> None:
@@ -59,11 +59,11 @@ class RunningAttempts:
 
     def fail(self, error: BaseException, context: Context) -> None:
         """Keep a handler's exception."""
-        self._failed.append((error, context))
+        self.failed.append((error, context))
 
     def pop_failures(self) -> list[tuple[BaseException, Context]]:
         """Return the exceptions since the last call."""
-        failed, self._failed = self._failed, []
+        failed, self.failed = self.failed, []
         return failed
 
     def move(self, target: datetime) -> None:

@@ -68,7 +68,7 @@ class Settler(Service):
         self._max_singles = MAX_LOCK_WAITS if db.pool is None else max(0, min(MAX_LOCK_WAITS, db.pool - 2))
         self._waiting: deque[Entry] = deque()
         self._in_flight: list[Entry] = []
-        self._unsure: set[str] = set()
+        self._in_doubt: set[str] = set()
         """Tokens of settlements whose statement failed. The write may still have been committed."""
         self._singles: dict[str, asyncio.Task[None]] = {}
         self._claiming: set[object] = set()
@@ -91,8 +91,8 @@ class Settler(Service):
 
     def add(self, attempt: Attempt, settlement: Settlement) -> None:
         """Queue a settlement. The result goes to the attempt's owner."""
-        if attempt.unsure:
-            self._unsure.add(settlement.token)
+        if attempt.in_doubt:
+            self._in_doubt.add(settlement.token)
         entry = Entry(attempt, settlement)
         if not self._can_defer(entry):
             self._queue([entry])
@@ -118,7 +118,7 @@ class Settler(Service):
         self._stop_deferring()
         if single := self._singles.get(attempt.token):
             single.cancel()
-        elif attempt.token not in self._unsure:
+        elif attempt.token not in self._in_doubt:
             for entry in self._waiting:
                 if entry.attempt is attempt:
                     self._waiting.remove(entry)
@@ -143,16 +143,16 @@ class Settler(Service):
         if not self._waiting:
             return IDLE_HEARTBEAT_S
         batch = self._in_flight = self._take()
-        repeated = bool(self._unsure) and any(entry.settlement.token in self._unsure for entry in batch)
+        repeated = bool(self._in_doubt) and any(entry.settlement.token in self._in_doubt for entry in batch)
         try:
             fault_points.hit("settling")
             settlements = [entry.settlement for entry in batch]
             verdicts = await self.query(self.db.arun(self.source.settle, settlements, repeated=repeated))
         except BaseException as error:
-            # The statement may have committed, so mark these as unsure. Retry them last and in smaller batches, so that
+            # The statement may have committed, so these are in doubt. Retry them last and in smaller batches, so that
             # one bad settlement can't block the rest.
             self._in_flight = []
-            self._unsure.update(entry.settlement.token for entry in batch)
+            self._in_doubt.update(entry.settlement.token for entry in batch)
             self._size = max(1, len(batch) // 2)
             self._waiting.extend(batch)
             if self.db.dialect.errors.is_lock_timeout(error):
@@ -184,7 +184,7 @@ class Settler(Service):
         return batch
 
     def _answer(self, entry: Entry, verdict: SettleResult) -> None:
-        self._unsure.discard(entry.settlement.token)
+        self._in_doubt.discard(entry.settlement.token)
         entry.attempt.owner.settled(entry.attempt, entry.settlement, verdict)
         if not self.backlog:
             self._empty.set()
@@ -219,7 +219,7 @@ class Settler(Service):
                 if entry.settlement.id in loan.settled:
                     self._answer(entry, SettleResult.SETTLED)
                 else:
-                    self._unsure.add(entry.settlement.token)  # the claim may have committed, or may still do so
+                    self._in_doubt.add(entry.settlement.token)  # the claim may have committed, or may still do so
                     self._queue([entry])
 
         timer = asyncio.get_running_loop().call_later(MAX_DEFER_S, take_back)
@@ -236,7 +236,7 @@ class Settler(Service):
             and attempt.owner in self._claiming
             and settlement.state is State.SUCCEEDED
             and settlement.attachment is None
-            and not (attempt.unsure or attempt.record.limited or settlement.id in self._deferred)
+            and not (attempt.in_doubt or attempt.record.limited or settlement.id in self._deferred)
         )
 
     def _take_deferred(self) -> list[Entry]:
@@ -253,7 +253,7 @@ class Settler(Service):
     def _wait_singly(self, entry: Entry) -> None:
         """Settle a locked row separately, so that waiting for the lock doesn't delay other settlements."""
         token = entry.settlement.token
-        if entry.attempt.lost and token not in self._unsure:
+        if entry.attempt.lost and token not in self._in_doubt:
             self._answer(entry, SettleResult.LOST)
             return
         entry.attempt.extend_renewal()
@@ -280,10 +280,10 @@ class Settler(Service):
         token, pauses = entry.settlement.token, Pauses()
         while True:
             try:
-                settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._unsure)
+                settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._in_doubt)
                 verdict = await settle
             except Exception as error:  # noqa: BLE001 - never drop a settlement, whatever the error
-                self._unsure.add(token)
+                self._in_doubt.add(token)
                 self.health.failed(error)
                 await asyncio.sleep(pauses.next())
                 continue

@@ -36,7 +36,7 @@ class SingleProcessLock:
     def release(self) -> None:
         """Release the lock, if it is held."""
         if self._lock is not None:
-            self._lock.give_back()
+            self._lock.release()
         self._acquired = False
 
 

@@ -48,7 +48,7 @@ class GuardFailed(Exception):  # noqa: N818 - named after the event
     """A user's guard raised an exception, or returned something that isn't allowed."""
 
 
-class Walk:
+class Scan:
     """A sweep's cursor and counters for one entry of a table's `SweptTable.branches`."""
 
     def __init__(self, subject: SweptTable, branch: int, position: Mapping[str, Any]) -> None:
@@ -105,8 +105,8 @@ class Sweep:
         self._until = until
         self._paced = paced
         self._errors: Counter[str] = Counter()
-        self._walks = [
-            Walk(subject, branch, turn.position)
+        self._scans = [
+            Scan(subject, branch, turn.position)
             for subject in subjects
             if subject.window is not None
             for branch in range(len(subject.branches))
@@ -114,21 +114,21 @@ class Sweep:
 
     async def run(self) -> None:
         """Sweep until nothing is due or the time is up. Raise `SweepLeaseLost` or a database error."""
-        left = self._walks
+        left = self._scans
         while left and self._has_time():
-            for walk in left:  # one page per table, so that a large table doesn't starve the others
+            for scan in left:  # one page per table, so that a large table doesn't starve the others
                 if not self._has_time():
                     return
-                await self._guarded_page(walk)
-            left = [walk for walk in left if not walk.ended]
+                await self._guarded_page(scan)
+            left = [scan for scan in left if not scan.ended]
 
     def report(self) -> SweepReport:
         """Return what was done so far."""
         tables: dict[str, TableSweep] = {}
-        for walk in self._walks:
-            was = tables.get(walk.subject.name) or TableSweep(self._db.name, walk.subject.name)
-            tables[walk.subject.name] = TableSweep(
-                was.database, was.table, was.swept + walk.swept, was.skipped + walk.skipped, was.finished and walk.ended
+        for scan in self._scans:
+            was = tables.get(scan.subject.name) or TableSweep(self._db.name, scan.subject.name)
+            tables[scan.subject.name] = TableSweep(
+                was.database, was.table, was.swept + scan.swept, was.skipped + scan.skipped, was.finished and scan.ended
             )
         return SweepReport(
             swept=sum(each.swept for each in tables.values()),
@@ -140,52 +140,52 @@ class Sweep:
 
     def position(self) -> dict[str, Any]:
         """Return where the next sweep resumes. Empty if this one is finished."""
-        places = {walk.name: walk.after.at for walk in self._walks if walk.after is not None and not walk.ended}
+        places = {scan.name: scan.after.at for scan in self._scans if scan.after is not None and not scan.ended}
         return {name: at for name, at in places.items() if isinstance(at, str | int | float)}
 
     # --- a page --------------------------------------------------------------------------------------------
 
-    async def _guarded_page(self, walk: Walk) -> None:
+    async def _guarded_page(self, scan: Scan) -> None:
         """Sweep a page. If only this table fails, the others go on. If the database is down, the sweep ends."""
         try:
-            await self._page(walk)
+            await self._page(scan)
         except (SweepLeaseLost, DatabaseUnavailable, LoginRefused, OSError):
             raise
         except Exception as error:
             if isinstance(error, DBAPIError) and self._ends_the_sweep(error):
                 raise
-            walk.end()
+            scan.end()
             cause = error.__cause__ if isinstance(error, TableFailed) else None
-            self._note(walk, f"failed with {_named(cause or error)}, and is left until the next sweep")
+            self._note(scan, f"failed with {_named(cause or error)}, and is left until the next sweep")
 
-    async def _page(self, walk: Walk) -> None:
-        page: Page = await self._read(find_due, walk.subject, walk.branch, walk.after)
+    async def _page(self, scan: Scan) -> None:
+        page: Page = await self._read(find_due, scan.subject, scan.branch, scan.after)
         for start in range(0, len(page.keys), BATCH):
             if not self._has_time():
                 return
             keys = page.keys[start : start + BATCH]
-            gone = await self._batch(walk, keys)
-            walk.advance(page.place(start + len(keys)), swept=gone, skipped=len(keys) - gone)
+            gone = await self._batch(scan, keys)
+            scan.advance(page.place(start + len(keys)), swept=gone, skipped=len(keys) - gone)
         if not page.full:
-            walk.end()
+            scan.end()
 
-    async def _batch(self, walk: Walk, keys: Sequence[Key]) -> int:
-        if walk.subject.guards:
-            keys = await self._allowed(walk, keys)
+    async def _batch(self, scan: Scan, keys: Sequence[Key]) -> int:
+        if scan.subject.guards:
+            keys = await self._allowed(scan, keys)
         gone = 0
         for start in range(0, len(keys), DELETE_CHUNK):
             piece = keys[start : start + DELETE_CHUNK]
             begun = monotonic()
-            gone += await self._take(walk, piece)
+            gone += await self._take(scan, piece)
             if self._paced:
                 took, rows = monotonic() - begun, len(piece)
                 await asyncio.sleep(max(0.0, min(max(4 * took, rows / FASTEST), rows / SLOWEST) - took))
         return gone
 
-    async def _allowed(self, walk: Walk, keys: Sequence[Key]) -> Sequence[Key]:
+    async def _allowed(self, scan: Scan, keys: Sequence[Key]) -> Sequence[Key]:
         """Return the keys of the rows that every guard allows to be deleted."""
-        rows: list[Any] = await self._read(rows_of, walk.subject, walk.branch, keys)
-        for guard in walk.subject.guards:
+        rows: list[Any] = await self._read(rows_of, scan.subject, scan.branch, keys)
+        for guard in scan.subject.guards:
             if not rows:
                 break
             fault_points.hit("sweeper")
@@ -193,15 +193,15 @@ class Sweep:
                 rows = await self._blocking(partial(_apply_guard, guard, rows))
             except GuardFailed as failure:
                 name, why = getattr(guard, "__qualname__", type(guard).__name__), _named(failure.__cause__ or failure)
-                self._note(walk, f"guard {name} failed with {why}; the rows of its batch stay")
+                self._note(scan, f"guard {name} failed with {why}; the rows of its batch stay")
                 return []
-        return [key_of(walk.subject, row) for row in rows]
+        return [key_of(scan.subject, row) for row in rows]
 
-    async def _take(self, walk: Walk, keys: Sequence[Key]) -> int:
+    async def _take(self, scan: Scan, keys: Sequence[Key]) -> int:
         """Delete or archive these rows. On an error, bisect them, so that only the failing row stays."""
         for left in reversed(range(TRIES)):
             try:
-                gone = await self._take_all(walk, keys)
+                gone = await self._take_all(scan, keys)
             except (DBAPIError, TargetFailed) as error:
                 if isinstance(error, DBAPIError):
                     if self._ends_the_sweep(error):
@@ -209,26 +209,26 @@ class Sweep:
                     if self._db.dialect.errors.is_conflict(error) and left:
                         continue
                 if len(keys) == 1:
-                    self._keep(walk, error.__cause__ if isinstance(error, TargetFailed) else error)
+                    self._keep(scan, error.__cause__ if isinstance(error, TargetFailed) else error)
                     return 0
                 break
             else:
                 if gone:
-                    walk.reset_failures()
+                    scan.reset_failures()
                 return gone
         if not self._has_time():
             return 0
         half = len(keys) // 2
-        return await self._take(walk, keys[:half]) + await self._take(walk, keys[half:])
+        return await self._take(scan, keys[:half]) + await self._take(scan, keys[half:])
 
-    def _keep(self, walk: Walk, error: BaseException | None) -> None:
+    def _keep(self, scan: Scan, error: BaseException | None) -> None:
         """Report a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         assert error is not None
-        walk.count_failure(error)
-        self._note(walk, f"keeps a due row, because its deletion or copy failed with {_named(error)}")
+        scan.count_failure(error)
+        self._note(scan, f"keeps a due row, because its deletion or copy failed with {_named(error)}")
 
-    async def _take_all(self, walk: Walk, keys: Sequence[Key]) -> int:
-        subject, args = walk.subject, (walk.subject, walk.branch, keys, self._turn)
+    async def _take_all(self, scan: Scan, keys: Sequence[Key]) -> int:
+        subject, args = scan.subject, (scan.subject, scan.branch, keys, self._turn)
         fault_points.hit("sweeper")
         if subject.archive is None:
             return await bounded(self._db, self._db.arun(remove, *args), TIMEOUT_S)
@@ -239,7 +239,7 @@ class Sweep:
             moved = await self._blocking(lambda: self._db.run(move, *args, target))
         for _ in range(moved.taken):
             self._note(
-                walk,
+                scan,
                 f"keeps a due row, because the archive {subject.archive.table.fullname!r} has another row with its key",
             )
         return moved.moved
@@ -258,8 +258,8 @@ class Sweep:
         dialect = self._db.dialect
         return is_outage(self._db, error) or (dialect.one_writer and dialect.errors.is_lock_timeout(error))
 
-    def _note(self, walk: Walk, what: str) -> None:
-        self._errors[f"table {walk.subject.name!r} of database {self._db.name!r} {what}"] += 1
+    def _note(self, scan: Scan, what: str) -> None:
+        self._errors[f"table {scan.subject.name!r} of database {self._db.name!r} {what}"] += 1
 
 
 def _apply_guard(guard: Guard, rows: list[Any]) -> list[Any]:

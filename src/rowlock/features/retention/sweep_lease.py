@@ -88,9 +88,7 @@ def renew(conn: Connection, db: SqlContext, turn: SweepLease) -> None:
         raise SweepLeaseLost("another sweeper has the lease; this one stops")
 
 
-def give_back(
-    conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta, position: Mapping[str, Any]
-) -> None:
+def release(conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta, position: Mapping[str, Any]) -> None:
     """Release the lease. The next sweep is due after `pause`, and resumes at `position`."""
     now = db.dialect.now(db)
     statement = text(

@@ -15,7 +15,7 @@ from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import SweepReport
 from rowlock.features.retention.sql import reclaim
 from rowlock.features.retention.sweep import TIMEOUT_S, Blocking, Sweep
-from rowlock.features.retention.sweep_lease import SweepLeaseLost, give_back, peek, take
+from rowlock.features.retention.sweep_lease import SweepLeaseLost, peek, release, take
 from rowlock.features.retention.telemetry import left_behind
 from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service
@@ -110,7 +110,7 @@ class Sweeper(Service):
             report = replace(report, reclaimed=await self._reclaim())
         fault_points.hit("sweeper")
         pause = EVERY if report.finished else timedelta(seconds=took)
-        await self.query(db.arun(give_back, turn, pause, sweep.position()))
+        await self.query(db.arun(release, turn, pause, sweep.position()))
         self._report(report)
         return report
 

@@ -64,9 +64,9 @@ class FileLock:
         except OSError:
             return False
         finally:
-            probe.give_back()
+            probe.release()
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         """Release the lock, if it is held."""
         _held.discard(self)
         descriptor, self._descriptor = self._descriptor, None
@@ -77,7 +77,7 @@ class FileLock:
 def _close_in_fork() -> None:
     """Close the inherited files. Otherwise the fork would keep their locks after its parent has died."""
     for lock in tuple(_held):
-        lock.give_back()
+        lock.release()
 
 
 if hasattr(os, "register_at_fork"):

@@ -96,7 +96,7 @@ class Attempt:
     transaction: HandlerTransaction | None = None
     settled: Sequence[Settlement] | None = None
     """The settlements that were committed together with the handler's work."""
-    unsure = False
+    in_doubt = False
     """Whether a commit's outcome is unknown. The next settlement checks whether it took effect."""
     _unreported: tuple[BaseException, End] | None = None
     """A failure to report after the rollback.
@@ -320,7 +320,7 @@ class Attempt:
                 part.lose()
         elif self.stop is not StopReason.SHUTDOWN:
             self.transition(Trigger.TIME_OUT)
-            self.ask_to_stop(StopReason.DEADLINE)
+            self.request_stop(StopReason.DEADLINE)
             self._timer = self.owner.resources.loop.call_later(self.spec.overrun_s, self._on_overrun)
 
     def expire(self) -> None:
@@ -335,7 +335,7 @@ class Attempt:
         self.close(Cancelled() if self.cancelled else TimedOut())
         self.owner.overran(self)
 
-    def ask_to_stop(self, reason: StopReason) -> None:
+    def request_stop(self, reason: StopReason) -> None:
         """Set the stop reason, and cancel an async handler. Only `LOST` overrides an earlier reason."""
         if self.stop is None or reason is StopReason.LOST:
             self.stop = reason
@@ -363,7 +363,7 @@ class Attempt:
         """Stop the handler after a cancel request. A handler that is already stopping isn't interrupted again."""
         self.cancelled = True
         if self.stop is None and not self.closed and self.ended is None:
-            self.ask_to_stop(StopReason.CANCELLED)
+            self.request_stop(StopReason.CANCELLED)
 
     def postpone(self) -> None:
         """Requeue the record after a pause, because the system has no thread or process for its handler.
@@ -416,7 +416,7 @@ class Attempt:
         self.owner.lost(self)
         if not self.closed:
             self.transition(Trigger.CLOSE)
-            self.ask_to_stop(StopReason.LOST)
+            self.request_stop(StopReason.LOST)
 
     # --- for a transactional handler ------------------------------------------------------------------------
 
@@ -446,9 +446,9 @@ class Attempt:
     def commit(self, settlements: Sequence[Settlement]) -> None:
         """Commit the handler's transaction, which has written these settlements."""
         assert self.transaction is not None
-        self.unsure = True
+        self.in_doubt = True
         self.transaction.commit()
-        self.unsure = False
+        self.in_doubt = False
         self.settled = settlements
 
     def abort_commit(self, end: End | None) -> None:

@@ -25,16 +25,16 @@ class RowAttempt(Attempt):
     def follow(self, batch: MultiRowAttempt) -> None:
         """Copy the times and the commit status from the attempt that runs the handler."""
         self.batch = batch
-        self.begun, self.ended, self.limit, self.unsure = batch.begun, batch.ended, batch.limit, batch.unsure
+        self.begun, self.ended, self.limit, self.in_doubt = batch.begun, batch.ended, batch.limit, batch.in_doubt
 
-    def ask_to_stop(self, reason: StopReason) -> None:
+    def request_stop(self, reason: StopReason) -> None:
         """Stop the handler once all records of its batch are closed."""
         if self.stop is None or reason is StopReason.LOST:
             self.stop = reason
         batch = self.batch
         if all(member.closed for member in batch.members) and not batch.closed:
             batch.transition(Trigger.LOSE)
-            batch.ask_to_stop(reason)
+            batch.request_stop(reason)
 
 
 class MultiRowAttempt(Attempt):
@@ -74,7 +74,7 @@ class MultiRowAttempt(Attempt):
         for member, own in zip(self.members, self.ends(end), strict=True):
             if member.closed:
                 continue
-            if member.lost and not self.unsure:
+            if member.lost and not self.in_doubt:
                 member.lose()
             else:
                 member.follow(self)

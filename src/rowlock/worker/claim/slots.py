@@ -180,7 +180,7 @@ class Slots:
                 describe_error(error),
             )
             for attempt in attempts[started:]:
-                self._give_back(attempt)
+                self._release(attempt)
             return 0
         return len(attempts)
 
@@ -203,13 +203,13 @@ class Slots:
             self._settle_unstarted(attempt, self.settlement(attempt, Cancelled(started=False)))
             return False
         if self.resources.draining or (self.pool is not None and not self.pool.admit(self)):
-            self._give_back(attempt)
+            self._release(attempt)
             return False
         if (earlier := self.here.get(attempt.id)) is not None:
             if not earlier.closed:  # claiming it again proves that the earlier claim was lost
                 earlier.lose()
             if earlier.lost:  # a timed-out handler past its grace period may overlap with the retry
-                self._give_back(attempt, STILL_RUNNING_DELAY_MS)
+                self._release(attempt, STILL_RUNNING_DELAY_MS)
                 return False
         self.here[attempt.id] = attempt
         waited = max(0.0, min(record.waited, unseen_s))
@@ -240,7 +240,7 @@ class Slots:
                 attempt.start_thread(run)
         self.running[attempt.token] = attempt
 
-    def _give_back(self, attempt: Attempt, delay_ms: int | None = None) -> None:
+    def _release(self, attempt: Attempt, delay_ms: int | None = None) -> None:
         settlement = self.settlement(attempt, Interrupted())
         if delay_ms is not None:
             settlement = msgspec.structs.replace(settlement, delay_ms=delay_ms)
@@ -387,7 +387,7 @@ class Slots:
         for attempt in list(self.running.values()):
             attempt.abandon_unstarted()
             if not attempt.closed:
-                attempt.ask_to_stop(StopReason.SHUTDOWN)
+                attempt.request_stop(StopReason.SHUTDOWN)
 
     async def until(self, fact: Callable[[], bool]) -> None:
         """Wait until `fact()` is true. It is checked whenever an attempt closes or a handler exits."""

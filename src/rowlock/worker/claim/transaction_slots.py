@@ -35,20 +35,20 @@ class TransactionSlots:
         health.rests()
         self.handlers = handlers
         path = db.handler_lock_file()
-        self._place = None if path is None else FileLock(path)
+        self._file_lock = None if path is None else FileLock(path)
 
     def writes_wait(self) -> bool:
         """Return whether a handler in any process currently holds SQLite's write lock."""
-        return self._place is not None and self._place.is_taken()
+        return self._file_lock is not None and self._file_lock.is_taken()
 
     def alone(self, source: PooledSource, others: PooledSource | None) -> WriterSlot | None:
         """Return the writer slot for the handlers of `source`, or None if the database allows concurrent writers."""
-        return None if self._place is None else WriterSlot(self._place, source, others)
+        return None if self._file_lock is None else WriterSlot(self._file_lock, source, others)
 
     async def aclose(self) -> None:
         """Close the connections, except those that running handlers use."""
-        if self._place is not None:
-            self._place.give_back()
+        if self._file_lock is not None:
+            self._file_lock.release()
         await self.handlers.aclose()
 
 
@@ -79,7 +79,7 @@ class WriterSlot:
     `source` has the transactional jobs. `others` has the rest, which don't need the lock.
     """
 
-    def __init__(self, place: FileLock, source: PooledSource, others: PooledSource | None) -> None:
+    def __init__(self, file_lock: FileLock, source: PooledSource, others: PooledSource | None) -> None:
         self.source = source
         self.others = others
         self.token: str | None = None
@@ -90,7 +90,7 @@ class WriterSlot:
         self.goes_first_at = math.inf
         """The monotonic time from which transactional jobs are claimed first, so that they don't starve."""
         self._first_every_s = FIRST_EVERY_S
-        self._place = place
+        self._file_lock = file_lock
         self._since = 0.0
         self._gap: asyncio.TimerHandle | None = None
 
@@ -100,7 +100,7 @@ class WriterSlot:
 
     def take(self) -> bool:
         """Try to acquire the slot without blocking. All processes share it."""
-        if not self._place.take():
+        if not self._file_lock.take():
             return False
         self._since = monotonic()
         return True
@@ -128,7 +128,7 @@ class WriterSlot:
         self.token = token
         if token is None:
             self.skip_others_until = 0.0  # there is no backlog to read past
-            self._place.give_back()
+            self._file_lock.release()
 
     def leave(self, loop: asyncio.AbstractEventLoop) -> None:
         """Release the slot after a short delay, in which other connections can write."""
@@ -145,5 +145,5 @@ class WriterSlot:
 
     def _free(self) -> None:
         self._gap = None
-        self._place.give_back()
+        self._file_lock.release()
         self._on_free()

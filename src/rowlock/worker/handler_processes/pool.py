@@ -48,7 +48,7 @@ class ProcessPool:
             remote = process.run
         await attempt.arun(remote)
         if process is not None:  # release the process before the next attempt takes the slot
-            self._give_back(process)
+            self._release(process)
 
     async def aclose(self) -> None:
         """Let idle processes flush, and then kill all processes."""
@@ -93,7 +93,7 @@ class ProcessPool:
             raise
         return process
 
-    def _give_back(self, process: HandlerProcess) -> None:
+    def _release(self, process: HandlerProcess) -> None:
         if not process.is_alive:
             self._end(process)
             return

@@ -89,7 +89,7 @@ class LockConnections:
         timeout_s = self._claiming.timeout_s
         return await opened(self._resources.threads, self._handlers, self._form, timeout_s, is_async=self._is_async)
 
-    def give_back(self, session: Session) -> None:
+    def release(self, session: Session) -> None:
         """Return a connection that holds no locks to the idle list."""
         self._idle.append(session)
 

@@ -82,7 +82,7 @@ class LockClaimer:
             if session.isolated:
                 self._slots.resources.isolation.assign(records[0].token if records else None, self._slots.held)
         if not records:
-            connections.give_back(session)
+            connections.release(session)
             return 0
         connections.hold(session, records)
         return self._slots.start_claimed(records, sent)
@@ -96,5 +96,5 @@ class LockClaimer:
         except BaseException:
             self._connections.drop_later(session)
             raise
-        self._connections.give_back(session)
+        self._connections.release(session)
         return found

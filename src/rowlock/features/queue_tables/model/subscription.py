@@ -210,12 +210,12 @@ def subscription(
     )
 
 
-def refuse_twice(new: Subscription[Any], there: Iterable[Subscription[Any]]) -> None:
+def refuse_twice(new: Subscription[Any], existing: Iterable[Subscription[Any]]) -> None:
     """Refuse a second subscription to one table and group. A subscription without a group takes every group.
 
-    `there` has the subscriptions so far, and may contain `new`. Raises `DeclarationError`.
+    `existing` has the subscriptions so far, and may contain `new`. Raises `DeclarationError`.
     """
-    for other in there:
+    for other in existing:
         if other is new or (other.database, other.table.name) != (new.database, new.table.name):
             continue
         if new.group is None or other.group is None or new.group == other.group:

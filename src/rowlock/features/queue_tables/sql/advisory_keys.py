@@ -25,23 +25,23 @@ def free_last(conn: Connection, db: SqlContext, count: int = 1) -> None:
     """Release the `count` most recently acquired advisory locks."""
     for _ in range(count):
         if not table_dialect(db).free_key(conn, conn.info[KEYS].pop()):
-            conn.info[UNSURE] = True
+            conn.info[IN_DOUBT] = True
 
 
 def release_keys(conn: Connection, db: SqlContext) -> bool:
     """Release all of the session's advisory locks. Return False if the server didn't confirm every release."""
     names: list[Any] = conn.info.pop(KEYS, [])
-    sure = UNSURE not in conn.info
+    is_known = IN_DOUBT not in conn.info
     for name in reversed(names):
-        sure = table_dialect(db).free_key(conn, name) and sure
+        is_known = table_dialect(db).free_key(conn, name) and is_known
     if names:
         conn.commit()
-    return sure
+    return is_known
 
 
 KEYS = "rowlock_keys"
 """The `Connection.info` key for the list of advisory locks that the session holds."""
 
 
-UNSURE = "rowlock_unsure"
+IN_DOUBT = "rowlock_in_doubt"
 """The `info` key that is set if the server didn't confirm a lock release. The connection must then be closed."""

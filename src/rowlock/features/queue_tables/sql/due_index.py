@@ -63,7 +63,7 @@ class DueIndex:
         self._walks_until = float("-inf")
         self._elsewhere_from = float("-inf")
         """The monotonic time until which polls skip timestamps in non-standard formats, after a slow scan."""
-        self._asked = 0
+        self._probed = 0
 
     def due(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span] | None:
         """Return the index ranges that contain due rows, in claim order. Return None without a suitable index."""
@@ -84,19 +84,19 @@ class DueIndex:
                     levels.insert(0, (priority.is_(None),))
             spans = [Span((*level, part), order, self._index) for level in levels for part in parts]
             # Any row would do, but without an order the database may read the whole table to find one.
-            asked = [
+            probed = [
                 self._first(db, sa.literal_column("1"), *conditions, *span.where, order=order[:-1]) for span in spans
             ]
             if priority is not None:
-                asked.append(self._first(db, priority, *self._open, priority.is_not(None), order=to_priority))
-                asked += [
+                probed.append(self._first(db, priority, *self._open, priority.is_not(None), order=to_priority))
+                probed += [
                     self._first(db, priority, *self._open, priority > level, order=to_priority)
                     for level in self._levels
                 ]
             began = monotonic()
-            row = conn.execute(sa.select(*(each.label(f"rl_{n}") for n, each in enumerate(asked)))).one()
-            took, before, self._asked = monotonic() - began, self._asked, len(asked)
-            if took > SLOW_S and before == len(asked):  # the first run is mostly SQLAlchemy compile time
+            row = conn.execute(sa.select(*(each.label(f"rl_{n}") for n, each in enumerate(probed)))).one()
+            took, before, self._probed = monotonic() - began, self._probed, len(probed)
+            if took > SLOW_S and before == len(probed):  # the first run is mostly SQLAlchemy compile time
                 self._elsewhere_from = monotonic() + 50 * took
             there = tuple(sorted({level for level in row[len(spans) :] if level is not None}))
             known, self._levels = set(self._levels), there

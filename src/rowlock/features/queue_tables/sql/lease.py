@@ -26,7 +26,7 @@ from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import JOINED, WHOLE, Claimed, LeaseRef, Peek, Renewal, Rescued, SettleResult, at_most
 
 
-class _Own(NamedTuple):
+class _LeaseIdentity(NamedTuple):
     """The values that identify our lease if the table has no token column."""
 
     deadlines: tuple[datetime, ...]
@@ -43,7 +43,7 @@ class LeasedRows:
         self._lease: Column[Any] = lease
         self._token = queue.column("token")
         self._attempt = queue.column("attempt")
-        self._deadlines: dict[str, _Own] = {}
+        self._deadlines: dict[str, _LeaseIdentity] = {}
         """The identifying values of each lease, by in-memory token. Used only without a token column."""
 
     def peek(self, conn: Connection, db: SqlContext) -> Peek:
@@ -78,7 +78,7 @@ class LeasedRows:
         records = [claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows]
         if self._token is None:
             self.forget([token for token in tuple(self._deadlines) if not self.queue.has_in_work(token)])
-            own = (_Own((deadline,), self._next(row)) for row in rows)
+            own = (_LeaseIdentity((deadline,), self._next(row)) for row in rows)
             self._deadlines |= {record.token: each for record, each in zip(records, own, strict=True)}
         return records
 

@@ -52,12 +52,12 @@ def answers(
     def health(is_healthy: Callable[[Report], bool], enough: Callable[..., bool]) -> Callable[[], Answer]:
         def answer() -> Answer:
             found, _ = read(False)
-            is_fine = enough(map(is_healthy, found.values()))
+            healthy = enough(map(is_healthy, found.values()))
             if len(found) == 1:
-                return as_json(is_fine, next(iter(found.values())).health)
+                return as_json(healthy, next(iter(found.values())).health)
             statuses = [str(report.health["status"]) for report in found.values()]
             status = "ok" if "ok" in statuses else statuses[0]
-            return as_json(is_fine, {"status": status, "processes": {n: report.health for n, report in found.items()}})
+            return as_json(healthy, {"status": status, "processes": {n: report.health for n, report in found.items()}})
 
         return answer
 

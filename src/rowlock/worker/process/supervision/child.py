@@ -72,7 +72,7 @@ class Supervised:
         self._socket.set_inheritable(False)
         forbid(config.socket)
         self.dead = config.dead
-        self._may_ask = False
+        self._may_request_replacement = False
         self._reporter: Reporter | None = None
         self._counts = False
         self._send_lock = threading.RLock()
@@ -89,7 +89,7 @@ class Supervised:
             self._send(ALONE)
         self.send_report()
         self._send(f"{READY}{what}")
-        self._may_ask = True
+        self._may_request_replacement = True
 
     def report(self, reporter: Reporter, host: str, port: int) -> None:
         """Ask the supervisor to serve health and metrics at this address, and send reports every few seconds."""
@@ -115,8 +115,8 @@ class Supervised:
             if monotonic() - said_at > REPORT_S:
                 self.send_report()
                 said_at = monotonic()
-            if self._may_ask and (reason := self._reason_to_replace()):
-                self._may_ask = False
+            if self._may_request_replacement and (reason := self._reason_to_replace()):
+                self._may_request_replacement = False
                 self._send(f"{REPLACE}{reason}")
         if not SIGNALS.received:
             os.kill(os.getpid(), signal.SIGTERM)
