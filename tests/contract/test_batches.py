@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from rowlock import App, Batch, BatchEnded, Context, Dead, JobGroup
 from rowlock.errors import ConnectionTypeError, EnqueueValueError, InvalidState, NotFound, WrongDatabase
 from rowlock.features.batches.callbacks import end_batches
-from rowlock.features.batches.sql import Then, keep_open
+from rowlock.features.batches.sql import EnqueuedCallback, keep_open
 from rowlock.store import schema
 from rowlock.testing import TestApp, context
 from support.databases import Database
@@ -296,7 +296,7 @@ def test_a_crash_at_any_statement_neither_loses_nor_doubles_the_end(case: TestAp
     with case.app.batch(then=work.last) as batch:
         record = work.work.using(batch=batch).enqueue("ok").id
     case.jobs.cancel(record)
-    db, number, ended = case.databases["default"], 0, list[Then]()
+    db, number, ended = case.databases["default"], 0, list[EnqueuedCallback]()
     for number in count():
         passed = count()
         with (
