@@ -410,6 +410,18 @@ def test_a_record_is_replayed_deleted_and_cancelled(shop: App, ada: Visitor, tab
     assert done == [("cancel", {"id": first}, ADA), ("purge", {"id": second}, ADA), ("replay", {"id": first}, ADA)]
 
 
+@pytest.mark.parametrize("column", ["error_class", "error_category"])
+def test_purging_a_group_without_an_error_spares_the_other_groups(
+    shop: App, ada: Visitor, table: JobTable, column: str
+) -> None:
+    # contract: D2
+    letters(shop, table, 3)
+    letters(shop, table, 2, **{column: None})
+    paths = re.findall(r'href="(/change\?action=purge[^"]*)"', ada.get("/failures").text)
+    previews = " ".join(ada.text(path.replace("&amp;", "&")) for path in paths)
+    assert sorted(re.findall(r"Purge (\d+) jobs\?", previews)) == ["2", "3"]
+
+
 def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTable) -> None:
     # contract: D2
     letters(shop, table, 3)

@@ -28,7 +28,8 @@ class JobFilter(TypedDict, total=False):
     category: str | None
     key: str | None
     error: str | None
-    """The class of the last exception, as `error_class` has it, for example "httpx.ConnectError"."""
+    """The class of the last exception, as `error_class` has it, for example "httpx.ConnectError".
+    Here and in `category`, the text "None" matches jobs that have none."""
     older_than: Duration | None
     """The minimum age since the job's creation: a timedelta, seconds, or a string such as "12h" or "1d"."""
     since: Duration | None

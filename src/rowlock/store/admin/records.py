@@ -207,9 +207,12 @@ def _shown(conn: Connection, db: SqlContext, ids: Sequence[int], wanted: Sequenc
 
 def conditions(conn: Connection, db: SqlContext, filter: Filter) -> list[ColumnElement[bool]]:
     """Return a filter as conditions on the columns of the job table."""
-    equal = {"job": filter.job, "queue": filter.queue, "error_category": filter.category, "key": filter.key}
-    equal |= {"error_class": filter.error, "lock_name": filter.lock, "claimed_by": filter.worker}
+    equal = {"job": filter.job, "queue": filter.queue, "key": filter.key}
+    equal |= {"lock_name": filter.lock, "claimed_by": filter.worker}
     wanted = [column(name) == db.dialect.as_text(value) for name, value in equal.items() if value is not None]
+    for name, value in {"error_category": filter.category, "error_class": filter.error}.items():
+        if value is not None:
+            wanted.append(column(name).is_(None) if value == "None" else column(name) == db.dialect.as_text(value))
     if filter.state is not None:  # inline the state, because a bound parameter rules out partial indexes
         wanted.append(column("state") == literal_column(f"'{filter.state.value}'"))
     if filter.older_than is not None:
