@@ -236,7 +236,7 @@ def test_show_answers_why_it_failed(cli: Cli, table: JobTable) -> None:
     failure = {
         "category": ErrorCategory.FAILED,
         "error_class": "shop.NoPrice",
-        "place": "shop/pay.py:7 price <- shop/job.py:3 pay",
+        "location": "shop/pay.py:7 price <- shop/job.py:3 pay",
     }
     table.db.run(settle, [Settlement(hold.id, hold.token, State.DEAD, "failed", **failure)])  # type: ignore[arg-type]
     assert "shop.NoPrice at shop/pay.py:7 price\n" in cli("jobs", "list").out
