@@ -52,7 +52,7 @@ class Post:
         self.blocked: list[Event] = []
         self.app.on("blocked")(self.blocked.append)
 
-        @self.jobs.job(max_attempts=3, timeout=1, name="post", aliases=("mail",), accepts=((OldLetter, upgrade),))
+        @self.jobs.job(max_attempts=3, timeout=30, name="post", aliases=("mail",), accepts=((OldLetter, upgrade),))
         async def post(input: Letter, ctx: Context) -> None:
             self.got.append((ctx.id, input))
 
@@ -150,7 +150,7 @@ def test_a_stored_timeout_that_outlasts_the_lease_is_an_invalid_policy(engine: s
     # contract: S4, L5
     made = Post(engine, leases="declared")
 
-    @made.jobs.job(max_attempts=3, timeout=1, name="books", transactional=True)
+    @made.jobs.job(max_attempts=3, timeout=30, name="books", transactional=True)
     def books() -> None: ...
 
     with made.case:
@@ -253,7 +253,7 @@ async def test_jobs_with_undecodable_names_are_blocked(database: Database, app_f
     # contract: W5, C5
     jobs, blocked = JobGroup(), list[Event]()
 
-    @jobs.job(max_attempts=3, timeout=1, name="a")
+    @jobs.job(max_attempts=3, timeout=30, name="a")
     async def a() -> None:
         pass
 

@@ -14,7 +14,7 @@ from rowlock import Ack, App, Context, Dead, Drop, Retry, Snooze, State, StopRea
 from support import middleware
 from support.databases import Database
 from support.jobtable import failing
-from support.live import Live
+from support.live import Live, time_out
 from support.story import all_on_sqlite
 from support.waiting import Signals, wait_until, wait_until_async
 
@@ -164,13 +164,15 @@ async def test_a_handler_that_continues_past_its_time_is_cancelled_not_timed_out
             try:
                 await wait_until_async(lambda: signals["end"].is_set)
             except asyncio.CancelledError:
-                signals["told"].set()
+                time_out()
 
-    def thread() -> None:
+    def thread(ctx: Context) -> None:
         signals["runs"].set()
-        signals["end"].wait()
+        wait_until(lambda: ctx.stopping)
+        time_out()
+        signals["end"].wait(60)
 
-    job: Any = live.jobs.job(max_attempts=3, timeout=1, overrun=0.05, name="job")(task if kind == "async" else thread)
+    job: Any = live.jobs.job(max_attempts=3, timeout=60, overrun=0.05, name="job")(task if kind == "async" else thread)
     async with live.worker():
         done = job.enqueue()
         await signals["runs"].wait_async()

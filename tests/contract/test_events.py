@@ -193,7 +193,7 @@ async def test_jobs_that_end_without_a_handler_emit_events(make: Callable[..., L
 
 async def test_a_lost_hold_is_emitted_and_counted_once(make: Callable[..., Live]) -> None:
     # contract: H2, L3
-    live, stop = make(lease_ms=600), asyncio.Event()
+    live, stop = make().check_leases_often(), asyncio.Event()
 
     @live.jobs.job(max_attempts=3, timeout=20, name="job")
     async def job(ctx: Context) -> None:

@@ -84,7 +84,7 @@ async def test_no_database_failure_ends_a_loop(
 ) -> None:
     # contract: H1, K2
     """Every background action fails five times, while fifty records are worked on."""
-    live = make(lease_ms=600, unknown_ms=300, workers=5)
+    live = make(unknown_ms=300, workers=5).check_leases_often()
 
     @live.jobs.job(max_attempts=1, timeout=20, name="job")
     async def job() -> None:
@@ -104,7 +104,7 @@ async def test_no_database_failure_ends_a_loop(
 
             await wait_until_async(all_failed_and_work, what=lambda: str(live.app.health()))
             loops = live.app.health()["loops"]
-            assert live.app.health()["status"] == "ok"
+            await wait_until_async(lambda: live.app.health()["status"] == "ok")
     assert {event.outcome for event in live.told("settled")} == {"succeeded"}
     for name in POINTS.values():  # the last error is still there, with its time
         assert loops[name]["failures"] == 5
@@ -119,7 +119,7 @@ async def test_crashed_loops_restart_and_lose_nothing(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: H1
-    live = make(lease_ms=600, unknown_ms=300, workers=5)
+    live = make(unknown_ms=300, workers=5).check_leases_often()
 
     @live.jobs.job(max_attempts=1, timeout=20, name="job")
     async def job() -> None:
@@ -150,7 +150,7 @@ async def test_five_loop_crashes_in_a_minute_drain_the_worker(
 ) -> None:
     # contract: H1
     monkeypatch.setattr("rowlock.worker.worker.FLUSH_S", 0.2)  # nobody is left who could write the last settlement
-    live = make(lease_ms=600, unknown_ms=300)
+    live = make(unknown_ms=300).check_leases_often()
 
     @live.jobs.job(max_attempts=1, timeout=20, name="job")
     async def job() -> None:
@@ -278,9 +278,9 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
 ) -> None:
     # contract: H1
     """`app.health()` answers on another thread, while the worker's loop stands still; its lease is renewed."""
-    live, go = make(lease_ms=900, workers=2), threading.Event()
+    live, go = make(workers=2).check_leases_often(), threading.Event()
 
-    @live.jobs.job(max_attempts=1, timeout=20, lease=0.9 if live.database.dialect != "sqlite" else 21, name="blocks")
+    @live.jobs.job(max_attempts=1, timeout=20, lease=6, name="blocks")
     async def blocks(ctx: Context) -> None:
         go.wait(20)
 
@@ -292,7 +292,8 @@ def test_a_handler_that_blocks_the_loop_is_in_the_report(
         assert report["status"] == "failing"
         assert not watch["working"]
         assert f"in task of job {done.id} ('blocks') at " in (watch["error"] or "")
-        assert live.row(done).state == "running"
+        lease = live.row(done).lease_expires_at
+        wait_until(lambda: live.row(done).lease_expires_at > lease)
         go.set()
         wait_until(lambda: live.app.health()["status"] == "ok")
         wait_until(lambda: live.row(done).state == "succeeded")
@@ -320,6 +321,6 @@ async def test_idle_and_saturated_loops_are_healthy(make: Callable[..., Live], m
             await wait_until_async(
                 lambda name=name, beat=beat: (live.app.health()["loops"][name]["beat"] or "") > (beat or "")
             )
-        assert live.app.health()["status"] == "ok"
+        await wait_until_async(lambda: live.app.health()["status"] == "ok")
         go.set()
         await wait_until_async(lambda: live.told("settled"))

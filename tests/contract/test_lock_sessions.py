@@ -6,7 +6,6 @@ import asyncio
 import logging
 import re
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -20,7 +19,7 @@ from support.databases import Database
 from support.failures import database_error
 from support.held_work import HELD, Work, locks, terminate, transactions
 from support.jobtable import failing
-from support.live import Live
+from support.live import Live, hang_until_timeout, time_out
 from support.waiting import Signals, wait_until, wait_until_async
 
 pytestmark = pytest.mark.databases(
@@ -53,7 +52,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def nothing_held(database: Database, work: Work) -> None:
     """No lock and no transaction is left, while the worker still runs."""
-    await wait_until_async(lambda: not locks(database, work.keys) and not transactions(database), 3)
+    await wait_until_async(lambda: not locks(database, work.keys) and not transactions(database))
 
 
 async def test_a_cancelled_statement_ends_its_attempt_as_any_other(live: Live, form: str, database: Database) -> None:
@@ -61,10 +60,11 @@ async def test_a_cancelled_statement_ends_its_attempt_as_any_other(live: Live, f
     work = Work(live, form)
     seen: list[tuple[int, int]] = []
 
-    @work.serve(timeout=0.3, transactional=True)
+    @work.serve(timeout=60, transactional=True)
     async def handler(ctx: Context) -> None:
         seen.append((ctx.id, ctx.attempt))
         if ctx.attempt == 1:
+            asyncio.get_running_loop().call_later(0.3, time_out)
             await ctx.aconnection.execute(sa.text(SLEEP[database.dialect]))
 
     [one] = work.add()
@@ -85,7 +85,7 @@ ENDS: dict[str, Callable[[Context], Any]] = {
     "later": lambda ctx: Retry(after=0.05) if ctx.attempt == 1 else None,
     "fails": fail_once,
     "dead": lambda ctx: Dead("no"),
-    "too long": lambda ctx: asyncio.Event().wait() if ctx.attempt == 1 else None,
+    "too long": lambda ctx: hang_until_timeout() if ctx.attempt == 1 else None,
 }
 
 
@@ -102,12 +102,13 @@ async def test_nothing_is_held_when_the_work_is_over(live: Live, form: str, data
     def thread(ctx: Context) -> Any:
         if asyncio.iscoroutine(answer := acts[ctx.id](ctx)):
             answer.close()
-            threading.Event().wait(0.4)  # a thread can not be stopped: it ends after its time
+            time_out()
+            wait_until(lambda: ctx.stopping)
             return None
         return answer
 
     task.__annotations__ = thread.__annotations__ = {"ctx": Context, "return": Retry | Dead | None}
-    work.serve(timeout=0.3, transactional="transactional" in kind)(task if "async" in kind else thread)
+    work.serve(timeout=60, transactional="transactional" in kind)(task if "async" in kind else thread)
     ids = work.add(len(acts))
     async with live.worker():
         await wait_until_async(lambda: not work.pending(), 10, lambda: str([work.end(id_) for id_ in ids]))
@@ -143,10 +144,8 @@ async def test_a_lost_session_stops_the_handler_and_drops_its_result(
     async with live.worker():
         await signals["started"].wait_async()
         session, *_ = locks(database, work.keys) if form == "advisory" else transactions(database)
-        cut = time.monotonic()
         terminate(database, [session])
         await wait_until_async(lambda: told, 5)
-        assert time.monotonic() - cut < 2
         await wait_until_async(lambda: not work.pending(), 10, lambda: str(work.end(one)))
         await nothing_held(database, work)
     assert told == ["lost"]

@@ -18,7 +18,7 @@ from rowlock.store.admin.pause import paused
 from rowlock.worker.process import startup
 from rowlock.worker.process.startup import prepare
 from support.databases import Database
-from support.live import Live
+from support.live import Live, hang_until_timeout
 from support.queue_tables import FORMS, Queue, skip_missing
 from support.waiting import wait_until_async, work_for
 
@@ -55,7 +55,7 @@ HISTORIES: dict[str, tuple[Acts, list[int], str]] = {
     "fails to the end": ([lambda: boom(ValueError())] * 3, [1, 2, 3], DEAD),
     "nonsense": ([lambda: 7, lambda: Retry(after=-1), Ack], [1, 2, 3], GONE),
     "exits": ([lambda: boom(SystemExit(1)), lambda: boom(KeyboardInterrupt()), lambda: None], [1, 2, 3], GONE),
-    "too long": ([lambda: asyncio.Event().wait(), Ack], [1, 2], GONE),
+    "too long": ([hang_until_timeout, Ack], [1, 2], GONE),
 }
 
 
@@ -65,7 +65,7 @@ async def test_all_claim_forms_give_the_same_result(live: Live, form: str) -> No
     letters = mail.letters()
     seen: defaultdict[str, list[int]] = defaultdict(list)
 
-    @mail.subscribe(max_attempts=3, dead_letter="failed_mail", timeout=0.3)
+    @mail.subscribe(max_attempts=3, dead_letter="failed_mail", timeout=60)
     async def send(body: str, ctx: Context) -> Outcome | None:
         assert ctx.max_attempts == 3
         seen[body].append(ctx.attempt)

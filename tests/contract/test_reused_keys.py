@@ -33,7 +33,7 @@ async def test_an_adjacent_job_runs_once_and_delays_no_other(live: Live, engine:
     # contract: L4, L6
     runs: list[str] = []
 
-    @live.jobs.job(max_attempts=3, timeout=1, lease=3, overrun=1)
+    @live.jobs.job(max_attempts=3, timeout=2, lease=5, overrun=0.1)
     async def work(key: str) -> None:
         runs.append(key)
 
@@ -49,7 +49,7 @@ async def test_an_adjacent_job_runs_once_and_delays_no_other(live: Live, engine:
                     jobs[key],
                     lambda job: (
                         job.state == "succeeded"
-                        or (job.lease_expires_at and job.lease_expires_at - job.claimed_at > timedelta(seconds=5.5))
+                        or (job.lease_expires_at and job.lease_expires_at - job.claimed_at > timedelta(seconds=7.6))
                     ),
                 )
             conn.rollback()

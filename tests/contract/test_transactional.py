@@ -20,7 +20,7 @@ from rowlock.errors import EnqueueValueError, StartRefused, TransactionMisuse, W
 from rowlock.store.sessions.handler_transaction import HandlerTransaction
 from rowlock.testing import TestApp, context
 from support.databases import Database
-from support.live import Live
+from support.live import Live, hang_until_timeout, time_out
 from support.proxy import Proxy
 from support.races import Blocker
 from support.waiting import BOUND, wait_until, wait_until_async
@@ -161,13 +161,14 @@ async def test_a_timed_out_handler_is_rolled_back(
     # contract: L8, R3
     async def act_async(ctx: Context, attempt: int) -> None:
         if attempt == 1:
-            await asyncio.Event().wait()
+            await hang_until_timeout()
 
     def act_sync(ctx: Context, attempt: int) -> None:
         if attempt == 1:
+            time_out()
             wait_until(lambda: ctx.stopping)
 
-    job = transactional(live, is_async, act_async if is_async else act_sync, timeout=0.3)
+    job = transactional(live, is_async, act_async if is_async else act_sync)
     async with live.worker():
         record = await live.ended(job.enqueue(Charge("one")))
     assert (record.state, record.attempt) == ("succeeded", 2)
@@ -629,18 +630,19 @@ async def test_two_workers_share_one_transaction_slot(
 
 @KINDS
 @pytest.mark.databases("sqlite", reason="L8: elsewhere a BEGIN waits for nobody")
+@pytest.mark.rest
 async def test_the_timeout_starts_after_the_file_lock_is_acquired(
     live: Live, database: Database, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, R3
-    job = transactional(live, is_async, lambda ctx, attempt: None, timeout=0.3, overrun=0.1, max_attempts=1)
+    job = transactional(live, is_async, lambda ctx, attempt: None, timeout=3, overrun=0.1, max_attempts=1)
     with Blocker(database) as somebody:
         live.app.on("claimed")(lambda _event: somebody.begin())
         async with live.worker():
             done = job.enqueue(Charge("one"))
             await wait_until_async(lambda: live.told("claimed"))
             since = monotonic()
-            await wait_until_async(lambda: monotonic() > since + 0.6)
+            await wait_until_async(lambda: monotonic() > since + 3.3)
             somebody.rollback()
             record = await live.ended(done)
     assert (record.state, record.attempt, receipts()) == ("succeeded", 1, ["one 1"])
@@ -662,13 +664,14 @@ async def test_a_lost_response_does_not_leak_the_slot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # contract: K2, L8: the only slot is free again, and what happened counts once
-    monkeypatch.setattr("rowlock.worker.monitoring.outage.FIRST_TIMEOUT_S", 0.5)
-    begins = where.startswith("SAVEPOINT")
+    begins = armed = where.startswith("SAVEPOINT")
     with Proxy(database.parsed) as proxy:
         live = Live(app_factory, database, url=proxy.url, workers=1, lease_ms=2_000)
 
         def statement(input: Charge, ctx: Context) -> sa.Insert:
-            if not begins and ctx.attempt == 1 and input.what == "one":
+            nonlocal armed
+            if not armed:  # not always attempt 1: on a busy machine, its lease can expire before the handler starts
+                armed = True
                 # Only this transaction's COMMIT: the test's own connections send one, too, and would wait forever.
                 proxy.after(b"RELEASE SAVEPOINT rowlock_", "blackhole", commit=where == "COMMIT")
             # Another row each time: what a server was cut off from keeps its locks until it notices.
@@ -687,7 +690,9 @@ async def test_a_lost_response_does_not_leak_the_slot(
             proxy.after(where.encode(), "blackhole")
         one, two = charge.enqueue(Charge("one")), charge.enqueue(Charge("two"))
         async with live.worker():
-            assert [(await live.ended(each)).state for each in (one, two)] == ["succeeded", "succeeded"]
+            # This shortens the wait for the commit. The services have already read their timeout.
+            monkeypatch.setattr("rowlock.worker.monitoring.outage.FIRST_TIMEOUT_S", 0.5)
+            assert [(await live.ended(each, 60)).state for each in (one, two)] == ["succeeded", "succeeded"]
         proxy.cut.wait()
         assert [text.split()[0] for text in receipts()] == ["one", "two"]
 

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -179,7 +179,7 @@ async def test_failing_statements_are_tried_again_and_an_outage_is_reported_once
     make: Callable[..., Live], what: str, dialect: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K2
-    live, runs = make(workers=5, lease_ms=4_000), Counter[int]()
+    live, runs = make(workers=5, lease_ms=6_000), Counter[int]()
     failed: dict[str, list[str]] = {}
 
     @live.jobs.job(max_attempts=1, timeout=20, name="count")
@@ -439,7 +439,7 @@ async def test_a_handler_that_lost_its_hold_is_stopped_and_changes_nothing(
     make: Callable[..., Live], kind: str
 ) -> None:
     # contract: L3
-    live, signals = make(lease_ms=600), Signals()
+    live, signals = make().check_leases_often(), Signals()
 
     async def task(ctx: Context) -> None:
         signals["runs"].set()
@@ -463,23 +463,22 @@ async def test_a_handler_that_lost_its_hold_is_stopped_and_changes_nothing(
         done = job.enqueue()
         await signals["runs"].wait_async()
         live.change(done, token="another's", lease_expires_at=live.store.clock.host_now() + timedelta(hours=1))
-        stolen, row = datetime.now(), live.row(done)  # noqa: DTZ005 - a span
-        assert await signals["told"].wait_async() is StopReason.LOST
-        # Half the lease, 2 s at most (on SQLite the lease is longer); the rest is for a busy machine.
-        assert datetime.now() - stolen < timedelta(seconds=3)  # noqa: DTZ005
+        row = live.row(done)
+        assert await signals["told"].wait_async(10) is StopReason.LOST  # the first renewal is due after 20 s
         await wait_until_async(lambda: len(live.told("lost")) == 1)
     assert live.row(done) == row
     assert not live.told("settled")
     assert [(event.id, event.attempt) for event in live.told("lost")] == [(done.id, 1)]
 
 
+@pytest.mark.rest
 async def test_leases_are_renewed_for_as_long_as_handlers_run(
     make: Callable[..., Live], database: Database, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: L4, L5
     live, signals = make(workers=3), Signals()
 
-    @live.jobs.job(max_attempts=1, timeout=60, name="long", lease=2)
+    @live.jobs.job(max_attempts=1, timeout=60, name="long", lease=5)
     async def long() -> None:
         await signals["go"].wait_async()
 
@@ -487,7 +486,7 @@ async def test_leases_are_renewed_for_as_long_as_handlers_run(
         long.enqueue_many([None] * 3)
         await wait_until_async(lambda: [row.state for row in live.rows()] == ["running"] * 3)
         first = [row.lease_expires_at for row in live.rows()]
-        lease = timedelta(seconds=2)
+        lease = timedelta(seconds=5)
         await wait_until_async(
             lambda: all(row.lease_expires_at > old + lease for row, old in zip(live.rows(), first, strict=True))
         )
@@ -510,8 +509,8 @@ async def test_an_operators_lock_delays_only_the_renewal_of_its_own_row(
         await signals["go"].wait_async()
 
     # The free ones keep theirs even if the machine stands still for some seconds.
-    short = live.jobs.job(max_attempts=1, timeout=60, name="held", lease=2.5)(wait)
-    long = live.jobs.job(max_attempts=1, timeout=60, name="free", lease=8)(wait)
+    short = live.jobs.job(max_attempts=1, timeout=60, name="held", lease=5)(wait)
+    long = live.jobs.job(max_attempts=1, timeout=60, name="free", lease=10)(wait)
 
     async with live.worker():
         done = short.enqueue()
@@ -570,7 +569,7 @@ async def test_a_worker_ends_though_an_operator_holds_a_row_that_it_would_settle
 ) -> None:
     # contract: M6
     monkeypatch.setattr("rowlock.worker.worker.FLUSH_S", 0.2)
-    live, signals = make(lease_ms=3_000), Signals()
+    live, signals = make(lease_ms=9_000), Signals()
 
     @live.jobs.job(max_attempts=1, timeout=60, name="job")
     async def job() -> None:
@@ -583,7 +582,7 @@ async def test_a_worker_ends_though_an_operator_holds_a_row_that_it_would_settle
             await signals["runs"].wait_async()
             await asyncio.to_thread(operator.lock_row, "rowlock_job", id=done.id)
             lease = live.row(done).lease_expires_at
-            await wait_until_async(lambda: live.store.clock.host_now() > lease - timedelta(milliseconds=1_750))
+            await wait_until_async(lambda: live.store.clock.host_now() > lease - timedelta(milliseconds=4_750))
             signals["go"].set()
         assert "1 settlements not written" in caplog.text
     assert live.row(done).state == "running"

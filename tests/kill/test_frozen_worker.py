@@ -8,9 +8,13 @@ import sqlalchemy as sa
 
 from support.story import Table, complaints, lease_of, limits, logged, mostly_slow, wait_logged
 
-LEASE = 1.2
+LEASE = 3.0
 SOURCE = """
 from rowlock.errors import LeaseLost
+
+LIMITS = dict({limits})
+if "LONG_LEASES" in os.environ:
+    LIMITS["lease"] = 12
 
 async def work(ctx: Context) -> None:
     note("start", ctx)
@@ -30,7 +34,7 @@ async def work(ctx: Context) -> None:
             raise Dead("late") from None
 
 for name in ("ends", "fails", "snoozes", "dies"):
-    jobs.job(name=name, max_attempts=3, {limits})(work)
+    jobs.job(name=name, max_attempts=3, **LIMITS)(work)
 
 def sync(ctx: Context) -> None:
     note("start", ctx)
@@ -52,13 +56,15 @@ def sync(ctx: Context) -> None:
         note("told: lost", ctx)
 
 for name in ("sync", "goes on", "asks"):
-    jobs.job(name=name, max_attempts=3, {limits})(sync)
+    jobs.job(name=name, max_attempts=3, **LIMITS)(sync)
 """
 
 
 # contract: L1, L3, R4
 @mostly_slow("mariadb")
-def test_a_worker_that_froze_past_its_leases_changes_nothing(kill_kit, engine: sa.Engine, dialect: str) -> None:
+def test_a_worker_that_froze_past_its_leases_changes_nothing(
+    kill_kit, engine: sa.Engine, dialect: str, monkeypatch
+) -> None:
     kit = kill_kit(SOURCE.format(limits=limits(dialect, lease=LEASE)), job={"workers": 7, "poll_ms": 50})
     for job in kit.module.jobs.jobs:
         job.enqueue()
@@ -66,8 +72,9 @@ def test_a_worker_that_froze_past_its_leases_changes_nothing(kill_kit, engine: s
     stopped = kit.start()
     kit.wait_for("start", 7)
     stopped.pause()
+    monkeypatch.setenv("LONG_LEASES", "1")  # seven starting workers must not cost each other their leases
     others = [kit.start() for _ in range(7)]  # a process runs one record at a time whose last attempt didn't end
-    kit.wait_for("second", 7)
+    kit.wait_for("second", 7, timeout=60)
     held = {row.id: (row.state, row.attempt, row.token) for row in table.rows()}
     assert {(state, attempt) for state, attempt, _ in held.values()} == {("running", 2)}
 

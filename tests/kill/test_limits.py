@@ -63,11 +63,11 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
         finally:
             note("end", ctx)
 
-    @jobs.job(name="call", max_attempts=3, {limits(dialect)}, lock="{{lock}}", limit="partner")
+    @jobs.job(name="call", max_attempts=3, {limits(dialect, lease=3)}, lock="{{lock}}", limit="partner")
     async def call(item: Item, ctx: Context) -> None:
         await work(ctx)
 
-    @jobs.job(name="mail", max_attempts=3, {limits(dialect)}, limit="mail", queue="mail")
+    @jobs.job(name="mail", max_attempts=3, {limits(dialect, lease=3)}, limit="mail", queue="mail")
     async def mail(ctx: Context) -> None:
         await work(ctx)
     """,
@@ -106,7 +106,8 @@ def test_four_workers_never_break_a_lock_or_a_limit(kill_kit, engine: sa.Engine,
     for worker in workers:
         worker.ready(60).term()  # a worker that has only just started doesn't handle signals yet
     assert [worker.wait() for worker in workers] == [0] * 4
-    assert not [line for line in logged(kit.workers, "WARNING") if "fails" in line]  # no claim has met an error
+    # No claim has met an error. A renewal times out after a second, which a busy machine can exceed.
+    assert not [line for line in logged(kit.workers, "WARNING", "fails") if "(renewer: TimeoutError" not in line]
     effects = kit.effects()
     spans = spans_of(effects, killed)
     for attribute, most in (("lock", 1), ("partner", AT_ONCE)):

@@ -11,6 +11,7 @@ async with live.worker():
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
@@ -20,12 +21,25 @@ import sqlalchemy as sa
 from rowlock import App, Enqueued, JobGroup
 from rowlock.store import schema
 from rowlock.store.admin.records import JobRecord
+from rowlock.worker.attempts.stray_tasks import current
 from rowlock.worker.monitoring.events import Event
 from support.databases import Database
 from support.waiting import BOUND, wait_until_async
 
 ENDED = frozenset({"succeeded", "dead", "blocked", "cancelled"})
 EVENTS = ("enqueued", "claimed", "settled", "lost", "blocked", "rescued", "outage")
+
+
+def time_out() -> None:
+    """Move the calling handler's deadline to now. On a busy machine, a short timeout would hit other attempts, too."""
+    attempt = current.get()
+    attempt.expire()
+    attempt.owner.resources.threads.call(attempt.on_deadline)
+
+
+async def hang_until_timeout() -> None:
+    time_out()
+    await asyncio.Event().wait()
 
 
 class Live:
@@ -54,6 +68,17 @@ class Live:
         self.events: list[Event] = []
         for name in EVENTS:
             self.app.on(name)(self.events.append)
+
+    def check_leases_often(self) -> Live:
+        """Run the renewer and the rescuer about ten times a second, without shortening the leases of the test's jobs.
+
+        The shortest lease of any job sets their interval, so this adds a job that is never enqueued.
+        """
+
+        @self.jobs.job(name="unused", max_attempts=1, timeout=0.1, lease=0.6)
+        async def unused() -> None: ...
+
+        return self
 
     @property
     def store(self) -> Any:

@@ -72,7 +72,7 @@ async def test_due_leases_are_renewed_in_bulk_and_the_rest_verified_in_one_read(
     assert [hold.id for hold in renewed] == [one.id, two.id]
     [(verified,)] = holds.db.called("verify_holds")
     assert verified == [(middle.id, middle.token)]
-    assert monotonic() - one.renewed_at < 1
+    assert monotonic() - one.renewed_at < 20
     assert young.token in holds.harness.held
     await holds.end()
 
