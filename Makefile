@@ -1,5 +1,5 @@
 # Every target sets up its own .venv first; a fresh clone needs only make and Python 3.11 or newer.
-#   make test       most tests on SQLite, and the core tests on the servers, too; three to six minutes
+#   make test       most tests on SQLite, and the core tests on the servers, too; under three minutes
 #   make test-all   everything on every database, and real workers that are killed
 #   make test-mysql   everything but the slowest on MySQL
 #   make test-citus   the core tests on the cluster in ROWLOCK_TEST_CITUS_URL
@@ -40,7 +40,7 @@ lock:
 		--no-annotate --custom-compile-command "make lock" --output-file requirements-dev.txt $(ARGS)
 
 test: $(STAMP)
-	$(PYTEST) -m "not slow and not rest" $(ARGS)
+	$(PYTEST) -m "not slow and not rest" --ignore tests/kill --ignore tests/races --ignore tests/plans $(ARGS)
 
 # CI also runs these: the remaining tests except the slowest, in two parts, and `core` with the lowest allowed dependencies.
 test-rest: $(STAMP)

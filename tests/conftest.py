@@ -34,7 +34,9 @@ IN_CI = os.environ.get("CI") == "true"
 WATCHED = ("contract", "races")  # folders whose tests are checked for leaks
 
 # Hypothesis deadlines would fail on a busy machine.
-hypothesis.settings.register_profile("rowlock", deadline=None, print_blob=True)
+hypothesis.settings.register_profile(
+    "rowlock", deadline=None, print_blob=True, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("rowlock")
 
 _servers: dict[str, servers.Server | servers.NoServer] = {}
@@ -59,6 +61,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.basetemp is None:
         folder = config.option.basetemp = tempfile.mkdtemp(prefix="rl-tests-", dir=own.scratch())
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
+    config.option.loadscopereorder = False  # pytest-xdist would sort the files by their number of tests
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -94,6 +97,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         on_server = dialect in SERVERS and not item.get_closest_marker("core")
         if on_server or {"kill", "races", "plans"} & set(item.path.parts):
             item.add_marker("rest")
+    # Start with the long files, so that no process is left alone with one at the end.
+    long_files = {item.path for item in items if item.get_closest_marker("timeout") or item.path.parent.name == "user"}
+    items.sort(key=lambda item: item.path not in long_files)
 
 
 @pytest.hookimpl(wrapper=True)

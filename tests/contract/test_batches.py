@@ -276,7 +276,7 @@ def test_headers_that_a_handler_passes_on_add_nothing_to_its_batch(case: TestApp
 # --- together -------------------------------------------------------------------------------------------------------
 
 
-def test_concurrent_workers_close_each_batch_once(case: TestApp, work: Work) -> None:
+def test_concurrent_workers_close_each_batch_once(case: TestApp, work: Work, table: Any) -> None:
     # contract: P3
     batches: list[Batch] = []
     for _ in range(30):
@@ -284,7 +284,7 @@ def test_concurrent_workers_close_each_batch_once(case: TestApp, work: Work) -> 
             record = work.work.using(batch=batch).enqueue("ok").id
         batches.append(batch)
         case.jobs.cancel(record)
-    db = case.databases["default"]
+    db = table.db  # it waits longer for SQLite's write lock
     looks = in_threads(*[lambda: [then.batch for then in db.run(end_batches).ended]] * 3)
     rest = [then.batch for then in db.run(end_batches).ended]
     assert Counter([*chain(*looks), *rest]) == Counter(batch.id for batch in batches)

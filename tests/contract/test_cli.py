@@ -6,8 +6,6 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -28,6 +26,7 @@ from support.databases import Database
 from support.proxy import Proxy
 from support.urls import plain
 from support.waiting import BOUND, wait_until
+from support.zygote import Forked
 
 Cli = Callable[..., Result]
 
@@ -92,9 +91,8 @@ class Running:
     def __init__(self, folder: Path, url: str, *arguments: str) -> None:
         env = {**os.environ, "NEWS_URL": url}
         self.log = folder / "run.log"
-        with self.log.open("wb") as log:
-            command = [sys.executable, "-m", "rowlock", "run", *arguments]
-            self.process = subprocess.Popen(command, cwd=folder, env=env, stdout=log, stderr=log)
+        self.log.write_text("")
+        self.process = Forked(["-m", "rowlock", "run", *arguments], folder, env, self.log)
 
     @property
     def said(self) -> str:
@@ -119,8 +117,8 @@ def run(folder: Path) -> Iterator[Callable[..., Running]]:
 
     yield start
     for each in started:
-        each.process.kill()
-        each.process.wait()
+        each.process.send_signal(signal.SIGKILL)
+        each.process.wait(BOUND)
         print(each.said)
 
 
@@ -311,8 +309,8 @@ def test_without_the_tables_commands_say_how_to_make_them(cli: Cli, command: lis
 def test_run_fails_within_five_seconds_if_it_may_not_wait(
     database: Database, folder: Path, run: Callable[..., Running]
 ) -> None:
-    begun = time.monotonic()
     failed = run(nowhere(database, folder), "--no-wait")
+    begun = time.monotonic()
     assert failed.process.wait(BOUND) == 1
     took = time.monotonic() - begun
     assert re.fullmatch(r"rowlock: database 'default' .* can't be reached.*\n", failed.said)

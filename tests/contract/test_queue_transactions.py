@@ -190,13 +190,13 @@ async def test_a_lease_is_renewed_for_as_long_as_the_handler_runs(
     starts: list[str] = []
     for each in (live, idle):
         if each is live:
-            mail = Queue(each, "lease", "attempt", seconds=0.4)
+            mail = Queue(each, "lease", "attempt", seconds=4)
 
         async def send(body: str) -> None:
             starts.append(body)
-            await work_for(1.0)
+            await work_for(5.5)
 
-        each.jobs.subscribe(mail.described, timeout=5)(send)
+        each.jobs.subscribe(mail.described, timeout=60)(send)
     mail.add("long")
     async with live.worker():
         await wait_until_async(lambda: starts)

@@ -60,7 +60,10 @@ class Live:
         self.app = app_factory(
             self.jobs,
             settings={
-                "database": {"default": {"url": url or database.url, **({"pool": pool} if pool else {})}},
+                # The tables are new, and searching them for missing indexes costs more than many a test.
+                "database": {
+                    "default": {"url": url or database.url, "auto_migrate": False, **({"pool": pool} if pool else {})}
+                },
                 "runtime": {"shutdown_ms": 5_000, **(runtime or {})},
                 "job": {"poll_ms": 10, "retry_base_ms": 1, "retry_max_ms": 1, **job},
             },

@@ -8,6 +8,7 @@ MySQL an installed `mysqld`. The environment variables in BINARIES name others.
 from __future__ import annotations
 
 import atexit
+import hashlib
 import os
 import pwd
 import shutil
@@ -21,11 +22,13 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import sqlalchemy as sa
+from filelock import FileLock
 from sqlalchemy.engine import URL
 
 from support.urls import plain, sync_url
 from support.waiting import wait_until
 
+CACHE = Path(__file__).parents[2] / ".cache"
 BINARIES = {"postgresql": "ROWLOCK_TEST_POSTGRES", "mysql": "ROWLOCK_TEST_MYSQLD"}
 
 
@@ -312,6 +315,19 @@ class OwnMySQL(OwnServer):
         super().__init__()
 
     def install(self) -> None:
+        """Copy a cached data directory, because initializing one takes several seconds of CPU."""
+        options = [option for option in self._base_command() if not option.startswith("--datadir=")]
+        key = hashlib.sha256(repr((options, self.database, Path(self.daemon).stat().st_mtime)).encode()).hexdigest()
+        cached = CACHE / f"mysql-{key[:12]}"
+        with FileLock(cached.with_suffix(".lock")):
+            if cached.exists():
+                shutil.copytree(cached, self.data)
+                return
+            self._initialize()
+            (self.data / "auto.cnf").unlink()  # each copy gets its own server_uuid
+            shutil.copytree(self.data, cached.with_suffix(".partial"), dirs_exist_ok=True).rename(cached)
+
+    def _initialize(self) -> None:
         script = self.folder / "init.sql"
         script.write_text(f"CREATE DATABASE {self.database};\n")
         self._run(*self._base_command(), "--initialize-insecure", f"--init-file={script}")

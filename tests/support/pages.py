@@ -154,7 +154,7 @@ class Page:
 
     def _started(self, command: str, log: Path, *, alone: bool) -> Forked | subprocess.Popen[bytes]:
         log.touch()
-        if re.fullmatch(r"rowlock [^$|&;<>()]+", command):  # most commands need no shell
+        if re.fullmatch(r"(rowlock|python manage\.py) [^$|&;<>()]+", command):  # most commands need no shell
             return Forked(shlex.split(command)[1:], Path.cwd(), self.env, log)
         shell = ["bash", "-euo", "pipefail", "-c", f"exec {command}" if alone else command]
         with log.open("wb") as out:

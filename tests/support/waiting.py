@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 T = TypeVar("T")
-POLL = 0.005
 BOUND = 20.0  # seconds; generous, because a successful wait returns early
 
 
@@ -19,11 +18,11 @@ class TookTooLong(AssertionError):
 
 def wait_until(predicate: Callable[[], T], timeout: float = BOUND, what: str | Callable[[], str] = "") -> T:
     """Poll `predicate` until it is truthy and return its value. `what` is for the timeout message."""
-    end = time.monotonic() + timeout
+    start = time.monotonic()
     while not (answer := predicate()):
-        if time.monotonic() > end:
+        if time.monotonic() > start + timeout:
             raise TookTooLong(_sentence(predicate, answer, timeout, what))
-        time.sleep(POLL)
+        time.sleep(_pause(start))
     return answer
 
 
@@ -31,16 +30,21 @@ async def wait_until_async(
     predicate: Callable[[], T | Awaitable[T]], timeout: float = BOUND, what: str | Callable[[], str] = ""
 ) -> T:
     """`wait_until` on an event loop; the predicate may be a plain function or a coroutine function."""
-    end = time.monotonic() + timeout
+    start = time.monotonic()
     while True:
         answer = predicate()
         if isinstance(answer, Awaitable):
             answer = await answer
         if answer:
             return answer
-        if time.monotonic() > end:
+        if time.monotonic() > start + timeout:
             raise TookTooLong(_sentence(predicate, answer, timeout, what))
-        await asyncio.sleep(POLL)
+        await asyncio.sleep(_pause(start))
+
+
+def _pause(start: float) -> float:
+    """Poll less often during a long wait. Many predicates are queries, which take the CPU from what they wait for."""
+    return min(0.05, 0.005 + (time.monotonic() - start) / 20)
 
 
 def _sentence(predicate: object, answer: object, timeout: float, what: str | Callable[[], str]) -> str:

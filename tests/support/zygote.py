@@ -189,7 +189,7 @@ def _become(request: dict[str, Any]) -> Any:
         sys.argv = others
         return runpy.run_module(others[0], run_name="__main__", alter_sys=True)
     if first.endswith(".py"):
-        sys.path.insert(0, str(Path(first).parent))
+        sys.path.insert(0, str(Path(first).absolute().parent))
         sys.argv = request["fork"]
         return runpy.run_path(first, run_name="__main__")
     from rowlock.cli import main

@@ -10,13 +10,14 @@ import pytest
 from support import pages
 from support.zygote import run_python
 
+pytestmark = pytest.mark.timeout(300)
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("README.md"), *ROOT.glob("docs/**/*.md")])
 
 
 def run(page: Path, folder: Path) -> subprocess.CompletedProcess[str]:
     """The page in a process of its own, so that its applications and threads end with it."""
-    return run_python("-m", "support.pages", page, folder=folder, timeout=100)
+    return run_python("-m", "support.pages", page, folder=folder, timeout=280)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

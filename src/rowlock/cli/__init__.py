@@ -15,9 +15,9 @@ def main(arguments: Sequence[str] | None = None, *, prog_name: str = "rowlock") 
         SIGNALS.install()  # install early, so that a signal during the imports also exits cleanly
 
     from rowlock.cli import failing
-    from rowlock.cli.root import root
+    from rowlock.cli.root import command
 
     if "--debug" in given:
         given.remove("--debug")  # allowed anywhere on the command line
         failing.show_tracebacks()
-    root(given, prog_name=prog_name)
+    command(given, prog_name=prog_name)

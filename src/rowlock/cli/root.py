@@ -120,3 +120,7 @@ def common(
     ] = False,
 ) -> None:
     """The options of the command itself. Its help is `_HELP`."""
+
+
+command = typer.main.get_command(root)
+"""Calling `root` would build this tree again for each call."""

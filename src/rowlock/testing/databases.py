@@ -16,7 +16,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
-from sqlalchemy import Engine, event, select
+from sqlalchemy import Engine, event
 from sqlalchemy.engine import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -70,7 +70,10 @@ class CaseDatabase(Database):
                 if self._temporary:
                     event.listen(engine, "connect", _commit_without_waiting)
                 with translated(self), engine.connect() as conn:
-                    migrate(conn, self)
+                    try:
+                        verify(conn, self)  # much faster than a migration that finds nothing to do
+                    except NotMigrated:
+                        migrate(conn, self)
                 self._ready = engine
             return engine
 
@@ -284,5 +287,5 @@ def _empty(conn: Connection, _db: Database) -> None:
     """Delete the rows that earlier tests have left."""
     for table in reversed(schema.metadata.sorted_tables):
         # SELECT first, because a DELETE on an empty table can lock the whole index and block another test's inserts.
-        if table is not schema.meta and conn.execute(select(1).select_from(table).limit(1)).first() is not None:
+        if table is not schema.meta and conn.exec_driver_sql(f"SELECT 1 FROM {table.name} LIMIT 1").first():  # noqa: S608
             conn.execute(table.delete())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlencode
@@ -72,23 +73,28 @@ def dashboard(app: AppView, authorize: Authorize | None = None) -> Starlette:
     return _Dashboard(app, authorize).application()
 
 
+@cache
+def _templates() -> Environment:
+    environment = Environment(
+        loader=FileSystemLoader(_HERE / "templates"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+    )
+    named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count)
+    environment.filters.update({function.__name__: function for function in named})
+    environment.filters.update(frames_of=frames_of, innermost_frame=innermost_frame)
+    environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
+    parts: Any = environment.get_template("parts.html").module
+    environment.globals.update(parts=parts)
+    return environment
+
+
 class _Dashboard:
     def __init__(self, app: AppView, authorize: Authorize) -> None:
         self._authorize = authorize
-        environment = Environment(
-            loader=FileSystemLoader(_HERE / "templates"),
-            autoescape=True,
-            undefined=StrictUndefined,
-            trim_blocks=True,
-            lstrip_blocks=True,
-        )
-        named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count)
-        environment.filters.update({function.__name__: function for function in named})
-        environment.filters.update(frames_of=frames_of, innermost_frame=innermost_frame)
-        environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
-        parts: Any = environment.get_template("parts.html").module
-        environment.globals.update(parts=parts)
-        self._views = Views(app, environment, can_log_out=isinstance(authorize, PasswordGuard))
+        self._views = Views(app, _templates(), can_log_out=isinstance(authorize, PasswordGuard))
 
     def application(self) -> Starlette:
         """Return the application with its routes. Each page exists once for each database."""
