@@ -18,7 +18,7 @@
 VENV := .venv
 BIN := $(VENV)/bin
 WORKERS ?= 3
-PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile
+PYTEST = $(BIN)/python -m pytest -n $(WORKERS) --dist loadfile
 STAMP := $(VENV)/.installed
 # Container images often disable bytecode files. Then every process that a test starts recompiles Rowlock.
 export PYTHONDONTWRITEBYTECODE :=
@@ -43,6 +43,7 @@ test: $(STAMP)
 	$(PYTEST) -m "not slow and not rest" --ignore tests/kill --ignore tests/races --ignore tests/plans $(ARGS)
 
 # CI also runs these: the remaining tests except the slowest, in two parts, and `core` with the lowest allowed dependencies.
+test-rest: WORKERS = 4
 test-rest: $(STAMP)
 	$(PYTEST) -m "rest and not slow and not mysql_twin" --ignore tests/kill $(ARGS)
 

@@ -168,7 +168,7 @@ def serve() -> None:
     return None
 
 
-def _become(request: dict[str, Any]) -> Any:
+def _become(request: dict[str, Any]) -> None:
     os.setsid()
     os.chdir(request["folder"])
     os.environ.clear()
@@ -187,15 +187,16 @@ def _become(request: dict[str, Any]) -> Any:
     if first == "-m":
         sys.path.insert(0, request["folder"])
         sys.argv = others
-        return runpy.run_module(others[0], run_name="__main__", alter_sys=True)
-    if first.endswith(".py"):
+        runpy.run_module(others[0], run_name="__main__", alter_sys=True)
+    elif first.endswith(".py"):
         sys.path.insert(0, str(Path(first).absolute().parent))
         sys.argv = request["fork"]
-        return runpy.run_path(first, run_name="__main__")
-    from rowlock.cli import main
+        runpy.run_path(first, run_name="__main__")
+    else:
+        from rowlock.cli import main
 
-    sys.argv = ["rowlock", *request["fork"]]
-    return main()
+        sys.argv = ["rowlock", *request["fork"]]
+        main()
 
 
 def _import_everything() -> None:
