@@ -1,5 +1,5 @@
 # Every target sets up its own .venv first; a fresh clone needs only make and Python 3.11 or newer.
-#   make test       most tests on SQLite, and the core tests on the servers, too; under three minutes
+#   make test       each feature on SQLite, and the core tests on the servers, too; under three minutes
 #   make test-all   everything on every database, and real workers that are killed
 #   make test-mysql   everything but the slowest on MySQL
 #   make test-citus   the core tests on the cluster in ROWLOCK_TEST_CITUS_URL

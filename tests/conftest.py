@@ -12,6 +12,8 @@ import inspect
 import os
 import shutil
 import tempfile
+import zlib
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from pathlib import Path
@@ -82,7 +84,8 @@ def citus_mode(pytestconfig: pytest.Config) -> Iterator[str | None]:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark each test with its database, and as `rest` if only `make test-all` runs it.
 
-    `rest` covers tests/kill, tests/races, tests/plans, and server tests that aren't marked `core`.
+    `rest` covers tests/kill, tests/races, tests/plans, property tests, server tests that aren't marked `core`, and all
+    but one variant of each parametrized test in tests/contract.
     """
     dialects = {item: item.callspec.params.get("dialect") for item in items if hasattr(item, "callspec")}
     on_mariadb = {item.function for item, dialect in dialects.items() if dialect == "mariadb"}
@@ -95,7 +98,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if repeats and {"database", "own_database", "kill_kit"} & set(item.fixturenames):
             item.add_marker("mysql_twin")
         on_server = dialect in SERVERS and not item.get_closest_marker("core")
-        if on_server or {"kill", "races", "plans"} & set(item.path.parts):
+        if on_server or hypothesis.is_hypothesis_test(item.obj) or {"kill", "races", "plans"} & set(item.path.parts):
+            item.add_marker("rest")
+    variants = defaultdict(list)
+    for item, dialect in dialects.items():
+        if item.path.parent.name == "contract" and not any(map(item.get_closest_marker, ("rest", "slow"))):
+            variants[item.function, dialect].append(item)
+    for (function, dialect), group in variants.items():
+        # Not always the first, so that `make test` uses every claim form, and both sync and async handlers.
+        del group[zlib.crc32(f"{function.__name__} {dialect}".encode()) % len(group)]
+        for item in group:
             item.add_marker("rest")
     # Start with the long files, so that no process is left alone with one at the end.
     long_files = {item.path for item in items if item.get_closest_marker("timeout") or item.path.parent.name == "user"}

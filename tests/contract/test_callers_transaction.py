@@ -21,6 +21,8 @@ from rowlock.store import schema
 from rowlock.store.admin.limits import declare
 from rowlock.testing import TestApp
 
+pytestmark = pytest.mark.rest
+
 ONCE: Any = {"max_attempts": 1, "timeout": 30}
 OWN = sa.Table(
     "own",

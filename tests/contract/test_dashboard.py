@@ -314,6 +314,7 @@ def test_an_invalid_authorization_result_denies_access(shop: App) -> None:  # co
         assert visitor.post("/queues", action="pause", name="default").status_code == 403
 
 
+@pytest.mark.rest
 def test_readers_see_nothing_that_can_contain_arguments(app_factory: Callable[..., App]) -> None:  # contract: D3
     app, marker, release = app_factory(errors="full"), "ann-4111", threading.Event()
     app.queue("default", workers=4)

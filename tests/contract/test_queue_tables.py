@@ -250,6 +250,7 @@ async def test_a_snooze_without_run_at_waits_in_this_process(live: Live, form: s
     assert seen == {"later": 1, "now": 2}
 
 
+@pytest.mark.rest
 async def test_a_fifo_keeps_its_order_over_two_workers(
     live: Live, app_factory: Callable[..., App], database: Database, form: str
 ) -> None:

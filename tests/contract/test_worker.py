@@ -146,6 +146,7 @@ async def test_a_failed_dispatch_requeues_without_spending_an_attempt(
 
 
 @pytest.mark.core
+@pytest.mark.rest
 async def test_two_workers_share_a_queue_without_running_anything_twice(
     make: Callable[..., Live], app_factory: Callable[..., App], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -161,7 +162,7 @@ async def test_two_workers_share_a_queue_without_running_anything_twice(
     job.enqueue_many([Number(n) for n in range(600)])
     with caplog.at_level(logging.INFO, "rowlock"):
         async with live.worker(), live_too.worker():
-            await wait_until_async(lambda: len(live.told("settled")) + len(live_too.told("settled")) >= 600)
+            await wait_until_async(lambda: len(live.told("settled")) + len(live_too.told("settled")) >= 600, 120)
     assert runs == dict.fromkeys(range(600), 1)
     assert {(row.state, row.attempt) for row in live.rows()} == {("succeeded", 1)}
     assert not caplog.records

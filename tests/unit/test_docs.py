@@ -13,6 +13,7 @@ from support.zygote import run_python
 pytestmark = pytest.mark.timeout(300)
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([*ROOT.glob("README.md"), *ROOT.glob("docs/**/*.md")])
+FIRST_READ = {"README.md", "getting-started.md"}
 
 
 def run(page: Path, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -20,7 +21,11 @@ def run(page: Path, folder: Path) -> subprocess.CompletedProcess[str]:
     return run_python("-m", "support.pages", page, folder=folder, timeout=280)
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize(
+    "page",
+    [pytest.param(page, marks=() if page.name in FIRST_READ else pytest.mark.rest) for page in PAGES],
+    ids=lambda page: str(page.relative_to(ROOT)),
+)
 def test_the_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
     done = run(page, tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
