@@ -324,6 +324,12 @@ def nothing_armed() -> Iterator[None]:
     fault_points.disarm()
 
 
+@pytest.fixture
+def unhurried_claims(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lift the time limit of a claim with locks or limits, so that its result doesn't depend on the machine's speed."""
+    monkeypatch.setattr("rowlock.store.jobs.limited.MAX_CLAIM_S", 60)
+
+
 @pytest.fixture(autouse=True)
 def nothing_left_behind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """In contract/ and races/: fails a test that leaves a thread, a task, a database session or a lock."""

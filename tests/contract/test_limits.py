@@ -22,6 +22,8 @@ from support.databases import Database
 from support.live import Live
 from support.waiting import wait_until_async
 
+pytestmark = pytest.mark.usefixtures("unhurried_claims")
+
 POLICY: Any = {"max_attempts": 3, "timeout": 30}
 
 

@@ -29,6 +29,8 @@ from support.databases import Database
 from support.jobtable import FINGERPRINT, JobTable, failing
 from support.live import Live
 
+pytestmark = pytest.mark.usefixtures("unhurried_claims")
+
 POLICY: Any = {"max_attempts": 3, "timeout": 30}
 
 

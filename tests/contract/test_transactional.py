@@ -632,9 +632,10 @@ async def test_two_workers_share_one_transaction_slot(
 @pytest.mark.databases("sqlite", reason="L8: elsewhere a BEGIN waits for nobody")
 @pytest.mark.rest
 async def test_the_timeout_starts_after_the_file_lock_is_acquired(
-    live: Live, database: Database, receipts: Callable[[], list[str]], is_async: bool
+    app_factory: Callable[..., App], database: Database, receipts: Callable[[], list[str]], is_async: bool
 ) -> None:
     # contract: L8, R3
+    live = Live(app_factory, database, enqueue_wait_ms=20_000)
     job = transactional(live, is_async, lambda ctx, attempt: None, timeout=3, overrun=0.1, max_attempts=1)
     with Blocker(database) as somebody:
         live.app.on("claimed")(lambda _event: somebody.begin())

@@ -7,12 +7,11 @@ Workers write it and the test reads it.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
-import sqlite3
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -31,26 +30,17 @@ class Effect(NamedTuple):
     at: float
 
 
-@contextmanager
-def _open() -> Iterator[sqlite3.Connection]:
-    connection = sqlite3.connect(os.environ[FILE], timeout=30, isolation_level=None)
-    try:
-        connection.execute("PRAGMA synchronous=OFF")  # survives the death of processes, which is what is tested
-        yield connection
-    finally:
-        connection.close()
+def _append(path: str, line: str) -> None:
+    """Append in one system call. A database would take a lock, and a process that a test freezes would keep it."""
+    with Path(path).open("ab", buffering=0) as file:
+        file.write(f"\n{line}\n".encode())
 
 
 def create(path: Path) -> None:
     """Create the file and export its path to child processes."""
     os.environ[FILE] = str(path)
-    with _open() as connection:
-        connection.execute("PRAGMA journal_mode=WAL")
-        connection.execute(
-            "CREATE TABLE IF NOT EXISTS effects"
-            " (n INTEGER PRIMARY KEY, what TEXT, record INT, job TEXT, attempt INT, pid INT, at REAL)"
-        )
-        connection.execute("CREATE TABLE IF NOT EXISTS released (point TEXT PRIMARY KEY)")
+    path.touch()
+    Path(f"{path}.released").touch()
 
 
 # --- in a handler --------------------------------------------------------------------------------------------
@@ -58,11 +48,8 @@ def create(path: Path) -> None:
 
 def note(what: str, ctx: Any = None) -> None:
     """Append an effect, with the job id and attempt if a context is given."""
-    row = (what, getattr(ctx, "id", None), getattr(ctx, "job", None), getattr(ctx, "attempt", None), os.getpid())
-    with _open() as connection:
-        connection.execute(
-            "INSERT INTO effects (what, record, job, attempt, pid, at) VALUES (?, ?, ?, ?, ?, ?)", (*row, time.time())
-        )
+    row = (str(what), getattr(ctx, "id", None), getattr(ctx, "job", None), getattr(ctx, "attempt", None), os.getpid())
+    _append(os.environ[FILE], json.dumps([*row, time.time()]))
 
 
 def hold(point: str, ctx: Any = None) -> None:
@@ -80,8 +67,7 @@ async def ahold(point: str, ctx: Any = None) -> None:
 
 
 def _released(point: str) -> bool:
-    with _open() as connection:
-        return connection.execute("SELECT 1 FROM released WHERE point = ?", (point,)).fetchone() is not None
+    return point in Path(f"{os.environ[FILE]}.released").read_text(encoding="utf-8").splitlines()
 
 
 # --- in the test ---------------------------------------------------------------------------------------------
@@ -89,16 +75,15 @@ def _released(point: str) -> bool:
 
 def effects(what: str | None = None, record: int | None = None) -> list[Effect]:
     """All effects so far in the order in which they happened, or those of one kind or record."""
-    with _open() as connection:
-        rows = connection.execute("SELECT what, record, job, attempt, pid, at FROM effects ORDER BY n")
-        found = [Effect(*row) for row in rows]
+    lines = Path(os.environ[FILE]).read_text(encoding="utf-8").splitlines()
+    complete = ",".join(line for line in lines if line.endswith("]"))
+    found = [Effect(*row) for row in json.loads(f"[{complete}]")]
     return [one for one in found if what in (None, one.what) and record in (None, one.record)]
 
 
 def release(point: str) -> None:
     """Release all current and future waiters at this breakpoint."""
-    with _open() as connection:
-        connection.execute("INSERT OR IGNORE INTO released VALUES (?)", (point,))
+    _append(f"{os.environ[FILE]}.released", point)
 
 
 def listen(name: str, listener: Callable[..., object]) -> None:

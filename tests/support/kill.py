@@ -1,4 +1,4 @@
-"""Real worker processes (`rowlock run`), an effects table, and signals at named points.
+"""Real worker processes (`rowlock run`), a log of effects, and signals at named points.
 
 kit = kill_kit('''
 @jobs.job(name="work", max_attempts=3, timeout=30)
@@ -175,7 +175,7 @@ class KillKit:
         (folder / f"{self.name}.py").write_text(text)
         patch.setenv(effects.FILE, "")  # restored after the test
         patch.setenv(URL, self.url)
-        effects.create(folder / "effects.db")
+        effects.create(folder / "effects.jsonl")
         patch.syspath_prepend(folder)
 
     @property
