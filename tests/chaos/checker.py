@@ -50,6 +50,24 @@ def completion(h: History) -> Findings:
         yield require(ended, f"job {job.id} ({job.job}) is {job.state} at attempt {job.attempt} of {job.max_attempts}")
 
 
+def delivery(h: History) -> Findings:
+    """Each job ran as it was enqueued"""
+    requested = {item.id: (request, item) for request in h.requests for item in request.items}
+    for job in (job for job in h.jobs.values() if job.job not in h.setup.schedules):
+        where = f"job {job.id} ({job.job})"
+        if job.item not in requested:
+            yield f"{where} has {job.item}, which nobody enqueued"
+            continue
+        request, item = requested[job.item]
+        last = h.successful_execution(job)
+        # Debounce can replace the arguments after an interrupted attempt.
+        for each in filter(None, [last] if job.job == "debounced" else h.executions_by_job[job.id]):
+            ran, wanted = (each.name, each.item, each.schema), (item.name, item.id, request.schema)
+            yield require(ran == wanted, f"{where} ran as {ran}, but was enqueued as {wanted}")
+        if last and item.delay and job.claimed_at < job.run_at:
+            yield f"{where} was claimed {job.run_at - job.claimed_at:.6f} s before it was due"
+
+
 def rollback(h: History) -> Findings:
     """No rolled-back job ran"""
     for item in (item for request in h.requests if not request.committed for item in request.items):
@@ -107,6 +125,24 @@ def fencing(h: History) -> Findings:
 def _expired_in_pause(execution: Execution, pauses: Iterable[Row], lease: float) -> bool:
     # A renewal that was already sent can arrive up to one lease later, and add another.
     return any(execution.start < each.start < min(each.at, execution.end) - 2 * lease for each in pauses)
+
+
+def leases(h: History) -> Findings:
+    """No job was taken from a live worker with a valid lease"""
+    # A handler process can outlive its worker for a moment, so it doesn't prove that the worker was alive.
+    for job in (job for job in h.jobs.values() if job.job != "result.process"):
+        for lost in (each for each in h.failed_attempts[job.id] if each.outcome == "lost"):
+            first, last = h.execution_of(job, lost.attempt, lost.worker), h.successful_execution(job)
+            # The end of the first handler proves that its worker was alive when the job ran again.
+            if first and first.end and last and last.start < first.end:
+                after = job.claimed_at - lost.started_at
+                yield require(after >= h.setup.lease, f"job {job.id} was claimed again after only {after:.3f} s")
+    # A shutdown doesn't count the attempt, and neither does an outage in a handler's transaction.
+    stopping = group(h.events["sigterm"], lambda each: each.worker)
+    for job in (job for job in h.jobs.values() if not job.job.startswith("transactional.")):
+        for attempt, runs in group(h.executions_by_job[job.id], lambda each: each.attempt).items():
+            counted = [each for each in runs if not any(stop.at < runs[-1].start for stop in stopping[each.worker])]
+            yield require(len(counted) <= 1, f"job {job.id} ({job.job}) ran attempt {attempt} {len(runs)} times")
 
 
 def locks(h: History) -> Findings:
@@ -253,9 +289,11 @@ def liveness(h: History) -> Findings:
 
 RULES: tuple[Callable[[History], Findings], ...] = (
     completion,
+    delivery,
     rollback,
     transactional_effects,
     fencing,
+    leases,
     locks,
     limits,
     keys,

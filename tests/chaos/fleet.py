@@ -81,6 +81,7 @@ class Host:
         self._process.wait(EXIT_TIMEOUT)
 
     def terminate(self) -> None:
+        self._log.write("sigterm", worker=self._process.pid)
         self._process.send_signal(signal.SIGTERM)
         try:
             self._process.wait(EXIT_TIMEOUT)

@@ -33,6 +33,7 @@ class Request:
     items: list[Row]
     ack: Row | None
     committed: bool
+    schema: str | None
 
 
 @dataclass(slots=True)
@@ -48,6 +49,7 @@ class Execution:
     start: float
     end: float | None
     returned: bool
+    schema: str | None = None
     run_at: float | None = None
     counts: dict[str, int] | None = None
 
@@ -98,12 +100,13 @@ class History:
         acks = {ack.id: ack for ack in self.events["ack"]}
         commits = {row.request for row in self.tables["chaos_commit"]}
         for request in self.events["request"]:
-            items = [Row(**{"key": None, **item}) for item in request.items]
+            items = [Row(**{"key": None, "delay": None, **item}) for item in request.items]
             if request.mode == "autocommit":  # all or nothing, so one job proves the commit
                 stored = any(self.jobs_by_item[item.id] for item in items)
             else:
                 stored = request.mode == "commit" and request.id in commits
-            yield Request(request.id, request.kind, items, acks.get(request.id), stored or request.id in acks)
+            ack, schema = acks.get(request.id), getattr(request, "schema", None)
+            yield Request(request.id, request.kind, items, ack, stored or ack is not None, schema)
 
     def execution_of(self, job: Row, attempt: int, worker: str) -> Execution | None:
         return next((each for each in self.executions_by_job[job.id][::-1] if each.belongs_to(attempt, worker)), None)

@@ -51,8 +51,8 @@ class Producer:
                     self._app.close()
                     self._engine.dispose()
                     return
-                with self._app.in_schema(self._schema(items[0].name)):
-                    self._send(kind, items)
+                with self._app.in_schema(schema := self._schema(items[0].name)):
+                    self._send(kind, items, schema)
 
     def _schema(self, job: str) -> str | None:
         """Choose among the target's schemas. Jobs that share a key, a lock or a limit always get the same."""
@@ -100,12 +100,12 @@ class Producer:
             items.append(self._item(name, seconds=seconds, fail=random.random() < 0.03, **account))
         return items
 
-    def _send(self, kind: str, items: list[Item]) -> None:
+    def _send(self, kind: str, items: list[Item], schema: str | None) -> None:
         request = next(self._ids)
         modes = {"commit": 12, "rollback": 1, "savepoint-rollback": 1, "autocommit": 0 if kind == "rows" else 6}
         [mode] = self._random.choices(list(modes), list(modes.values()))
         logged = [{"id": item.id, "name": item.name, **item.arguments, **item.options} for item in items]
-        self._log.write("request", id=request, kind=kind, mode=mode, items=logged)
+        self._log.write("request", id=request, kind=kind, mode=mode, schema=schema, items=logged)
         try:
             ids = self._write(kind, items, None) if mode == "autocommit" else self._transact(request, mode, kind, items)
         except (RowlockError, sa.exc.SQLAlchemyError) as error:

@@ -112,7 +112,8 @@ def _log() -> EffectsLog:
 def _execution(ctx: Context, item: str | None, **fields: Any) -> Iterator[str]:
     """Log the start and the end of a handler, and yield the execution's id."""
     id, worker, returned = secrets.token_hex(8), int(os.environ["CHAOS_WORKER"]), False
-    _log().write("start", id=id, name=ctx.job, job_id=ctx.id, attempt=ctx.attempt, worker=worker, item=item, **fields)
+    fields |= {"name": ctx.job, "job_id": ctx.id, "attempt": ctx.attempt, "schema": ctx.schema}
+    _log().write("start", id=id, worker=worker, item=item, **fields)
     try:
         yield id
         returned = True

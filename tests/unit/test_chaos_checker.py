@@ -48,7 +48,10 @@ class Evidence:
         self.log("fault", 7, kind="worker-sigkill", start=6, detail="worker-1")
         self.log("drain", 35, database_time=35)
         self.log("finish", 40)
-        self.add("plain", "plain.1", 10, 20)
+        self.add("plain", "plain.1", 10, 20, delay=1)
+        self.execute("interrupted", "plain", 7, 9)
+        self.event("start", "interrupted")["worker"] = 8
+        self.log("sigterm", 8, worker=8)
         self.add("result", "result.async", 10, 11, attempt=2)
         self.lose("result", 6, 9)
         self.add("effect", "transactional.thread", 10, 11)
@@ -79,7 +82,7 @@ class Evidence:
     def log(self, event: str, at: float, **fields: Any) -> None:
         self.events.append({"event": event, "at": at, **fields})
 
-    def event(self, event: str, id: str) -> dict:
+    def event(self, event: str, id: str | None) -> dict:
         return next(each for each in self.events if (each["event"], each.get("id")) == (event, id))
 
     def request(self, item: str, name: str, at: float = 6, mode="commit", ack=True, **fields: Any) -> None:
@@ -140,6 +143,14 @@ PLANTED: dict[str, Callable[[Evidence], object]] = {
     "completion: a job is dead with attempts left": lambda e: e.rows["plain"].update(state="dead"),
     "completion: too many attempts": lambda e: e.rows["result"].update(max_attempts=1),
     "completion: a row is stuck": lambda e: e.rows["row"].update(processed_at=None),
+    "delivery: a job that nobody enqueued": lambda e: e.store("x", "plain.1", 10, 11),
+    "delivery: another job's arguments": lambda e: e.event("start", "plain").update(item="member"),
+    "delivery: another handler": lambda e: e.event("start", "plain").update(name="plain.2"),
+    "delivery: another schema": lambda e: e.event("start", "plain").update(schema="b"),
+    "delivery: too early": lambda e: e.rows["plain"].update(run_at=11),
+    "leases: one attempt ran twice": lambda e: e.execute("x", "plain", 9, 12),
+    "leases: twice before the shutdown": lambda e: e.event("sigterm", None).update(at=30),
+    "leases: taken from a live worker": lambda e: e.lose("result", 9, 10.5),
     "rollback: the job ran": lambda e: e.execute("x", "undone", 10, 11),
     "rollback: a job outlived its failed transaction": lambda e: e.store("unknown", "plain.1", 10, 11),
     "transactional_effects: twice": lambda e: e.insert("chaos_effect", execution="x", item="effect"),
