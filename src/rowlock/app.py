@@ -679,7 +679,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         """Return what is wrong and what to do about it, as `rowlock status` and the dashboard's overview show it.
 
         Args:
-            database: The name of a configured database. By default, all are checked.
+            database: The name of a configured database. By default all, or the schema of `app.in_schema`.
             max_wait: How long a due job may wait before that is a problem: a timedelta, seconds, or "5m" (the default).
 
         Returns:

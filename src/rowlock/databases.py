@@ -90,11 +90,19 @@ def pick(databases: Mapping[str, Database], name: str | None) -> Database:
         if name in databases:
             return in_current_schema(databases, name)
     if name not in databases:
-        if len(found := [db for db in databases.values() if db.tenant == name]) == 1:
+        if len(found := [db for db in databases.values() if name in (db.tenant, db.configured_schema)]) == 1:
             return found[0]
         there = ", ".join(map(repr, databases)) or "none"
         raise DeclarationError(f"no database {shown(name)} is configured; there is {there}")
     return databases[name]
+
+
+def pick_all(databases: Mapping[str, Database], name: str | None) -> list[Database]:
+    """Return the database with this name. Without a name, return all, but only the current schema if one is set."""
+    if name is not None:
+        return [pick(databases, name)]
+    schema = _current_schema.get()
+    return [db for db in databases.values() if schema is None or schema in (db.tenant, db.configured_schema)]
 
 
 @contextmanager
@@ -146,6 +154,11 @@ def _with_tenants(declared: Sequence[Database], settings: Settings) -> dict[str,
         for schema in settings.tenants(db.name):
             if not db.dialect.catalog.has_schemas:
                 raise SettingsError(f"{where} is given, but {db.dialect.label} has no schemas; leave the setting out")
+            if schema in databases:
+                raise SettingsError(
+                    f"{where} has {schema!r}, which is also the name of a database, so `--schema {schema}` would be "
+                    f"ambiguous; make it database.{db.name}.schema, or rename one of them"
+                )
             tenant = TenantDatabase(db, schema)
             if databases.setdefault(tenant.name, tenant) is not tenant:
                 raise SettingsError(f"{where} needs the name {tenant.name!r}, which a database has; rename that one")

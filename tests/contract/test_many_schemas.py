@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,7 +17,8 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, Context
+from rowlock import App, Context, Every
+from rowlock.cli.logs import TextFormatter
 from rowlock.errors import DatabaseError, NotFound, SettingsError, StartRefused, WrongDatabase
 from rowlock.testing import TestApp
 from rowlock.worker.claim import slot_pool
@@ -42,7 +46,7 @@ def names(database: Database, engine: sa.Engine) -> Iterator[list[str]]:
     found = ["a", "b"] if engine.name == "postgresql" else [f"{database.parsed.database}{each}" for each in "ab"]
     yield found
     if engine.name != "postgresql":
-        run(engine, *(f"DROP SCHEMA IF EXISTS {name}" for name in found))
+        run(engine, *(f"DROP SCHEMA IF EXISTS `{name}`" for name in found))
 
 
 @pytest.fixture
@@ -135,9 +139,11 @@ def test_unlisted_and_mixed_schemas_are_refused(monkeypatch: pytest.MonkeyPatch)
         pass
     with pytest.raises(WrongDatabase, match="separately"):
         app.enqueue_many([record.using(schema=name).prepare() for name in "ab"])
-    for wrong in "a", ['a"b'], [1], ["x" * 64]:
+    for wrong in "a", ['a"b'], [1], ["x" * 64], ["ü" * 32]:
         with pytest.raises(SettingsError, match=r"database\.default\.schemas"):
             make(wrong)
+    with pytest.raises(SettingsError, match="also the name of a database"):
+        _ = make(["default"]).schemas
     with pytest.raises(SettingsError, match="SQLite has no schemas"):
         make(["a"], "sqlite:///none.db").migrate()
 
@@ -273,6 +279,7 @@ def test_commands_and_the_dashboard_cover_the_schemas(
     monkeypatch.setattr("rowlock.web.status_cache.WAIT_S", 600)  # the diagnosis must not outlive the test
     assert "/in/default.b/" in visitor.get("/").text
     assert ["of-b" in visitor.text(f"/in/default.{name}/queues") for name in "ab"] == [False, True]
+    assert visitor.get("/in/b/queues").status_code == 404  # `authorize` knows a schema by one name
 
 
 # contract: V3
@@ -297,3 +304,135 @@ def test_the_test_kit_has_the_schemas(engine: sa.Engine, given: str) -> None:
             with t.worker():
                 first.using(schema="a").enqueue()
             assert seen == ["b", "a"]
+
+
+# contract: V3
+@POSTGRESQL
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_a_handlers_prepared_statements_fit_each_schema(make_app: MakeApp, engine: sa.Engine, driver: str) -> None:
+    app, errors = make_app(job={"workers": 1}), list[BaseException]()
+    app.on_failure(lambda error, _: errors.append(error))
+    insert = sa.text("INSERT INTO invoice VALUES (:state) RETURNING state")
+
+    def write(conn: sa.Connection) -> None:
+        for _ in range(7):  # psycopg prepares a statement after five runs
+            conn.execute(insert, {"state": "paid"})
+
+    def bill(ctx: Context) -> None:
+        write(ctx.connection)
+
+    async def abill(ctx: Context) -> None:
+        await ctx.aconnection.run_sync(write)
+
+    job = app.job(name="bill", transactional=True, max_attempts=1)(bill if driver == "psycopg" else abill)
+    for name in "a", "b", *run(engine, "SELECT current_schema()"):
+        run(engine, f"CREATE TYPE {name}.state AS ENUM ('paid')", f"CREATE TABLE {name}.invoice (state {name}.state)")
+    for name in ["a", "b", None] * 2:
+        job.using(schema=name).enqueue()
+    with app.worker_thread():
+        wait_until(lambda: app.metrics()["rowlock_settled"].value() == 6)
+    assert errors == []
+
+
+@pytest.fixture
+def kit_app() -> App:
+    settings = {"database": {"default": {"url": {"env": "UNSET"}, "schema": "main", "schemas": ["a", "b"]}}}
+    return App(settings=settings, max_attempts=1, timeout=30)
+
+
+# contract: V3
+@pytest.mark.rest
+def test_lists_in_a_schema_show_no_other(kit_app: App) -> None:
+    app, (record, _) = kit_app, recorder(kit_app)
+    with TestApp(app) as t:
+        for name in "ab":
+            app.schedules.put(f"of-{name}", record.using(schema=name).prepare(), "0 8 * * *")
+        assert len(app.schedules.list()) == 2
+        with app.in_schema("b"):
+            assert [each.name for each in app.schedules.list()] == ["of-b"]
+            assert [each.name for each in app.status().databases] == ["default.b"]
+            assert {each.database for each in app.retention.plan()} == {"default.b"}
+            t.advance("2d")
+            hints = [each.command for each in app.status().problems]
+            assert ("schedules", "show", "of-b", "--database", "default.b") in hints
+
+
+# contract: V3
+@POSTGRESQL
+def test_a_failure_is_reported_with_its_schema(make_app: MakeApp, caplog: pytest.LogCaptureFixture) -> None:
+    app = make_app()
+    record, seen = recorder(app)
+    app.on_failure(lambda *_: record.enqueue())
+
+    @app.job(name="pay", max_attempts=1)
+    def pay() -> None:
+        logging.getLogger("shop").warning("paying")
+        raise ConnectionError
+
+    pay.using(schema="b").enqueue()
+    with app.in_schema("a"), app.worker_thread():
+        assert wait_until(lambda: seen) == ["b"]
+    lines = "\n".join(map(TextFormatter().format, caplog.records))
+    assert "paying [job 1 ('pay') in default.b]" in lines
+    assert "job 1 ('pay') in default.b: attempt 1 of 1 failed" in lines
+    assert "`rowlock jobs replay 1 --database default.b`" in app.jobs.explain(1, database="b").sentence
+
+
+# contract: V3
+@pytest.mark.rest
+@pytest.mark.parametrize("name", ["main", Enum("Tenant", {"A": "a"}, type=str).A])
+def test_the_main_schemas_name_and_a_string_enum_name_a_schema(kit_app: App, name: str) -> None:
+    record, _ = recorder(kit_app)
+    with TestApp(kit_app), kit_app.in_schema(name):
+        ids = [record.enqueue().id, record.using(schema=name).enqueue().id]
+        assert [kit_app.jobs.get(id, database=name).job for id in ids] == ["record"] * 2
+
+
+# contract: V3
+@SERVERS
+def test_features_stay_apart_in_schemas_with_odd_names(make_app: MakeApp, names: list[str]) -> None:
+    names[:] = [f"{names[0]} FROM rowlock_job", f"1Ü-{names[1]}"]
+    app, seen = make_app(), set[tuple[str | None, str]]()
+    app.limit("one", concurrency=1)
+
+    @app.job(name="note", transactional=True, limit="one")
+    def note(ctx: Context, text: str) -> None:
+        seen.add((ctx.schema, text))
+
+    for name in names:
+        with app.in_schema(name):
+            note.using(expires=0.001).enqueue("expired")
+            for text in "replaced", f"debounced {name}":
+                note.using(key="k", debounce=0.001).enqueue(text)
+            app.schedules.put("tick", note.prepare(f"scheduled {name}"), Every(1))
+    app.limits.set("one", concurrency=0, database=names[1])
+    first, second = ({(name, f"{kind} {name}") for kind in ("debounced", "scheduled")} for name in names)
+    with app.worker_thread():
+        wait_until(lambda: seen == first)
+        app.limits.reset("one", database=names[1])
+        wait_until(lambda: seen == first | second)
+        wait_until(lambda: all(app.jobs.get(1, database=name).state == "cancelled" for name in names))
+
+
+# contract: V4
+@POSTGRESQL
+def test_a_schema_that_is_dropped_and_created_again_is_served(make_app: MakeApp, engine: sa.Engine) -> None:
+    app = make_app()
+    record, seen = recorder(app)
+
+    def run_job() -> None:
+        with engine.begin() as conn:
+            id = record.using(conn, schema="a").enqueue().id
+        wait_until(lambda: app.jobs.get(id, database="a").state == "succeeded")
+
+    def drop() -> bool:
+        with suppress(sa.exc.OperationalError):  # it can deadlock with a poll
+            return not run(engine, "DROP SCHEMA a CASCADE")
+        return False
+
+    with app.worker_thread():
+        run_job()
+        wait_until(drop)
+        make_app()
+        run_job()
+    assert seen == ["a", "a"]

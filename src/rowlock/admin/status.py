@@ -11,7 +11,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.admin.diagnosis import Diagnosis
 from rowlock.admin.queues import QueueInfo
-from rowlock.databases import pick
+from rowlock.databases import pick, pick_all
 from rowlock.errors import ArgumentError, DatabaseUnavailable, RowlockError
 from rowlock.model.durations import MAX_DELAY, Duration
 from rowlock.model.problems import Problem, ProblemKind
@@ -119,7 +119,7 @@ class _Results:
 
     def databases_to_read(self, app: AppView, name: str | None) -> Iterator[Database]:
         """Skip the schemas of an unreachable database, because each would wait for the same timeout."""
-        wanted = app.databases.values() if name is None and app.databases else [pick(app.databases, name)]
+        wanted = pick_all(app.databases, name) if app.databases else [pick(app.databases, name)]
         return (db for db in wanted if db.declared_name not in self._unavailable)
 
     def add(self, found: DatabaseStatus) -> None:

@@ -8,6 +8,8 @@ from collections import Counter
 from time import monotonic
 from typing import TYPE_CHECKING
 
+from rowlock.model.log_labels import job_fields, job_label
+
 if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event
 
@@ -53,16 +55,14 @@ class AttemptLog:
         took = "" if event.seconds is None else f" after {event.seconds:.3f} s"
         now_is = "" if event.state == "succeeded" else f"; the job is {event.state}"
         log.info(
-            "job %s (%r): attempt %s %s%s%s",
-            event.id,
-            event.job,
+            "%s: attempt %s %s%s%s",
+            job_label(event.id, event.job, event.database),
             event.attempt,
             _ENDS.get(event.outcome or "", event.outcome),
             took,
             now_is,
             extra={
-                "rowlock_job": event.job,
-                "rowlock_job_id": event.id,
+                **job_fields(event.id, event.job, event.database),
                 "attempt": event.attempt,
                 "outcome": event.outcome,
                 "seconds": event.seconds,

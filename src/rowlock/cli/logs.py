@@ -8,6 +8,8 @@ import sys
 import time
 from typing import Any, Literal
 
+from rowlock.model.log_labels import job_label
+
 log = logging.getLogger("rowlock")
 
 
@@ -26,7 +28,8 @@ class TextFormatter(logging.Formatter):
         line, job = super().formatMessage(record), getattr(record, "rowlock_job", None)
         if job is None or record.name == log.name:  # Rowlock's own lines begin with the job
             return line
-        return f"{line} [job {record.__dict__['rowlock_job_id']} ({job!r})]"
+        fields = vars(record)
+        return f"{line} [{job_label(fields['rowlock_job_id'], job, fields.get('rowlock_database'))}]"
 
 
 class JsonFormatter(TextFormatter):
@@ -43,7 +46,7 @@ class JsonFormatter(TextFormatter):
             "message": record.getMessage(),
         }
         fields = {name: value for name, value in record.__dict__.items() if name not in self._known}
-        for name in ("job", "job_id"):
+        for name in ("job", "job_id", "database"):
             if (value := fields.pop(f"rowlock_{name}", None)) is not None:
                 told[name] = value
         if record.exc_info:

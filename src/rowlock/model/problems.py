@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -56,3 +57,13 @@ class Problem:
     job: str | None = None
     job_id: int | None = None
     """A job that shows the cause."""
+
+
+def database_option(database: str | None) -> tuple[str, ...]:
+    """Return the option that sends a command to this database. Without it, an id would mean another job."""
+    return () if database in (None, "default") else ("--database", database)
+
+
+def command_hint(database: str | None, *words: object) -> str:
+    """Return a `rowlock` command for this database, in backticks."""
+    return f"`rowlock {shlex.join([*map(str, words), *database_option(database)])}`"

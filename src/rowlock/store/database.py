@@ -136,7 +136,7 @@ class Database(SqlContext):
 
     def clone(self) -> Database:
         """Return a copy with a separate connection pool, for a thread that must not wait for the shared pool."""
-        return self.per_process(Database._copy) if self.sharing else self._copy()
+        return self.per_process(Database._copy) if self.has_tenants else self._copy()
 
     def _copy(self) -> Database:
         clone = Database(

@@ -39,7 +39,7 @@ class SqlContext:
         """The name that jobs and settings use. For a listed schema, it is that of its database."""
         self.tenant: str | None = None
         """The entry of `database.<name>.schemas` that this stands for. None for a database's main schema."""
-        self.sharing: weakref.WeakSet[SqlContext] = weakref.WeakSet()
+        self._tenants: weakref.WeakSet[SqlContext] = weakref.WeakSet()
         """The listed schemas that use this database's connections."""
         self.url = url
         self.features: Sequence[Any] = ()
@@ -74,25 +74,30 @@ class SqlContext:
         """The setting `database.<name>.notify`."""
         self.notify_throttle = NotifyThrottle()
 
+    @property
+    def has_tenants(self) -> bool:
+        """Whether listed schemas use this database's connections."""
+        return bool(self._tenants)
+
     def become_tenant(self, database: str, tenant: str) -> None:
         """Stand for one of the listed schemas of `database`."""
         self.declared_name, self.tenant = database, tenant
 
     def share_connections(self, other: SqlContext) -> None:
         """Let `other` use this database's connections, and tell it what they find out about the server."""
-        self.sharing.add(other)
+        self._tenants.add(other)
         other.use_server_dialect(self.dialect)
 
     def use_server_dialect(self, dialect: Dialect) -> None:
         """Replace the dialect that the URL suggested with that of the connected server."""
         self.dialect = dialect
-        for other in list(self.sharing):
+        for other in list(self._tenants):
             other.use_server_dialect(dialect)
 
     def note_pooler(self, *, detected: bool) -> None:
         """Record whether a new connection turned out to go through a pooler."""
         self.pooler = detected
-        for other in list(self.sharing):
+        for other in list(self._tenants):
             other.note_pooler(detected=detected)
 
     def confirm_version_set(self, set_id: str, at: datetime) -> None:

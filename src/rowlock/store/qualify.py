@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 _TABLE = re.compile(
-    r"'[^']*'|--.*"  # literals and comments stay as they are
+    r"""'[^']*'|"[^"]*"|`[^`]*`|--.*"""  # literals, quoted names and comments stay as they are
     rf"|(?P<keyword>,|\b(?:FROM|JOIN|INTO|UPDATE|TABLE|USING|ON))\s+(?=(?:{'|'.join(schema.metadata.tables)})(?![\w.]))"
 )
 
@@ -46,7 +46,7 @@ def qualify_engine(engine: Engine, db: SqlContext) -> None:
         target = conn.get_execution_options().get("rowlock_target", db)
         return statement if target is None else qualified(target, statement), parameters
 
-    if db.schema is not None or db.sharing:
+    if db.schema is not None or db.has_tenants:
         event.listen(engine, "before_cursor_execute", rewrite, retval=True)
 
 

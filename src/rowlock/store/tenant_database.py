@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 def tenant_name(database: str, schema: str) -> str:
     """Return the name that a listed schema has among the application's databases."""
-    return f"{database}.{schema}"
+    return database + "." + schema  # an f-string would insert the name of a `(str, Enum)` member, not its value
 
 
 class TenantDatabase(Database):

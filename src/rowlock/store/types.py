@@ -49,6 +49,11 @@ class DialectContext(Protocol):
         """Whether wake-ups between processes are enabled."""
         ...
 
+    @property
+    def has_tenants(self) -> bool:
+        """Whether listed schemas use this database's connections."""
+        ...
+
     def note_pooler(self, *, detected: bool) -> None:
         """Record whether a new connection turned out to go through a pooler."""
         ...

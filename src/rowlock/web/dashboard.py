@@ -138,6 +138,9 @@ class _Dashboard:
             access = await self._access(request)
             if access is None:
                 return self._refuse(request)
+            # Only the full name, so that a schema has no second URL that `authorize` doesn't know.
+            if (name := request.path_params.get("database")) and name not in self._views.app.databases:
+                raise HTTPException(404, f"There is no database {name!r}.")
             if request.method != "POST" or do is None:
                 return await run_in_threadpool(show, Page(self._views, request, access))
             form = await _form_of(request)

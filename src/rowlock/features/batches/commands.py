@@ -13,6 +13,7 @@ from rowlock.cli.failing import exit_on_error
 from rowlock.cli.lookup import application
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.records import MAX_BIGINT, cell
+from rowlock.model.problems import command_hint
 
 if TYPE_CHECKING:
     from rowlock.features.batches.sql import BatchStatus
@@ -34,11 +35,11 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
     if json:
         output.document(asdict(batch))
         return
-    output.line(output.readable(_sentence(batch)) + "\n")
+    output.line(output.readable(_sentence(batch, database)) + "\n")
     output.table(("field", "value"), [(name, cell(value)) for name, value in asdict(batch).items()])
 
 
-def _sentence(batch: BatchStatus) -> str:
+def _sentence(batch: BatchStatus, database: str | None) -> str:
     if batch.ended_at is not None:
         return f"batch {batch.id} has ended, and job {batch.callback_id} ({batch.job!r}) was enqueued"
     left = batch.waiting + batch.blocked
@@ -47,5 +48,5 @@ def _sentence(batch: BatchStatus) -> str:
     count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"
     return (
         f"batch {batch.id} is open: {count} ended, for example {batch.waits_for}; "
-        f"`rowlock jobs explain {batch.waits_for}`"
+        f"{command_hint(database, 'jobs', 'explain', batch.waits_for)}"
     )

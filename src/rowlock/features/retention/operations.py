@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rowlock.databases import pick
+from rowlock.databases import pick_all
 from rowlock.features.retention.plan import plan
 from rowlock.features.retention.registry import lifecycles_of
 from rowlock.features.retention.reports import MinimumRetention, RetentionPlan
@@ -24,17 +24,17 @@ class RetentionView:
 
         Args:
             dry_run: Also count the rows that a sweep would delete now, and find when the oldest of the others is due.
-            database: The name of a configured database, or None for all.
+            database: The name of a configured database, by default all, or the schema of `app.in_schema`.
         """
         found: list[RetentionPlan] = []
-        for db in self._wanted(database):
+        for db in pick_all(self._app.databases, database):
             found += db.run(plan, self._subjects(db), EVERY, dry_run=dry_run)
         return found
 
     async def aplan(self, *, dry_run: bool = False, database: str | None = None) -> list[RetentionPlan]:
         """`plan` for async code, with the same arguments, result and errors."""
         found: list[RetentionPlan] = []
-        for db in self._wanted(database):
+        for db in pick_all(self._app.databases, database):
             found += await db.aread(plan, self._subjects(db), EVERY, dry_run=dry_run)
         return found
 
@@ -44,10 +44,6 @@ class RetentionView:
         for db in self._app.databases.values():
             found += [each.violation for each, _ in self._subjects(db) if each.violation is not None]
         return list(dict.fromkeys(found))
-
-    def _wanted(self, database: str | None) -> list[Database]:
-        databases = self._app.databases
-        return list(databases.values()) if database is None else [pick(databases, database)]
 
     def _subjects(self, db: Database) -> list[tuple[SweptTable, MinimumRetention | None]]:
         app, lifecycles = self._app, lifecycles_of(self._app)

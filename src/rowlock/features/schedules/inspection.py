@@ -19,7 +19,7 @@ from rowlock.features.schedules.resolver import ADVICE, Resolver, is_changed, re
 from rowlock.features.schedules.schedule import decode_schedule
 from rowlock.features.schedules.sql import Fault, Row
 from rowlock.model.durations import about
-from rowlock.model.problems import Problem, ProblemKind
+from rowlock.model.problems import Problem, ProblemKind, database_option
 from rowlock.model.settlement import State
 from rowlock.model.validation import counted, did_you_mean
 from rowlock.store import payload_schemas
@@ -190,17 +190,16 @@ def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
         if suspended or version not in announced or now - (row.next_at or now) > OVERDUE:
             count = sql.count(conn, suspended, version)
             summary = f"can't run, because {reason(fault, row.job)}"
-            found.append(_problem(ProblemKind.BROKEN_SCHEDULE, row, count, summary, f"{ADVICE.capitalize()}."))
+            found.append(_problem(db, ProblemKind.BROKEN_SCHEDULE, row, count, summary, f"{ADVICE.capitalize()}."))
     if late := sql.overdue(conn, now - LATE, resolver.by_name):
         count, row = late
         summary = f"{'is' if count == 1 else 'are up to'} {about(now - (row.next_at or now))} late"
         advice = f"Start a worker that has job {row.job!r}. If one is running, check its log."
-        found.append(_problem(ProblemKind.LATE_SCHEDULE, row, count, summary, advice))
+        found.append(_problem(db, ProblemKind.LATE_SCHEDULE, row, count, summary, advice))
     return found
 
 
-def _problem(kind: ProblemKind, example: Row, count: int, summary: str, advice: str) -> Problem:
+def _problem(db: Database, kind: ProblemKind, example: Row, count: int, summary: str, advice: str) -> Problem:
     subject = f"Schedule {example.name!r}" + (f" and {counted(count - 1, 'other')}" if count > 1 else "")
-    return Problem(
-        kind, f"{subject} {summary}", advice, ("schedules", "show", example.name), count=count, job=example.job
-    )
+    command = ("schedules", "show", example.name, *database_option(db.name))
+    return Problem(kind, f"{subject} {summary}", advice, command, count=count, job=example.job)

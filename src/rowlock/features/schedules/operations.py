@@ -10,7 +10,7 @@ from sqlalchemy.engine import Connection
 
 from rowlock.admin.filters import ActionOptions, checked_by
 from rowlock.connections import Async, Sync, arun, run
-from rowlock.databases import in_current_schema, of_call, pick
+from rowlock.databases import in_current_schema, of_call, pick, pick_all
 from rowlock.errors import ArgumentError, InvalidState, NotFound
 from rowlock.features.schedules import changes, inspection, sql
 from rowlock.features.schedules.calls import checked_call
@@ -143,13 +143,13 @@ class Schedules:
             search: A part of the schedule's or the job's name. An ASCII search ignores case.
             after: The last name of the previous page.
             limit: The maximum number for each database, 1..1,000,000. By default, all are returned.
-            database: The name of a configured database. By default, all are read.
+            database: The name of a configured database. By default all, or the schema of `app.in_schema`.
 
         Raises:
             ArgumentError: A value has a wrong type or is out of bounds.
         """
-        page = _checked_page(search, after, limit)
-        return [info for db in self._databases(database) for info in db.run(inspection.list_, self._app, *page)]
+        page, databases = _checked_page(search, after, limit), pick_all(self._app.databases, database)
+        return [info for db in databases for info in db.run(inspection.list_, self._app, *page)]
 
     async def alist(
         self,
@@ -160,7 +160,7 @@ class Schedules:
         database: str | None = None,
     ) -> list[ScheduleInfo]:
         """`list` for async code, with the same arguments, result and errors."""
-        page, databases = _checked_page(search, after, limit), self._databases(database)
+        page, databases = _checked_page(search, after, limit), pick_all(self._app.databases, database)
         return [info for db in databases for info in await db.aread(inspection.list_, self._app, *page)]
 
     def accept(self, name: str, *, by: str | None = None, connection: Sync | None = None) -> bool:
@@ -266,9 +266,6 @@ class Schedules:
 
     # --- helpers ------------------------------------------------------------------------------------------
 
-    def _databases(self, name: str | None) -> Sequence[Database]:
-        return [*self._app.databases.values()] if name is None else [pick(self._app.databases, name)]
-
     def _declared(self, name: str) -> Definition | None:
         check_text(name, what="the schedule's name", high=KEY_BYTES, error_class=ArgumentError)
         return declared_schedules(self._app).get(name)
@@ -276,7 +273,7 @@ class Schedules:
     def _locate(self, name: str, database: str | None) -> tuple[Database, Definition | None]:
         """Return a schedule's database, and its declaration if it has one."""
         own = self._declared(name)
-        if own is not None and database in (None, own.job.database):
+        if own is not None and (database is None or pick(self._app.databases, database).name == own.job.database):
             return pick(self._app.databases, own.job.database), own
         if database is None:
             used = sorted({job.database for job in self._app.declared_jobs.values()})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -13,6 +12,7 @@ from sqlalchemy import Row, and_, func, or_, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import about
+from rowlock.model.problems import command_hint
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
 from rowlock.store.admin.pause import paused_since
@@ -108,7 +108,7 @@ def explain(
     elif record.state is State.RUNNING:
         answer = _running(record, now, asked)
     else:
-        answer = _ended(record, versions)
+        answer = _ended(db, record, versions)
     notes = [_cancel_clause(asked)] if record.state is State.RUNNING and asked is not None else []
     if record.state is State.PENDING and record.expires_at is not None and record.expires_at > now:
         notes.append(f"it expires at {_time(record.expires_at)}")
@@ -151,7 +151,7 @@ def _pending(
     if since is not None:
         summary = f"it is due, and its queue {record.queue!r} has been paused since {_time(since)}"
         facts = {"due_since": record.run_at, "queue": record.queue, "paused_at": since}
-        return _Answer(Reason.PAUSED, [summary], facts, f"; `rowlock queues resume {shlex.quote(record.queue)}`")
+        return _Answer(Reason.PAUSED, [summary], facts, "; " + command_hint(db.name, "queues", "resume", record.queue))
     facts = {"due_since": record.run_at, "known_here": here, "announced_at": announced}
     if unknown:
         why, advice = unknown
@@ -255,7 +255,7 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     return _Answer(Reason.LEASE_EXPIRED, clauses, {**facts, "next": following.value})
 
 
-def _ended(record: JobRecord, versions: KnownVersions) -> _Answer:
+def _ended(db: SqlContext, record: JobRecord, versions: KnownVersions) -> _Answer:
     facts: dict[str, object] = {"finished_at": record.finished_at}
     at = "" if record.finished_at is None else f" at {_time(record.finished_at)}"
     match record.state:
@@ -265,12 +265,12 @@ def _ended(record: JobRecord, versions: KnownVersions) -> _Answer:
             return _Answer(Reason.CANCELLED, [f"it was cancelled{at}"], facts)
         case State.DEAD:
             summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_error_clause(record)}"
-            hint = f"; `rowlock jobs replay {record.id}`, or purge it"
+            hint = f"; {command_hint(db.name, 'jobs', 'replay', record.id)}, or purge it"
             return _Answer(Reason.DEAD, [summary], {**facts, **_failure(record)}, hint)
         case _:
             remedies, advice = _remedy(record, versions)
             summary = f"it was blocked{at} as {record.error_category}, and lost no attempt"
-            hint = f": `rowlock jobs release {record.id}`" if "release" in remedies else ""
+            hint = f": {command_hint(db.name, 'jobs', 'release', record.id)}" if "release" in remedies else ""
             return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 
 

@@ -9,6 +9,7 @@ from sqlalchemy import ColumnElement, column, text
 from sqlalchemy.engine import Connection
 from typing_extensions import override
 
+from rowlock.model.problems import command_hint
 from rowlock.model.settlement import State
 from rowlock.store.admin.audit import Action
 from rowlock.store.admin.bulk import Change
@@ -38,7 +39,7 @@ class RunNow(Change):
     @override
     def why_not(self, row: Any) -> str | None:
         if row.state == State.PENDING and self.db.dialect.from_db(row.run_at) <= self._now:
-            return f"it is due already; `rowlock jobs explain {row.id}` says what it waits for"
+            return f"it is due already; {command_hint(self.db.name, 'jobs', 'explain', row.id)} says what it waits for"
         return super().why_not(row)
 
     @override

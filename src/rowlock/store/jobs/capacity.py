@@ -16,6 +16,7 @@ from sqlalchemy import select, text
 from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import about
+from rowlock.model.problems import command_hint
 from rowlock.store import schema
 from rowlock.store.dialects.base import digest, fetch
 
@@ -133,7 +134,8 @@ class Capacity:
         if numbers is _UNKNOWN:
             return "no worker has started yet that declares it"
         if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
-            return f"it is set to 0, so none can start until `rowlock limits reset {limit.partition(':')[0]}`"
+            reset = command_hint(self._db.name, "limits", "reset", limit.partition(":")[0])
+            return f"it is set to 0, so none can start until {reset}"
         if numbers.concurrency is not None and running >= numbers.concurrency:
             return f"{numbers.concurrency} can run at once, and {running} are"
         then = self.opens_at(limit)

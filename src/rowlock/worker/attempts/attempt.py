@@ -15,7 +15,9 @@ from functools import partial
 from subprocess import CalledProcessError
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from rowlock.databases import current_schema
 from rowlock.model.context import Context, ProcessContext, StopReason
+from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.outcomes import Ack, Dead, Drop
 from rowlock.model.settlement import (
     Cancelled,
@@ -431,9 +433,8 @@ class Attempt:
         if self.transaction is None or not self.transaction.aborted_by_outage(error):
             return False
         log.warning(
-            "job %s (%r): attempt %d was undone, and isn't counted: %s",
-            self.record.id,
-            self.record.job,
+            "%s: attempt %d was undone, and isn't counted: %s",
+            job_label(self.record.id, self.record.job, self.database),
             self.record.attempt,
             unavailable(self.owner.db, error),
         )
@@ -476,6 +477,11 @@ class Attempt:
         return [end]
 
     # --- for the handler and the hooks ------------------------------------------------------------------------
+
+    @property
+    def database(self) -> str:
+        """The name of the record's database."""
+        return self.owner.db.name
 
     def context(self) -> Context:
         """Return the handler's context, creating it on first use."""
@@ -545,19 +551,19 @@ class Attempt:
         state = {"rowlock_state": "dead"} if last else {}
         log_failure(
             error,
-            "job %s (%r): attempt %d%s failed%s%s",
-            record.id,
-            record.job,
+            "%s: attempt %d%s failed%s%s",
+            job_label(record.id, record.job, self.database),
             record.attempt,
             of_max,
             ", and its handler still runs" if still_runs else "",
             "; the job is dead" if last else "",
             level=logging.ERROR if last else logging.WARNING,
-            extra={"rowlock_job": record.job, "rowlock_job_id": record.id, **state},
+            extra={**job_fields(record.id, record.job, self.database), **state},
         )
         for hook in resources.failure:
             try:
-                hook(error, self.context())
+                with current_schema(self.owner.db.tenant):
+                    hook(error, self.context())
             except BaseException as raised:  # noqa: BLE001 - the attempt has failed already
                 resources.events.log_once(hook, raised, "on_failure hook")
 
@@ -576,9 +582,8 @@ class Attempt:
         record = self.record
         why = "another worker can have the job" if self.lost else "it had been settled as timed out"
         log.warning(
-            "job %s (%r): the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
-            record.id,
-            record.job,
+            "%s: the handler of attempt %d ended after %.1f s; its result is dropped, since %s",
+            job_label(record.id, record.job, self.database),
             record.attempt,
             monotonic() - self.begun,
             why,

@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from rowlock.model.log_labels import job_fields
 from rowlock.worker.attempts.stray_tasks import current
 
 
 class _WithFields:
-    """A factory of log records. It adds the fields `rowlock_job` and `rowlock_job_id`."""
+    """A factory of log records. It adds the `job_fields`."""
 
     def __init__(self, make: Any) -> None:
         self._make = make
@@ -18,7 +19,7 @@ class _WithFields:
         line: logging.LogRecord = self._make(*args, **more)
         attempt = current.get()
         if attempt is not None and line.name != "rowlock":  # Rowlock's logger passes these in `extra`
-            line.rowlock_job, line.rowlock_job_id = attempt.record.job, attempt.record.id
+            vars(line).update(job_fields(attempt.record.id, attempt.record.job, attempt.database))
         return line
 
 

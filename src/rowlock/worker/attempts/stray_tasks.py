@@ -24,6 +24,11 @@ class TaskOwner(Protocol):
         """The claimed record."""
         ...
 
+    @property
+    def database(self) -> str:
+        """The name of the record's database."""
+        ...
+
     def context(self) -> Context:
         """Return the handler's context."""
         ...

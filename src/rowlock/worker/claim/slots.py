@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import msgspec
 
 from rowlock.model.context import StopReason
+from rowlock.model.log_labels import job_label
 from rowlock.model.settlement import (
     Cancelled,
     End,
@@ -349,10 +350,9 @@ class Slots:
         if attempt.begun is not None and attempt.spec.leased and monotonic() - attempt.renewed_at >= attempt.lease_s:
             why = f"this process was suspended, or couldn't renew the lease, for the lease's {attempt.lease_s:g} s"
         log.warning(
-            "job %s (%r): attempt %d lost its claim, since %s; another worker can have the job, and this "
+            "%s: attempt %d lost its claim, since %s; another worker can have the job, and this "
             "attempt's result is discarded",
-            record.id,
-            record.job,
+            job_label(record.id, record.job, self.db.name),
             record.attempt,
             why,
         )

@@ -101,7 +101,9 @@ class Handlers:
         assert context is not None
         context._connect(lambda attachment: self._forward(context, attachment))  # noqa: SLF001
         record = SimpleNamespace(job=call.record_job, id=context.id)
-        here: Any = SimpleNamespace(record=record, transaction=None, ended=None, context=lambda: context)
+        here: Any = SimpleNamespace(
+            record=record, database=context.database, transaction=None, ended=None, context=lambda: context
+        )
         current.set(here)
         job._knows(call.fingerprint, call.schemas)  # repeat the worker's schema compatibility check
         value = job._decode(call.fingerprint, call.payload)

@@ -9,6 +9,7 @@ from typing import Any
 from rowlock.model.context import Context, Middleware, headers_of
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, with_headers
 from rowlock.model.job import Call
+from rowlock.model.log_labels import job_fields, job_label
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store.types import Rescued
 from rowlock.worker.monitoring.error_log import log_failure
@@ -130,14 +131,13 @@ class Events:
         if not logged:
             log_failure(
                 event.error,
-                "job %s (%r) is %s (%s): %s%s",
-                event.id,
-                event.job,
+                "%s is %s (%s): %s%s",
+                job_label(event.id, event.job, event.database),
                 event.name,
                 event.outcome,
                 _REASONS.get(event.outcome, "it can't run"),
                 f": {detail}" if detail else "",
-                extra={"rowlock_job": event.job, "rowlock_job_id": event.id, "rowlock_state": event.name},
+                extra={**job_fields(event.id, event.job, event.database), "rowlock_state": event.name},
             )
         self.emit(event)
 

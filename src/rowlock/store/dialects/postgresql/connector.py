@@ -12,7 +12,12 @@ from rowlock.errors import UnsupportedDatabase
 from rowlock.store.dialects.base import DialectPart
 from rowlock.store.dialects.connector import LONGEST_HOLD_S, ConnectorHooks, EngineRecipe
 from rowlock.store.dialects.postgresql import connecting
-from rowlock.store.dialects.postgresql.session import returns_row, set_in_session, startup_parameters
+from rowlock.store.dialects.postgresql.session import (
+    disable_prepared_statements,
+    returns_row,
+    set_in_session,
+    startup_parameters,
+)
 from rowlock.store.dialects.session_state import PostgreSQLSessionState, SessionState
 
 if TYPE_CHECKING:
@@ -111,6 +116,9 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
 
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         set_in_session(connection, db, _of_handlers(self.session_overrides, local=False))
+        if db.has_tenants:
+            # A prepared statement keeps the types of the schema where it first ran, and each schema has its own enums.
+            disable_prepared_statements(connection)
 
     def driver_autocommits(self, raw: Any) -> bool:
         return getattr(raw, "autocommit", False) is True

@@ -34,13 +34,19 @@ def set_in_session(connection: Any, db: DialectContext, settings: str) -> None:
 
     One statement both detects the pooler and applies the settings, so a shared session is never changed.
     """
-    raw = getattr(connection, "driver_connection", connection)
     if not db.pooler:
         statement = f"{settings} WHERE pg_backend_pid() = {startup_parameters(connection).session}"
         db.note_pooler(detected=not returns_row(connection, statement))
-    if db.pooler and hasattr(raw, "prepare_threshold"):
-        raw.prepare_threshold = None  # disable prepared statements, because the pooler switches sessions
-    elif db.pooler and hasattr(raw, "get_server_pid"):
+    if db.pooler:
+        disable_prepared_statements(connection)  # the pooler switches sessions
+
+
+def disable_prepared_statements(connection: Any) -> None:
+    """Stop the driver from reusing prepared statements on this connection."""
+    raw = getattr(connection, "driver_connection", connection)
+    if hasattr(raw, "prepare_threshold"):
+        raw.prepare_threshold = None
+    elif hasattr(raw, "get_server_pid"):
         # Disable asyncpg's named prepared statements and caches. No public option does that on an open connection.
         raw._stmt_cache.set_max_size(0)  # noqa: SLF001
         raw._stmt_cache_enabled = False  # noqa: SLF001
