@@ -405,11 +405,11 @@ def test_features_stay_apart_in_schemas_with_odd_names(make_app: MakeApp, names:
             for text in "replaced", f"debounced {name}":
                 note.using(key="k", debounce=0.001).enqueue(text)
             app.schedules.put("tick", note.prepare(f"scheduled {name}"), Every(1))
-    app.limits.set("one", concurrency=0, database=names[1])
+    app.queues.pause("default", database=names[1])
     first, second = ({(name, f"{kind} {name}") for kind in ("debounced", "scheduled")} for name in names)
     with app.worker_thread():
         wait_until(lambda: seen == first)
-        app.limits.reset("one", database=names[1])
+        app.queues.resume("default", database=names[1])
         wait_until(lambda: seen == first | second)
         wait_until(lambda: all(app.jobs.get(1, database=name).state == "cancelled" for name in names))
 
