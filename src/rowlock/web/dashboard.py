@@ -83,8 +83,8 @@ def _templates() -> Environment:
         lstrip_blocks=True,
     )
     named = (words.ago, words.since, words.exact, words.duration, about, words.number, words.job_count)
-    environment.filters.update({function.__name__: function for function in named})
-    environment.filters.update(frames_of=frames_of, innermost_frame=innermost_frame)
+    filters: dict[str, Any] = {function.__name__: function for function in (*named, frames_of, innermost_frame)}
+    environment.filters.update(filters)
     environment.globals.update({name: value for name, value in vars(words).items() if name.isupper()})
     parts: Any = environment.get_template("parts.html").module
     environment.globals.update(parts=parts)
