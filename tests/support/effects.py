@@ -1,6 +1,6 @@
 """A log of handlers' side effects, and breakpoints at which handlers wait for the test.
 
-The log is a separate SQLite file in autocommit mode, so it survives kills, rollbacks and outages.
+The log is a file of JSON lines, so it survives kills, rollbacks and outages.
 Workers write it and the test reads it.
 """
 
