@@ -107,7 +107,7 @@ CLUSTERS := patroni patroni-multi-host galera group-replication
 # The three kinds of fault take turns, so at least five of eight replace the primary.
 test-clusters: $(STAMP)
 	@failed=; for cluster in $(CLUSTERS); do \
-		$(MAKE) chaos TARGET=$$cluster JOBS=10000 ARGS="--target-faults=8 --rate=100 $(ARGS)" || failed="$$failed $$cluster"; \
+		$(MAKE) chaos TARGET=$$cluster JOBS=10000 FAULTS=40 ARGS="--target-faults=8 --rate=100 $(ARGS)" || failed="$$failed $$cluster"; \
 	done; test -z "$$failed" || { echo "Failed:$$failed"; exit 1; }
 
 demo: $(STAMP)

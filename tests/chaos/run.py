@@ -92,12 +92,12 @@ class Run:
         return host
 
     def _client_injectors(self) -> list[Injector]:
-        fleet, sqlite = self._fleet, self._config.is_sqlite
+        fleet, sqlite, factor = self._fleet, self._config.is_sqlite, self._target.client_pause_factor
         return [
-            *(Injector(host.name, host.faults(), 3.5 if sqlite else 8, host.reserved) for host in fleet.hosts),
-            Injector("fleet", {"rolling-deploy": fleet.deploy, "all-workers-killed": fleet.kill_all}, 22),
-            Injector("network", self._network.faults(), 1),
-            Injector("clocks", {} if sqlite else {"clock-skew": fleet.skew_clock}, 5),
+            *(Injector(host.name, host.faults(), 3.5 if sqlite else 8 * factor, host.reserved) for host in fleet.hosts),
+            Injector("fleet", {"rolling-deploy": fleet.deploy, "all-workers-killed": fleet.kill_all}, 22 * factor),
+            Injector("network", self._network.faults(), factor),
+            Injector("clocks", {} if sqlite else {"clock-skew": fleet.skew_clock}, 5 * factor),
         ]
 
     def _check_options(self) -> None:

@@ -49,6 +49,8 @@ class Target:
     """Whether clients connect through proxies that inject network faults. They need a URL with one host."""
     pause = 14.0
     """The mean number of seconds between two of this target's faults."""
+    client_pause_factor = 1
+    """Multiplies the pauses between the faults of a server's clients: its workers and their network."""
 
     def start(self, cleanup: ExitStack, logs: Path) -> URL:
         """Start the servers, and return the URL of an empty database. It must stay valid after every fault.

@@ -26,7 +26,8 @@ class Cluster(Target, Generic[N]):
     """Three nodes behind a router. Each fault starts and ends with all nodes in sync."""
 
     node_class: type[N]
-    pause = 10.0
+    pause = 15.0
+    client_pause_factor = 8  # most workers should live through a whole fail-over
     router_disconnects = False
     """Whether the router closes the connections to a former primary. If not, clients must leave it by themselves."""
 
