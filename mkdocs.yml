@@ -83,6 +83,7 @@ nav:
       - Test your jobs: testing.md
       - Deploy: deployment.md
       - Schemas, tenants and copies: schemas.md
+      - High availability and scaling: high-availability.md
       - Scale out on Citus: citus.md
       - Log and get alerted: monitoring.md
       - Sentry: sentry.md

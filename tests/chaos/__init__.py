@@ -6,5 +6,5 @@ fleet.py      the workers, and their faults    worker.py     the entry point of 
 network.py    the proxies, and their faults    faults.py     decides when each fault happens
 effects.py    writes the effects log           snapshot.py   copies the tables at the end
 history.py    reads the log and the copy       checker.py    the rules
-report.py     writes report.html
+report.py     writes report.html               clusters/     the targets that fail over
 """
