@@ -103,7 +103,9 @@ def test_a_migration_can_be_overtaken_from_another_node(nodes: Nodes, before: st
         assert slow.databases["default"].run(migrations.check) == []
 
 
-def test_both_nodes_can_migrate_at_once(nodes: Nodes) -> None:  # contract: V1
+@pytest.mark.slow
+@pytest.mark.parametrize("repetition", range(40))  # about one race in seven aborts a read of the catalog
+def test_both_nodes_can_migrate_at_once(nodes: Nodes, repetition: int) -> None:  # contract: V1
     with app_on(nodes[0]) as first, app_on(nodes[1]) as second:
         in_threads(first.migrate, second.migrate, timeout=120)
         assert first.databases["default"].run(migrations.check) == []

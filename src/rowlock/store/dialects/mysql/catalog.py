@@ -16,6 +16,8 @@ from rowlock.store.dialects.online_ddl import MySQLOnlineDdl, OnlineDdl
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
+GALERA = "a Galera cluster"
+
 
 class MySQLCatalog(CatalogHooks):
     """`dialect.catalog` for MySQL and MariaDB."""
@@ -49,16 +51,23 @@ class MySQLCatalog(CatalogHooks):
             raise DatabaseUnavailable(
                 "another process has been migrating this database for over 60 s; check what is blocking it"
             )
+        # DDL from another node can abort a SHOW statement. Galera's own retry then sends a corrupt result.
+        self._set_galera_retries(conn, db, "0")
+
+    def _set_galera_retries(self, conn: Connection, db: DialectContext, value: str) -> None:
+        if self.multi_primary_cluster(conn, db) == GALERA:
+            conn.exec_driver_sql(f"SET SESSION wsrep_retry_autocommit = {value}")
 
     def unlock_migration(self, conn: Connection, db: DialectContext) -> None:
         conn.exec_driver_sql(f"DO RELEASE_LOCK({server.database_lock(db.schema, 'migrate')})")
+        self._set_galera_retries(conn, db, "DEFAULT")
 
     def multi_primary_cluster(self, conn: Connection, db: DialectContext) -> str | None:
         names = "'wsrep_on', 'group_replication_single_primary_mode'"
         rows = conn.exec_driver_sql(f"SHOW VARIABLES WHERE variable_name IN ({names})")
         variables = {row.Variable_name: row.Value for row in rows}
         if variables.get("wsrep_on") == "ON":
-            return "a Galera cluster"
+            return GALERA
         several = variables.get("group_replication_single_primary_mode") == "OFF"
         return "a cluster with several primaries" if several else None
 
