@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import sqlalchemy as sa
 
-from rowlock import App, QueueTable, RowLock
+from rowlock import App, Context, QueueTable, RowLock
 from rowlock.errors import EnqueueBusy, StartRefused, UnsupportedDatabase
 from support import citus
 from support.databases import Database
@@ -137,3 +137,18 @@ def test_a_queue_table_that_cannot_be_locked_is_refused(
 
     with pytest.raises(StartRefused, match=message), app.worker_thread():
         pass
+
+
+# contract: V5
+@CLUSTER
+def test_type_lookups_stay_fast_after_a_session_reset(app_factory: Callable[..., App]) -> None:
+    app, seen = app_factory(), list[str]()
+
+    @app.job(name="show", transactional=True, max_attempts=1, timeout=60, lock="one")
+    def show(ctx: Context) -> None:
+        seen.append(ctx.connection.exec_driver_sql("SHOW citus.override_table_visibility").scalar_one())
+
+    show.enqueue_many([None] * 3)
+    with app.worker_thread():
+        wait_until(lambda: len(seen) == 3)
+    assert seen == ["off"] * 3

@@ -254,7 +254,7 @@ def test_a_real_worker_runs_what_is_due_at_the_same_time(news: News, engine: sa.
     # contract: X1, X3
     met = threading.Barrier(2, timeout=20)
 
-    @news.jobs.job(max_attempts=3, timeout=30, name="meet")
+    @news.jobs.job(max_attempts=3, timeout=30, name="meet", backoff=3600)
     def meet(input: Article) -> None:
         met.wait()
         if input.id == 2:

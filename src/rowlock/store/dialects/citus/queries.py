@@ -67,11 +67,15 @@ SET LOCAL jit = off;"""
 
 HANDLER_SETTINGS = """
 DECLARE propagation text = current_setting('citus.propagate_set_commands', true); BEGIN
+  SET LOCAL citus.override_table_visibility = off;
   SET LOCAL citus.propagate_set_commands = 'local';
   SET LOCAL timezone = 'UTC';
   PERFORM set_config('citus.propagate_set_commands', propagation, true);
 END;"""
-"""PL/pgSQL that passes the time zone of a handler's session on to the nodes, for columns without a time zone."""
+"""PL/pgSQL that passes the time zone of a handler's session on to the nodes, for columns without a time zone.
+
+It also sets `override_table_visibility` again. `pg_settings` doesn't list that, so the reset after a handler loses it.
+"""
 
 FIRST_SHARD = """
 SELECT s.shardid, pg_has_role(c.relowner, 'USAGE') FROM pg_dist_partition own
