@@ -29,6 +29,8 @@ from support.databases import Database
 from support.jobtable import JobTable
 from support.races import Blocker
 
+pytestmark = pytest.mark.rest
+
 jobs = JobGroup()
 
 
@@ -285,8 +287,6 @@ def test_explain_tells_who_asked_and_when(app: App, table: JobTable) -> None:  #
 PROGRAM = """
 import os
 from rowlock import App, JobGroup
-
-pytestmark = pytest.mark.rest
 jobs = JobGroup()
 @jobs.job(name="post", max_attempts=3, timeout=5)
 def post() -> None: ...

@@ -484,6 +484,7 @@ def client(folder: Path, url: str, declared: str) -> dict[str, Any]:
     return json.loads(ran.stdout)
 
 
+@pytest.mark.rest
 def test_a_program_that_only_enqueues_imports_no_handler(
     app_factory: AppFactory, database_url: str, modules: Callable[..., str], tmp_path: Path
 ) -> None:

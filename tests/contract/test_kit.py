@@ -250,6 +250,7 @@ def test_a_queue_that_only_the_settings_name_is_served(engine: sa.Engine) -> Non
 
 
 @pytest.mark.core
+@pytest.mark.rest
 def test_a_real_worker_runs_what_is_due_at_the_same_time(news: News, engine: sa.Engine) -> None:
     # contract: X1, X3
     met = threading.Barrier(2, timeout=20)
