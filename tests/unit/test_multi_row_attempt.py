@@ -49,7 +49,7 @@ async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(
     def begun(_: Any) -> Generator[Any]:
         yield transaction
 
-    harness.slots.batch = 3
+    harness.slots.batch_size = 3
     for (
         spec
     ) in harness.slots.registry.specs.values():  # the job stands in for a subscription, which gets a list of rows

@@ -111,7 +111,7 @@ class JobRegistry:
         self._timeout_max_ms = settings.timeout_max_ms
         self._keep_texts = settings.errors == "full"
 
-    batch: int | None = None
+    batch_size: int | None = None
     """Always None, because a job's handler takes one record per call."""
 
     def restrict(self, only: Job[Any, Any] | None, *, may_enqueue: bool) -> None:

@@ -348,8 +348,8 @@ class Worker:
                 slots = producer.slots
                 if claimed >= limit:
                     break
-                if slots.batch is not None:
-                    slots.limit_batch(limit - claimed)
+                if slots.batch_size is not None:
+                    slots.limit_batch_size(limit - claimed)
                 await producer.claimer.peek()  # a handler may have enqueued records with a lock or a limit
                 claimed += await producer.claimer.claim(1)
                 await slots.until(lambda slots=slots: slots.open <= 0)

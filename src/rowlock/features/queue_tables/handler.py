@@ -57,7 +57,7 @@ class RowRegistry:
     ) -> None:
         self.db = db
         self.subscription = subscription
-        self.batch = subscription.batch_size
+        self.batch_size = subscription.batch_size
         self.backoff = subscription.backoff or Backoff(
             timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
         )

@@ -116,8 +116,8 @@ class SubscriptionWorker:
         slots = Slots(
             self._resources, self._rows, self.held, connections, connections, queue=subscription.name, size=size
         )
-        noted = subscription.max_attempts is not None
-        suspects = Suspects(slots, connections, source, claiming, self._skip, noted=noted)
+        has_max_attempts = subscription.max_attempts is not None
+        suspects = Suspects(slots, connections, source, claiming, self._skip, enabled=has_max_attempts)
         self.monitored = Monitored(connections, self.held)
         claimer = LockClaimer(slots, connections, suspects, source, one_by_one=bool(self._queue.mutex_keys))
         return slots, claimer, claimer.fail_exhausted

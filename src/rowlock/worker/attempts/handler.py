@@ -80,7 +80,7 @@ class HandlerRegistry(Protocol):
         ...
 
     @property
-    def batch(self) -> int | None:
+    def batch_size(self) -> int | None:
         """Max records per handler call, or None if it isn't a batch handler."""
         ...
 

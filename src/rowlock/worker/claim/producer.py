@@ -165,7 +165,7 @@ class LeaseClaimer:
 
     async def claim(self, limit: int) -> int:
         """Claim due records for at most `limit` slots."""
-        writer, size = self._slots.writer, self._slots.batch or 1
+        writer, size = self._slots.writer, self._slots.batch_size or 1
         if writer is None:
             return await self._start(self._source, limit * size)
         if (began := monotonic()) >= writer.goes_first_at and writer.take():

@@ -107,7 +107,7 @@ class Slots:
         self.size = size
         self.pool = pool
         """Divides the `size` slots among several schemas. None if there is only one."""
-        self.batch = registry.batch
+        self.batch_size = registry.batch_size
         """Max records per handler call, or None if it isn't a batch handler."""
         self.running: dict[str, Attempt] = {}
         """The attempts whose handlers haven't ended, by token."""
@@ -127,9 +127,9 @@ class Slots:
         """The running attempts, by record id. Prevents starting a record twice in this process."""
         self._changed: asyncio.Future[None] | None = None
 
-    def limit_batch(self, records: int) -> None:
+    def limit_batch_size(self, records: int) -> None:
         """Put at most this many records into a batch, and never more than the declared size."""
-        self.batch = min(self.registry.batch or 1, records)
+        self.batch_size = min(self.registry.batch_size or 1, records)
 
     def on_free_slot(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever a slot becomes free."""
@@ -149,16 +149,16 @@ class Slots:
 
         If starting one fails, requeue the rest and return 0.
         """
-        kind = Attempt if self.batch is None else RowAttempt
+        kind = Attempt if self.batch_size is None else RowAttempt
         attempts = [kind(self, record, sent) for record in records]
         for attempt in attempts:
             self.held[attempt.token] = attempt
         self.open += len(attempts)
         unseen_s = monotonic() - self._nothing_due_at
-        started, size = 0, self.batch or 1
+        started, size = 0, self.batch_size or 1
         try:
             fault_points.hit("claimed")
-            if self.batch is None:
+            if self.batch_size is None:
                 for attempt in attempts:
                     if self._prepare(attempt, unseen_s):
                         self._run(attempt)

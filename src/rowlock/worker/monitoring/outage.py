@@ -68,7 +68,7 @@ class Outage:
         self._events = events
         self._failing: set[str] = set()
         self._lock = threading.Lock()
-        self.said = False
+        self.is_ongoing = False
         """Whether an outage has been logged and isn't over yet."""
         self.over_since = float("-inf")
         self.writes_wait: Callable[[], bool] = lambda: False
@@ -83,7 +83,7 @@ class Outage:
     @property
     def is_recent(self) -> bool:
         """Whether an outage is ongoing or just ended. Leases lost in that time don't count as crashes."""
-        return self.said or monotonic() < self.over_since + RECENT_S
+        return self.is_ongoing or monotonic() < self.over_since + RECENT_S
 
     def is_transient(self, error: BaseException) -> bool:
         """Return whether the error is transient: a deadlock or a lock timeout."""
@@ -96,7 +96,7 @@ class Outage:
         """Record that a service is failing. The first one starts the outage."""
         with self._lock:
             self._failing.add(loop)
-            first, self.said = not self.said, True
+            first, self.is_ongoing = not self.is_ongoing, True
         if first:
             cause = describe_error(error, location=not isinstance(error, TimeoutError))
             if not isinstance(error, DatabaseError):  # those name the host themselves
@@ -114,9 +114,9 @@ class Outage:
         with self._lock:
             failed = loop in self._failing
             self._failing.discard(loop)
-            over = self.said and not self._failing
+            over = self.is_ongoing and not self._failing
             if over:
-                self.said = False
+                self.is_ongoing = False
                 # Discard existing connections, because those opened during a failover may stay read-only.
                 self.db.expire_connections()
                 self.over_since = monotonic()
@@ -180,7 +180,7 @@ class ServiceHealth:
         """Record a successful query, and reset the backoff. The next heartbeat is due in `within` seconds."""
         self.beat.ok(within)
         self._in_a_row = 0
-        if self._failing or self.outage.said:
+        if self._failing or self.outage.is_ongoing:
             self._failing = False
             self._pauses.reset()
             self.timeout_s = FIRST_TIMEOUT_S

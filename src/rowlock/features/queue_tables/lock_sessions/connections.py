@@ -270,7 +270,7 @@ class LockConnections:
     def outage_grace_s(self) -> float:
         """The seconds left in which a lost connection counts as an outage, not a crash. 0 without a recent outage."""
         outage = self._claiming.outage
-        return RECENT_S if outage.said else max(0.0, outage.over_since + RECENT_S - monotonic())
+        return RECENT_S if outage.is_ongoing else max(0.0, outage.over_since + RECENT_S - monotonic())
 
     async def flush(self) -> None:
         """Wait until all pending settlements are written."""

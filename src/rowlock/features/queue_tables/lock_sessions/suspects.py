@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Suspects:
-    """A detector for rows that may have crashed a worker, so they run one at a time. `noted=False` disables it."""
+    """A detector for rows that may have crashed a worker, so they run one at a time. `enabled=False` disables it."""
 
     def __init__(
         self,
@@ -34,14 +34,14 @@ class Suspects:
         health: ServiceHealth,
         skip: Callable[[], Skip],
         *,
-        noted: bool,
+        enabled: bool,
     ) -> None:
         self._slots = slots
         self._connections = connections
         self._source = source
         self._health = health
         self._skip = skip
-        self._noted = noted
+        self._enabled = enabled
         self._interrupted: set[Any] = set()
         """The ids of rows lost to an outage, which `start_log` still counts as crashes."""
         connections.on_outage(self.mark_interrupted)
@@ -50,9 +50,9 @@ class Suspects:
         """Claim rows and log their starts. A row suspected of crashing a worker is always returned alone."""
         held, connections, singly = session.held, self._connections, False
         while True:
-            skip, size = self._skip(), 1 if singly else (self._slots.batch or 1)
+            skip, size = self._skip(), 1 if singly else (self._slots.batch_size or 1)
             records = await connections.run(session, lambda skip=skip, size=size: held.take(size, skip))
-            crashes = await self._crashes(session, records) if records and self._noted else dict[Any, int]()
+            crashes = await self._crashes(session, records) if records and self._enabled else dict[Any, int]()
             suspects = [id_ for id_, times in crashes.items() if times]
             if not suspects:
                 return records

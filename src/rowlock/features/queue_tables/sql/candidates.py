@@ -51,7 +51,7 @@ class Unreadable(NamedTuple):
 def peek(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip | None = None) -> Peek:
     """Return whether any record is due that isn't in `skip`, with one read and without a lock."""
     others = [] if skip is None else list(_not_skipped(db, queue, skip))
-    spans = queue.walk.due(conn, db, [*due(db, queue), *others])
+    spans = queue.due_index.due(conn, db, [*due(db, queue), *others])
     if spans is not None:
         return Peek(due=bool(spans), wait=None)
     found = conn.execute(sa.select(queue.id).where(*due(db, queue), *others).limit(_literal(1))).first()
@@ -90,7 +90,7 @@ def _is_in_key_order(queue: TableQueue) -> bool:
 
 def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip: Skip) -> list[Any] | None:
     """Lock the first due rows with a statement that was compiled before. Return None if that isn't possible."""
-    if not queue.walk.is_plain or not queue.uses_database_clock(db) or len(skip.ids) > MAX_SKIPPED:
+    if not queue.due_index.is_plain or not queue.uses_database_clock(db) or len(skip.ids) > MAX_SKIPPED:
         return None
     if (named := by_name(queue, list(skip.ids))) is None:
         return None
@@ -110,7 +110,7 @@ def _first(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, skip
         if error.connection_invalidated:
             raise
         return None  # the driver can't read a value, so the rows are read one by one
-    queue.walk.took(monotonic() - began)
+    queue.due_index.took(monotonic() - began)
     return rows
 
 
@@ -145,7 +145,7 @@ def candidates(conn: Connection, db: SqlContext, queue: TableQueue, skip: Skip, 
     Each query excludes the keys already seen, so many rows with one locked key can't hide other rows.
     """
     seen = skip.copy(len(queue.mutex_keys))
-    for span in queue.walk.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
+    for span in queue.due_index.for_claim(conn, db, [*due(db, queue), *_not_skipped(db, queue, seen)]):
         yield from _of_span(conn, db, queue, seen, span, more=more)
 
 
@@ -163,7 +163,7 @@ def _of_span(
         )
         began = monotonic()
         rows = conn.execute(table_dialect(db).by_index(statement, queue.table, span.by)).all()
-        queue.walk.took(monotonic() - began)
+        queue.due_index.took(monotonic() - began)
         for row in rows:
             values = queue.values_of(row)
             seen.ids.add(row.rl_id)

@@ -58,7 +58,7 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
             raise StartRefused(
                 f"subscription {queue.name!r}: table {queue.table.fullname!r} of database {db.name!r} refuses the "
                 f"statement that {what} it ({_server_message(error)}): {shown}; check the "
-                f"table's columns, and the permissions of {db.url.username or 'this app'}"
+                f"table's columns, and the permissions of {db.url.username or 'this program'}"
             ) from error
 
 

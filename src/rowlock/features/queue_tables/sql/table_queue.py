@@ -170,7 +170,7 @@ class TableQueue:
         return (*first, self.id.asc())
 
     @cached_property
-    def walk(self) -> DueIndex:
+    def due_index(self) -> DueIndex:
         """The finder of due rows. In a FIFO, `run_at` doesn't affect the order."""
         equal = [self.column("processed_at"), None if self.subscription.group is None else self.column("group")]
         if (words := self.description.status) is not None and words.waiting == words.running:
