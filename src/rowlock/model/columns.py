@@ -1,4 +1,4 @@
-"""Find the user's tables and columns, as declarations name them. `what` is the message prefix."""
+"""Resolve the tables and columns that a declaration refers to. `what` is the message prefix."""
 
 from __future__ import annotations
 

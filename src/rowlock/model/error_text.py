@@ -26,7 +26,7 @@ LOCATION = "rowlock_location"
 CLASSES = "rowlock_classes"
 """The name of the attribute that carries an exception's `class_paths` from a handler process."""
 KEPT_BYTES = 8_192
-"""The maximum size in bytes of a traceback, texts included, that `errors="full"` keeps."""
+"""The maximum size in bytes of a traceback that `errors="full"` stores, including its messages."""
 PART_LIMIT = 2_000
 """The maximum length of one exception's text in a traceback, so that a long one doesn't push out the frames."""
 
@@ -73,7 +73,7 @@ def _guarded(read: Callable[[BaseException], str | None]) -> Callable[[BaseExcep
 
 @_guarded
 def safe_summary(error: BaseException) -> str | None:
-    """Return the text of an exception that may be stored: the first argument of a `SafeError`, else nothing."""
+    """Return the first argument of a `SafeError`, which is safe to store. Return None for other exceptions."""
     # If the argument is an exception itself, its message isn't known to be safe.
     if not isinstance(error, SafeError) or not error.args or isinstance(error.args[0], BaseException):
         return None
@@ -114,8 +114,8 @@ def last_frame(error: BaseException) -> str | None:
 def location(error: BaseException) -> str | None:
     """Return file, line and function of the 5 innermost frames of the user's code, innermost first.
 
-    The user's code is what isn't in a library, and everything in the package of the outermost frame: a program can be
-    installed like a library. In an exception group, the first exception tells more than the group itself.
+    Frames in libraries are skipped. The outermost frame's package never counts as a library, because the application
+    may be installed in site-packages. For an exception group, the frames of its first exception are included.
     """
     if isinstance(forwarded := getattr(error, LOCATION, None), str):
         return forwarded

@@ -93,7 +93,7 @@ class Enqueuer(Protocol):
 
     @property
     def _results(self) -> Results:
-        """The results of jobs."""
+        """The implementation of `job.result` and `job.wait_result`."""
         ...
 
     @property
@@ -559,7 +559,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     def _decode(self, fingerprint: str, payload: bytes | str) -> Arguments:
         """Return the arguments of a stored payload by name. Those of a signature in `accepts` are converted.
 
-        Raises CorruptPayload; LookupError unless the job `knows` the fingerprint; TypeError if an upgrade function
+        Raises CorruptPayload; LookupError for an unknown fingerprint; TypeError if an upgrade function
         returns something else than arguments of this job; and whatever an upgrade function raises.
         """
         return self._versions.decode(fingerprint, payload, self._encode_upgraded)

@@ -42,7 +42,7 @@ class Template:
 
 
 def fill(text: str | None, values: Mapping[str, Any]) -> str | None:
-    """Return the text with the values of its fields, or None if one of them is None."""
+    """Fill a template's fields from `values`. Return None if one of the fields is None."""
     if text is None or any(values.get(name) is None for name in _FIELD.findall(text)):
         return None
     return _FIELD.sub(lambda field: _as_text(values[field[1]]), text)

@@ -88,14 +88,14 @@ class TimedOut:
 
 @dataclass(frozen=True, slots=True)
 class Blocked:
-    """This program can't run the job as it is."""
+    """The worker can't run the job, for example because its payload can't be decoded."""
 
     category: ErrorCategory
 
 
 @dataclass(frozen=True, slots=True)
 class Cancelled:
-    """An operator cancelled the job, and its handler didn't complete the work anyway.
+    """An operator cancelled the job, and its handler didn't succeed.
 
     `started` is False if the handler never began. Then the attempt isn't spent.
     """

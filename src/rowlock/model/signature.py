@@ -1,4 +1,4 @@
-"""Read a handler's signature: its parameters with their types, and what it returns.
+"""Read a handler's signature: its parameters and their types.
 
 Each error is raised when the job is declared, and names the job, the parameter and the rule.
 """
@@ -33,7 +33,7 @@ def read_parameters(handler: Callable[..., Any], *, job: str, names: Mapping[str
 
 
 def signature_of(handler: Callable[..., Any]) -> inspect.Signature:
-    """Return the wrapped function's signature, adjusted for changes that its wrappers' signatures show."""
+    """Return the wrapped function's signature, adjusted for decorators that change its parameters."""
     wrapped = getattr(handler, "__wrapped__", None)
     if wrapped is None or getattr(handler, "__signature__", None) is not None:
         return inspect.signature(handler)

@@ -23,7 +23,7 @@ class Site(NamedTuple):
 
 def caller() -> FrameType:
     """Return the stack frame of the caller's caller."""
-    return sys._getframe(2)  # noqa: SLF001  # inspect's function may return None
+    return sys._getframe(2)  # noqa: SLF001  # inspect.currentframe() may return None
 
 
 def site_of(frame: FrameType) -> Site:

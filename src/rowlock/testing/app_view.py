@@ -1,4 +1,4 @@
-"""The application as a drain runs it: with the databases, the settings and the hooks of the test case."""
+"""A view of the application with the test case's databases, settings and hooks."""
 
 from __future__ import annotations
 

@@ -96,7 +96,7 @@ class TestApp:
         self.app = app
         self._failures: list[Failure] = []
         self._looked_at = 0
-        """The number of failures that the test has looked at."""
+        """The number of failures that the test has read through `failures`."""
         self._allow_failures = allow_failures
         self._leases = leases
         self._given = connection if connection is not None else engine
@@ -238,8 +238,8 @@ class TestApp:
     def worker(self, timeout: Duration = 30) -> Generator[None]:
         """Run a real worker, for what a drain can't show: jobs that run at the same time, or real waiting.
 
-        The end of the block waits until no job is due or running, at most `timeout` seconds, and stops the worker. In
-        the block the real time counts, not that of the test. Raises an AssertionError if there is work left.
+        The end of the block waits until no job is due or running, at most `timeout` seconds, and stops the worker.
+        The block uses the real clock, not the test clock. Raises an AssertionError if there is work left.
         """
         self._may_drain(1)
         seconds = check_span(
@@ -421,7 +421,7 @@ class TestApp:
             self._failures.append(Failure(self._record(error, context), error))
 
     async def _begin_schedules(self, db: Database) -> None:
-        """Let schedules begin when the test began, not with its first drain."""
+        """Start the schedules at the test's start time, not at its first drain."""
         if declared := self.app._schedules.in_database(db.name):
             await db.arun(register, declared, start=self._began)
 

@@ -24,7 +24,7 @@ from rowlock.worker.attempts.transactional import open_here
 
 
 class Crash(BaseException):
-    """Ends a handler as the death of its process would."""
+    """The exception that simulates a process crash in a handler."""
 
 
 class Attempt:

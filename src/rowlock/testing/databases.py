@@ -1,6 +1,6 @@
 """The databases of a test case: SQLite files, the test's own engine, or the transaction of one connection.
 
-They use no event loop. Statements of coroutines run on one thread of the library, as always on SQLite. So nothing is
+They use no event loop. Async calls run their statements on one of Rowlock's threads, as on SQLite. So nothing is
 bound to a loop that may close before the test ends.
 """
 
@@ -221,7 +221,7 @@ class ConnectionDatabase(Database):
 
 
 def handlers_of(db: Database, size: int) -> Handlers:
-    """The transactions of a test's handlers. With `TestApp(connection=…)`, they are savepoints of its transaction."""
+    """Return the pool of handler transactions. With `TestApp(connection=…)`, they are savepoints."""
     return CaseHandlers(db, db.connection) if isinstance(db, ConnectionDatabase) else Handlers(db, size)
 
 
@@ -232,7 +232,7 @@ def make_databases(
     ending: ExitStack,
     settings: Settings,
 ) -> Mapping[str, Database]:
-    """Create the databases of a test: from what was given, and as SQLite files. `ending` closes them."""
+    """Create a test's databases. Those without an engine or connection are SQLite files. `ending` closes them."""
     folder = Path(tempfile.gettempdir()) / f"rowlock-case-{secrets.token_hex(8)}"
     ending.callback(shutil.rmtree, folder, ignore_errors=True)
     targets = _by_name(names, given)
@@ -255,7 +255,7 @@ def make_databases(
     for name in names:
         main = make(name, targets.get(name), settings.database[name].schema if name in settings.database else None)
         for tenant in settings.tenants(name):
-            # Where the test database can't contain the schema, a file stands in for it.
+            # Use a SQLite file if the schema would be outside the test database, as on MySQL.
             is_inside = main.dialect.catalog.test_schema(main.url, tenant) == tenant
             make(tenant_name(name, tenant), targets.get(name) if is_inside else None, tenant).become_tenant(
                 name, tenant

@@ -111,7 +111,7 @@ def of_job(db: Database, job: Job[Any, Any]) -> list[EnqueuedJob]:
     """Return all enqueued calls of a job, including its aliases, oldest first."""
 
     def read(conn: Connection, db: Database) -> list[EnqueuedJob]:
-        merge_all(conn, db)  # no worker does that between drains
+        merge_all(conn, db)  # turn debounced calls into jobs, because no worker runs between drains
         rows = [record for name in job.names for record in _all(conn, db, Filter(job=name))]
         payload_schemas.load(conn, db, {record.fingerprint for record in rows})
         rows.sort(key=lambda record: record.id)

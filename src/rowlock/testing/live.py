@@ -71,7 +71,7 @@ def worker(app: CaseAppView, timeout: float) -> Generator[None]:
 
 def _left(app: CaseAppView) -> list[str]:
     """Return descriptions of the jobs and rows that are due or running."""
-    # Count debounced calls first: one that is gone by then has become a job.
+    # Count debounced calls before jobs, so that a call that becomes a job in between isn't missed.
     calls = sum(db.run(count_calls) for db in app.databases.values())
     records = [counted(calls, "debounced call")] if calls else []
     records += [

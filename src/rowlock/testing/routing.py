@@ -1,7 +1,7 @@
 """Route enqueues to the right test case, also when several are open at once.
 
-While a case is open, the application's databases are a `Router`. It leads to the case of the current context: of the
-block, the drain or the handler that is running. Elsewhere, as in a thread of the test, it leads to the newest case.
+While a case is open, the application's databases are a `Router`. It finds the test case in a context variable, which
+`with TestApp(…)`, drains and handlers set. If the variable is unset, as in a new thread, it uses the newest test case.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def names_of(app: App) -> tuple[str, ...]:
 
 
 def settings_of(app: App) -> Settings:
-    """Return the default settings, except those that decide what is accepted and what is stored."""
+    """Return the default settings, but keep the application's own for validating and storing jobs."""
     own = app.settings.job
     job = JobSettings(
         queues=dict.fromkeys(own.queues, 1),

@@ -1,4 +1,4 @@
-"""The transactions of handlers in a test case with one connection, and in a unit test that calls a handler directly."""
+"""Handler transactions for `TestApp(connection=…)` and `context(connection=…)`."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ _AMBIGUOUS = re.compile(r"\s*[\d.]+\s*m?\s*")
 def window(value: object, *, what: str) -> timedelta:
     """Return a retention window, given as a timedelta, seconds, or a string such as "7d".
 
-    A window deletes data, so what may be meant as days or months (30, "30", "6m") is refused if it is under an hour.
+    Ambiguous values under an hour (30, "30", "6m") are refused, because the user may have meant days or months.
     `what` is the message prefix. Raises `DeclarationError`.
     """
     span = check_span(value, what=what, low=timedelta.resolution, high=LONGEST)

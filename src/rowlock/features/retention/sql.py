@@ -35,7 +35,7 @@ class Place(NamedTuple):
 
 
 class Page(NamedTuple):
-    """Due rows in order of their age."""
+    """One page of expired rows, oldest first: their primary keys, and their raw timestamps in `places`."""
 
     keys: list[Key]
     places: list[Any]

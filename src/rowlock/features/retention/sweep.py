@@ -32,7 +32,7 @@ Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 DELETE_CHUNK = 100
 """The number of rows per DELETE. It takes a few milliseconds, so it doesn't hold up claims."""
 FASTEST, SLOWEST = 3_000, 2_200
-"""The bounds of the deletion rate, in rows per second. Within them, a sweep sleeps 3 times each DELETE's duration."""
+"""The bounds of the deletion rate, in rows per second. Within them, a pause is 3 times as long as its DELETE."""
 TRIES = 3
 """How often a DELETE is tried if it deadlocks."""
 MAX_REFUSED = 20

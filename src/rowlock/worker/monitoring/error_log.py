@@ -26,10 +26,10 @@ def log_failure(
 
 
 def describe_error(error: BaseException, *, location: bool = True) -> str:
-    """Describe a failure of Rowlock's own work in one sentence.
+    """Describe an error from Rowlock's own code in one sentence, without secrets.
 
-    Rowlock's errors have no secrets in their text, so it is shown. A database's errors may quote a payload, so only
-    their class and, with `location`, their last frame are.
+    For a Rowlock error, return its message. Other messages may quote a payload, so return the class name instead.
+    `location` adds the innermost stack frame to the class name.
     """
     if isinstance(error, DatabaseError) or (isinstance(error, RowlockError) and not isinstance(error, SafeError)):
         return str(error)

@@ -153,7 +153,7 @@ class Tally:
         self._series: defaultdict[str, dict[tuple[str, str], Series]] = defaultdict(dict)
 
     def series(self, queue: str, job: str, database: str = "") -> Series:
-        """Return the counts of a job in a queue. A worker keeps those of each database apart, for its history."""
+        """Return the counters of a job in a queue. They are per database, because each stores its own history."""
         known = self._series[database]
         found = known.get((queue, job))
         if found is None:

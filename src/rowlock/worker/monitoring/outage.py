@@ -99,7 +99,7 @@ class Outage:
             first, self.is_ongoing = not self.is_ongoing, True
         if first:
             cause = describe_error(error, location=not isinstance(error, TimeoutError))
-            if not isinstance(error, DatabaseError):  # those name the host themselves
+            if not isinstance(error, DatabaseError):  # a DatabaseError's message already names the host
                 cause = f"{where(self.db)}: {cause}"
             log.warning(
                 "database %r fails (%s: %s); the worker tries again, at least every %g s",
@@ -156,7 +156,7 @@ class ServiceHealth:
         return self._in_a_row > 0
 
     def begin_round(self) -> None:
-        """Forget whether the database answered in the last round."""
+        """Reset `answered` at the start of an iteration."""
         self.answered = False
 
     def record_success(self) -> None:

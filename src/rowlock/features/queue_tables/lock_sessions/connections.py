@@ -268,7 +268,10 @@ class LockConnections:
 
     @property
     def outage_grace_s(self) -> float:
-        """The seconds left in which a lost connection counts as an outage, not a crash. 0 without a recent outage."""
+        """The seconds left of the grace period after an outage, or 0.
+
+        An attempt that the outage interrupted looks like a crash. So no crash suspect is marked dead in this period.
+        """
         outage = self._claiming.outage
         return RECENT_S if outage.is_ongoing else max(0.0, outage.over_since + RECENT_S - monotonic())
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class Suspects:
-    """A detector for rows that may have crashed a worker, so they run one at a time. `enabled=False` disables it."""
+    """A detector for rows that may have crashed a worker. If `enabled`, it runs such rows one at a time."""
 
     def __init__(
         self,

@@ -69,7 +69,7 @@ def lock_due(
 ) -> list[Any]:
     """Lock at most `limit` due rows until the transaction ends, best first. Skip rows that others have locked.
 
-    Where rows exclude each other, `admits` decides about each candidate.
+    If rows have mutual exclusion keys, only candidates for which `admits` returns True are locked.
     """
     taken: list[Any] = []
     at_once = not queue.mutex_keys and (not table_dialect(db).locks_what_it_reads or _is_in_key_order(queue))
@@ -236,9 +236,9 @@ def by_name(queue: TableQueue, ids: Sequence[Any]) -> dict[str, Any] | None:
 
 
 def places(named: Iterable[str]) -> list[Any]:
-    """Return the parameters for the values of `by_name`.
+    """Return a bind parameter for each name that `by_name` returned.
 
-    They are BIGINT, because the live column may be wider than its description.
+    They are BIGINT, because the column in the database may be wider than its SQLAlchemy type.
     """
     return [sa.bindparam(name, type_=sa.BigInteger()) for name in named]
 

@@ -1,6 +1,6 @@
 """Find out where a table's due rows are, without reading the rows that aren't due yet.
 
-A read in claim order would pass all waiting rows with a better priority, and each idle poll would read them all.
+A query in claim order would scan all future rows that have a higher priority. An idle poll would scan every future row.
 """
 
 from __future__ import annotations

@@ -102,7 +102,7 @@ class TableQueue:
 
     @cached_property
     def mine(self) -> tuple[ColumnElement[bool], ...]:
-        """The conditions for this subscription's rows: those of its group, and no dead letters."""
+        """The conditions for this subscription's rows: in its group, and not dead-lettered."""
         group, subscription = self.column("group"), self.subscription
         if group is None:
             return ()

@@ -57,7 +57,10 @@ def recipe(url: URL, backend: str, *, is_async: bool) -> EngineRecipe | None:
 
 
 def aiomysql_sends_bytes() -> bool:
-    """Return False if aiomysql relies on a function that PyMySQL 1.2 replaced with a string."""
+    """Return whether aiomysql can send bytes parameters.
+
+    It escapes them with PyMySQL's `escape_bytes_prefixed`. In PyMySQL 1.2, that name is a string, so the call fails.
+    """
     return not isinstance(getattr(importlib.import_module("aiomysql.connection"), "escape_bytes_prefixed", None), str)
 
 

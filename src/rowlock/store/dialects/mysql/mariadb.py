@@ -61,7 +61,7 @@ class MariaDB(MySQL):
     def _update_at_once(self, conn: Connection, db: DialectContext, assignments: str, records: Records) -> set[int]:
         """Update all records in one statement. Update none if a row is locked or a lease was lost.
 
-        The clock may be read by the same statement, as it never waits for a lock.
+        The statement never waits for a lock, so the time at which it checks the leases can't be stale.
         """
         ids = self.in_ids([record["id"] for record in records])
         pairs = ",".join(f"({record['id']},:token{n})" for n, record in enumerate(records))
