@@ -28,14 +28,16 @@ def check_configuration(**_kwargs: object) -> list[Any]:
         app = get_app()
         messages = list(_check_database(app))
     except (RowlockError, ImproperlyConfigured, TypeError) as error:
-        return [_error(error, "E002", "Correct TASKS or DATABASES.")]
+        return [checks.Error(str(error), "Correct TASKS or DATABASES.", id="rowlock.E002")]
     try:
         registry.discover()
     except ImportError as error:
         hint = "Fix the module, or its name in OPTIONS['IMPORTS']."
         return [checks.Error(f"A module with tasks can't be imported: {error}", hint, id="rowlock.E003")]
     except InvalidTask as error:
-        return [_error(error, "E004", "Correct its @task(…), or add its queue to QUEUES in TASKS.")]
+        return [
+            checks.Error(str(error), "Correct its @task(…), or add its queue to QUEUES in TASKS.", id="rowlock.E004")
+        ]
     return [*messages, *_check_tasks(app), *_check_backends(app)]
 
 
@@ -90,10 +92,10 @@ def _check_tasks(app: DjangoApp) -> Iterator[Any]:
         try:
             app.task_job(name)
         except (RowlockError, TypeError) as error:
-            yield _error(error, "E004", "Correct the option in @task(…) or in OPTIONS['TASKS'].")
+            yield checks.Error(str(error), "Correct the option in @task(…) or in OPTIONS['TASKS'].", id="rowlock.E004")
     for finding in findings(app, Site("", "", 0)):
         if finding.code != "driver" or not isinstance(app.database, SharedDatabase):
-            yield _error(finding.message, "E004", "Correct the task or OPTIONS.")
+            yield checks.Error(finding.message, "Correct the task or OPTIONS.", id="rowlock.E004")
     for name in app.config.options.get("TASKS", {}).keys() - registry.tasks.keys():
         yield checks.Warning(
             f"OPTIONS['TASKS'] has options for {name!r}, which isn't a task{did_you_mean(name, registry.tasks) or '.'}",
@@ -120,9 +122,3 @@ def _check_backends(app: DjangoApp) -> Iterator[Any]:
                 f"Set the pool's max_size to at least {slots}.",
                 id="rowlock.W006",
             )
-
-
-def _error(error: object, code: str, default_hint: str) -> Any:
-    """Convert one of Rowlock's messages, which have their advice after a semicolon."""
-    message, _, hint = str(error).partition("; ")
-    return checks.Error(message, hint[:1].upper() + hint[1:] or default_hint, id=f"rowlock.{code}")

@@ -286,5 +286,5 @@ class WithoutDatabase(SimpleTestCase):  # contract: G4, G5
             with change:
                 [message] = run_checks(tags=["rowlock"])
             assert (message.id, bool(message.hint)) == (f"rowlock.{id}", True), message
-            assert words in str(message), message
+            assert words in message.msg, message
             assert run_checks(tags=["rowlock"]) == []
