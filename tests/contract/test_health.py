@@ -114,6 +114,20 @@ async def test_no_database_failure_ends_a_loop(
     assert "S3CR3T" not in f"{caplog.text} {loops}"
 
 
+@pytest.mark.rest
+async def test_a_fault_can_be_injected_into_the_listener(make: Callable[..., Live]) -> None:  # contract: H1
+    live = make()
+
+    @live.jobs.job(max_attempts=1, timeout=20, name="job")
+    async def job() -> None: ...
+
+    with fault("listener", TimeoutError()):
+        async with live.worker():
+            await wait_until_async(lambda: live.app.health()["loops"]["listener"]["failures"] >= 1)
+            await job.aenqueue()
+            await wait_until_async(lambda: live.told("settled"))
+
+
 @pytest.mark.usefixtures("quick_pauses")
 async def test_crashed_loops_restart_and_lose_nothing(
     make: Callable[..., Live], caplog: pytest.LogCaptureFixture

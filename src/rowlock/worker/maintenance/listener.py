@@ -8,6 +8,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rowlock.worker import fault_points
 from rowlock.worker.background_service import Service, adaptive_interval
 from rowlock.worker.clock import monotonic
 from rowlock.worker.monitoring.health import IDLE_HEARTBEAT_S
@@ -80,6 +81,7 @@ class Listener(Service):
             self._close()
         signals = self._signals
         try:
+            fault_points.hit("listener")
             if signals is not None:
                 notified = signals.poll()
             elif self.db.has_signals and (signals := await self._open()) is not None:
