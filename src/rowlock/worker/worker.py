@@ -350,7 +350,8 @@ class Worker:
                     break
                 if slots.batch_size is not None:
                     slots.limit_batch_size(limit - claimed)
-                await producer.claimer.peek()  # a handler may have enqueued records with a lock or a limit
+                # Poll first, so that the claim knows whether the last handler enqueued jobs with a lock or a limit.
+                await producer.claimer.peek()
                 claimed += await producer.claimer.claim(1)
                 await slots.until(lambda slots=slots: slots.open <= 0)
                 await asyncio.wait_for(pipeline.flush(), DRAIN_FLUSH_S)

@@ -292,7 +292,7 @@ def _shape_of(parameter: Parameter, compiler: Compiler, where: str) -> Shape:
 
 
 def _keywords_shape(item: Shape) -> Shape:
-    """Return the codec for `**kwargs`. Error messages show keyword names, although they hide dict keys."""
+    """Return the codec for `**kwargs`. Unlike the codec of a dict, it shows the keys in error messages."""
     entries = dict_shape(item)
 
     def encode(kwargs: Arguments) -> Any:

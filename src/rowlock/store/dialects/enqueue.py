@@ -65,11 +65,11 @@ class EnqueueHooks(ABC):
         return self.find_active(conn, jobs, keys)
 
     def find_active_nowait(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found | None:
-        """Return `find_active` without waiting, or None if an enqueue of one of the keys isn't committed yet."""
+        """Like `find_active`, but return None instead of waiting for an uncommitted enqueue of one of the keys."""
         return self.find_active(conn, jobs, keys)
 
     def is_key_busy(self, conn: Connection, db: DialectContext, job: str, key: str) -> bool:
-        """Return whether an insert of this key would wait for another transaction. Call it in the insert's own."""
+        """Return whether inserting this key would wait for a lock. Call it in the insert's transaction."""
         return self.find_active_nowait(conn, [job], [key]) is None
 
     def find_own(self, conn: Connection, jobs: Sequence[str], keys: Sequence[str]) -> Found:
