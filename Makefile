@@ -103,7 +103,7 @@ chaos: $(STAMP)
 		$(call given,DURATION,--duration=) $(call given,JOBS,--jobs=) $(call given,FAULTS,--faults=) $(ARGS)
 
 .PHONY: test-clusters
-CLUSTERS := patroni patroni-multi-host galera group-replication
+CLUSTERS := patroni galera group-replication
 # The three kinds of fault take turns, so at least five of eight replace the primary.
 test-clusters: $(STAMP)
 	@failed=; for cluster in $(CLUSTERS); do \

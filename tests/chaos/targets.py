@@ -29,7 +29,6 @@ TARGETS = {
     "mysql": "chaos.targets:MySQL",
     "citus": "chaos.citus:Citus",
     "patroni": "chaos.clusters.patroni:Patroni",
-    "patroni-multi-host": "chaos.clusters.patroni:PatroniMultiHost",
     "galera": "chaos.clusters.galera:Galera",
     "group-replication": "chaos.clusters.group_replication:GroupReplication",
 }

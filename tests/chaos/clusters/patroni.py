@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import subprocess
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from functools import cache
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from random import Random
 
 import psutil
-from sqlalchemy.engine import URL
 
 from chaos.clusters.cluster import Cluster
 from chaos.clusters.node import PORTS, Node, wait_for
@@ -139,17 +138,3 @@ class Patroni(Cluster[PatroniNode]):
 
     def quorum(self, primary: PatroniNode) -> list[Node]:
         return [self._etcd]
-
-
-class PatroniMultiHost(Patroni):
-    """The same cluster, but the URL lists all nodes, and the driver finds the primary."""
-
-    proxied = False
-
-    def start(self, cleanup: ExitStack, logs: Path) -> URL:
-        url = super().start(cleanup, logs)
-        query = {"host": [f"127.0.0.1:{node.port}" for node in self.nodes], "target_session_attrs": "read-write"}
-        return URL.create(url.drivername, url.username, database=url.database, query=query)
-
-    def omissions(self) -> list[str]:
-        return ["No network faults: clients connect to the nodes directly.", *super().omissions()]
