@@ -178,10 +178,12 @@ def run(db: Database, operation: Operation[T], connection: Sync | None, *, who: 
 
 async def arun(db: Database, operation: Operation[T], connection: Async | None, *, who: str) -> T:
     """`run` for async code, with the same arguments, result and errors."""
-    if connection is not None:
-        return await operate.arun(db, operation, await async_connection(connection, who=who))
-    joined = db.on_framework_thread(lambda: run(db, operation, None, who=who))
-    return await (operate.arun(db, operation) if joined is None else joined)
+    if isinstance(connection, Connection | None):  # a framework's transactional handler binds a sync connection
+        joined = db.on_framework_thread(lambda: run(db, operation, connection, who=who))
+        if joined is not None:
+            return await joined
+    conn = None if connection is None else await async_connection(connection, who=who)
+    return await operate.arun(db, operation, conn)
 
 
 def _open(connection: Connection, who: str) -> Connection:

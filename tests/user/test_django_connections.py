@@ -166,3 +166,90 @@ def test_catch_all_route_is_not_a_login_page(tmp_path: Path) -> None:  # contrac
         urlpatterns.insert(0, path("accounts/login/", lambda request: None))
         assert Client().get("/ops/jobs/").url == "/accounts/login/?next=/ops/jobs/"
     """)
+
+
+OPEN_BLOCKS = """
+def leave_open(text):
+    transaction.atomic(savepoint=False).__enter__()
+    Note.objects.create(text=text)
+
+@task(max_attempts=1)
+def leak(where):
+    if where == "callback":
+        transaction.on_commit(lambda: leave_open(where))
+    elif where != "receiver":
+        leave_open(where)
+    if where == "raise":
+        raise KeyError
+
+@task(max_attempts=1, transactional=True)
+def leak_in_transaction(where):
+    leak.func(where)
+
+def leak_in_receiver(task_result, **_):
+    if task_result.args == ["receiver"]:
+        leave_open("receiver")
+
+signals.task_finished.connect(leak_in_receiver)
+"""
+
+
+def test_open_atomic_block_does_not_swallow_later_writes(database: Database, tmp_path: Path) -> None:  # contract: G2
+    site = Site(tmp_path, database.url, settings="OPTIONS['SETTINGS'] = {'job': {'workers': 1}}")
+    with (site.folder / "shop/tasks.py").open("a") as file:
+        file.write(OPEN_BLOCKS)
+    site.run(
+        """
+        from rowlock.errors import TransactionMisuse
+
+        with app.worker_thread():
+            for task, where, errors in [
+                (tasks.leak, "return", [TransactionMisuse]),
+                (tasks.leak, "raise", [KeyError]),
+                (tasks.leak, "receiver", []),
+                (tasks.leak_in_transaction, "return", [TransactionMisuse]),
+                (tasks.leak_in_transaction, "raise", [KeyError]),
+                (tasks.leak_in_transaction, "callback", []),
+            ]:
+                assert [each.exception_class for each in finished(task.enqueue(where)).errors] == errors, where
+            finished(tasks.write.enqueue("later"))
+            tasks.echo.enqueue("signal")
+            wait_until(lambda: texts() == ["later", "finished with signal"], 60, what=lambda: str(texts()))
+        """,
+        migrate=True,
+    )
+
+
+ASYNC_CALLS = """
+from asgiref.sync import async_to_sync
+
+@task(max_attempts=1, transactional=True)
+def call_async(name):
+    async_to_sync(app.schedules.aput)(name, echo.prepare(), "0 0 29 2 *")
+    async_to_sync(typed.using(key=name, delay="1h").aenqueue)(date(2030, 1, 1))
+    if name == "lost":
+        assert async_to_sync(app.schedules.adelete)("kept")
+        raise KeyError
+"""
+
+
+def test_async_calls_join_a_transactional_task(database: Database, tmp_path: Path) -> None:  # contract: G2
+    site = Site(tmp_path, database.url)
+    with (site.folder / "shop/tasks.py").open("a") as file:
+        file.write(ASYNC_CALLS)
+    site.run(
+        """
+        with app.worker_thread():
+            assert finished(tasks.call_async.enqueue("kept")).errors == []
+            assert finished(tasks.call_async.enqueue("lost")).errors[0].exception_class is KeyError
+        assert [job.key for job in app.jobs.list(job=tasks.typed.name).items] == ["kept"]
+        assert (app.schedules.delete("kept"), app.schedules.delete("lost")) == (True, False)
+        """,
+        migrate=True,
+    )
+
+
+def test_transactional_task_needs_autocommit(tmp_path: Path) -> None:  # contract: G5
+    output = Site(tmp_path, "sqlite:///site.db", settings="DB['AUTOCOMMIT'] = False").manage("check", code=1)
+    assert "(rowlock.E004) 'shop.tasks.book' is transactional" in output
+    assert "shop.tasks.echo" not in output

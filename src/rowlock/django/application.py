@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
 from asgiref.sync import sync_to_async
 from django.core.signals import setting_changed
 from django.db import connections
+from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from typing_extensions import override
 
@@ -21,6 +22,7 @@ from rowlock.django import registry, results
 from rowlock.django.config import Config, get_config
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.databases import DjangoDatabases
+from rowlock.django.middleware import atomic_guard
 from rowlock.django.runner import TaskRunner, silence_duplicate_logs
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
@@ -128,7 +130,7 @@ class DjangoApp(App):
         self, calls: Iterable[Call], *, connection: Sync | None = None, detached: bool = False
     ) -> list[Enqueued]:
         calls = list(calls)
-        db = self._database_to_join(calls, connection, detached)
+        db = self._database_to_join(calls, connection, detached) if self._binding.current() is None else None
         if db is None:
             return super().enqueue_many(calls, connection=connection, detached=detached)
         with db.joined() if len(calls) == 1 else db.begin() as conn:
@@ -139,7 +141,9 @@ class DjangoApp(App):
         self, calls: Iterable[Call], *, connection: Async | None = None, detached: bool = False
     ) -> list[Enqueued]:
         calls = list(calls)
-        if self._database_to_join(calls, connection, detached) is None:
+        # A transactional task and `with app.batch(…)` bind Django's connection.
+        may_join = isinstance(self._binding.current(), Connection | None)
+        if not may_join or self._database_to_join(calls, connection, detached) is None:
             return await super().aenqueue_many(calls, connection=connection, detached=detached)
         return await sync_to_async(self.enqueue_many)(calls)
 
@@ -153,7 +157,7 @@ class DjangoApp(App):
         if not calls:
             return None
         connection, detached = shared_connection(calls, self.declared_jobs, connection, detached)
-        if connection is not None or detached or self._binding.current() is not None:
+        if connection is not None or detached:
             return None
         db = self.databases["default"]
         return db if isinstance(db, DjangoDatabase) else None  # a `TestApp` brings its own database
@@ -193,7 +197,12 @@ class DjangoApp(App):
 
     def _django_connections(self, ctx: Context) -> Any:
         job = self.declared_jobs.get(ctx.job) or next(each for each in self.subscriptions if each.name == ctx.job)
-        return self.database.attempt_scope(is_async=job.is_async)
+        return self.database.attempt_scope(is_async=True) if job.is_async else self._sync_attempt()
+
+    @contextmanager
+    def _sync_attempt(self) -> Generator[None]:
+        with self.database.attempt_scope(), atomic_guard():
+            yield
 
     def drain_if_test(self) -> bool:
         """Run the due jobs if no worker can, unless a drain is running. Return False if a worker can."""

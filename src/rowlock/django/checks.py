@@ -96,6 +96,10 @@ def _check_tasks(app: DjangoApp) -> Iterator[Any]:
     for finding in findings(app, Site("", "", 0)):
         if finding.code != "driver" or not isinstance(app.database, SharedDatabase):
             yield checks.Error(finding.message, "Correct the task or OPTIONS.", id="rowlock.E004")
+    if not app.database.wrapper.settings_dict["AUTOCOMMIT"]:
+        for name in sorted({job.name for job in app.declared_jobs.values() if job.transactional}):
+            message = f"{name!r} is transactional, but atomic() never commits while AUTOCOMMIT is False."
+            yield checks.Error(message, f"Remove AUTOCOMMIT from DATABASES[{app.database.alias!r}].", id="rowlock.E004")
     for name in app.config.options.get("TASKS", {}).keys() - registry.tasks.keys():
         yield checks.Warning(
             f"OPTIONS['TASKS'] has options for {name!r}, which isn't a task{did_you_mean(name, registry.tasks) or '.'}",
