@@ -17,7 +17,10 @@ class Batch:
     database: str = "default"
     """The name of the database that stores all jobs of the batch."""
     member: int | None = field(default=None, compare=False, repr=False)
-    """The running job's id, set in `ctx.batch`. Every batch that contains this job also waits for the jobs it adds."""
+    """The id of the running job, if this handle comes from `ctx.batch`.
+
+    Every batch that contains the running job also waits for the jobs that are enqueued with this handle.
+    """
 
 
 def batch_id(headers: Mapping[str, str]) -> int | None:

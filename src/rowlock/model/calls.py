@@ -17,7 +17,7 @@ def shared_connection(
     *,
     who: str = "enqueue_many",
 ) -> tuple[Any, bool]:
-    """Check that one transaction can write all calls, and return its `connection` and `detached`."""
+    """Check that one transaction can write all calls. Return their shared `connection` and `detached` options."""
     job = options = None
     for index, call in enumerate(calls):
         if type(call) is not Call:

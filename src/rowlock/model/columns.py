@@ -15,7 +15,7 @@ from rowlock.model.validation import did_you_mean, shown
 def table_of(given: object, *, what: str, shared_table_hint: str = "") -> Table[Any]:
     """Return the table of a SQLAlchemy Table or mapped class.
 
-    `shared_table_hint` says how to tell the rows apart if classes share a table. Raises `DeclarationError`.
+    `shared_table_hint` extends the error message for single-table inheritance. Raises `DeclarationError`.
     """
     if isinstance(given, Table):
         return cast("Table[Any]", given)
@@ -61,8 +61,8 @@ def column_of(given: object, table: Table[Any], name: object, *, what: str) -> C
 
 def _column(thing: object, table: Table[Any]) -> Column[Any] | None:
     """Resolve a column or a model's attribute to the table's column."""
-    # Don't ask the mapper for its attributes. It would look for every class that its relationships name, and a module
-    # that declares a queue may be imported before they exist.
+    # Avoid the mapper's attribute list. Reading it resolves all relationships, and their target classes may not be
+    # defined yet when the queue is declared.
     prop: Any = getattr(thing, "prop", None)
     element: Any = getattr(thing, "__clause_element__", None)
     clause: Any = thing

@@ -93,7 +93,7 @@ class Context:
     """When this attempt times out, in UTC."""
     queue: str
     database: str
-    """The name of the database that has the job. For a listed schema, it is like "default.t7"."""
+    """The name of the database that has the job. A tenant schema is appended, as in "default.t7"."""
     schema: str | None
     """The job's schema, one of `database.<name>.schemas`. None in the database's main schema."""
     run_at: datetime
@@ -181,12 +181,12 @@ class Context:
         """Report progress: `ctx.progress(3, 10, "page 3")`.
 
         It returns at once, and can be called as often as you like: the worker writes the latest report once a second.
-        `app.jobs.get(id).progress` has it. It does nothing for rows of your own tables.
+        Read the report from `app.jobs.get(id).progress`. For rows of your own tables, this call does nothing.
 
         Args:
             done: How many steps are done, 0 or more.
             total: How many steps there are, 0 or more. None if that is unknown.
-            note: A string for people. The first 500 characters are kept.
+            note: A human-readable status. The first 500 characters are kept.
 
         Raises:
             ArgumentError: A number is below 0, or a value has a wrong type.
@@ -232,7 +232,7 @@ class Context:
 
         The first reason is kept. Only `StopReason.LOST` overrides it.
         """
-        # Set the reason first, so that another thread that sees `stopping` finds it.
+        # Set the reason first, so that another thread that sees `stopping` also sees the reason.
         if self._stop_reason is None or reason is StopReason.LOST:
             self._stop_reason = reason
         self._stopping = True

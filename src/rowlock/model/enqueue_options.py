@@ -80,7 +80,7 @@ class EnqueueOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
     """A small dict of strings, for example a trace context: at most 32 entries and 8 KiB."""
     batch: Batch | None
-    """The batch that the job belongs to: that of `app.batch(…)`, or `ctx.batch` in a handler."""
+    """The batch that the job belongs to: the handle from `app.batch(…)`, or `ctx.batch` in a handler."""
     schema: str | None
     """One of `database.<name>.schemas`. The default is the schema of the `batch`, else of `app.in_schema` or the
     running handler, else the database's main schema."""
@@ -219,7 +219,7 @@ def instant(value: object, *, what: str) -> datetime:
 
 
 def _delay_ms(value: object, *, what: str) -> int:
-    """Return the delay in milliseconds. A negative delay, such as a late `start - now`, means now."""
+    """Return the delay in milliseconds. A negative delay, such as `start - now` for a past start, means now."""
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
     if isinstance(seconds, int | float) and -math.inf < seconds < 0:
         return 0
@@ -240,7 +240,7 @@ def with_headers(request: EnqueueRequest, headers: object) -> EnqueueRequest:
 
 
 def headers_text(value: object, batch: Batch | None) -> str | None:
-    """Return checked headers as they are stored. Raises EnqueueValueError."""
+    """Validate the headers and add the batch id. Return JSON, or None without headers. Raises EnqueueValueError."""
     headers = check_headers(value, what="headers", error_class=EnqueueValueError)
     headers.pop(HEADER, None)  # drop the batch id, because a handler may forward all of `ctx.headers`
     if batch is not None:

@@ -20,7 +20,7 @@ ERROR_CLASS_LIMIT = 200
 LOCATION_LIMIT = 1_000
 MAX_FRAMES = 5
 _FRAME_SEPARATOR = " <- "
-"""Part of the format of the column `error_location`."""
+"""Separates the stack frames in the `error_location` column."""
 LOCATION = "rowlock_location"
 """The name of the attribute that carries an exception's source location from a handler process."""
 CLASSES = "rowlock_classes"
@@ -41,7 +41,7 @@ def _storable(text: str) -> str:
 
 
 def error_class(error: BaseException) -> str:
-    """Return the dotted path of the exception's class, as the record keeps it."""
+    """Return the dotted path of the exception's class, in the form that is stored with the job."""
     return class_path(type(error))
 
 
@@ -51,7 +51,7 @@ def class_path(cls: type) -> str:
 
 
 def class_paths(error: BaseException) -> frozenset[str]:
-    """Return the paths of the exception's class and its bases. A group also has those of its members."""
+    """Return the dotted paths of the exception's class and its bases, including those of exception group members."""
     cls = type(error)
     members = cast("BaseExceptionGroup[BaseException]", error).exceptions if issubclass(cls, BaseExceptionGroup) else ()
     original = object.__getattribute__(error, "__dict__").get(CLASSES, ())
@@ -156,7 +156,7 @@ def _package(frame: FrameType) -> str:
 
 
 def _is_internal(frame: FrameType) -> bool:
-    """Return whether a frame is part of running a handler. The demo's jobs count as the user's code."""
+    """Return whether a frame belongs to Rowlock or contextlib. The demo's jobs count as the user's code."""
     return _package(frame) in {"rowlock", "contextlib"} and not _module(frame).startswith("rowlock.demo.")
 
 

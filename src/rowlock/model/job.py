@@ -64,7 +64,7 @@ class ResultCodec(Protocol):
     """Encodes and decodes the return values of one job."""
 
     def outcome_of(self, value: Any, max_bytes: int) -> Any:
-        """Return what the handler returned as an outcome."""
+        """Convert the handler's return value to an outcome."""
         ...
 
     def decode(self, text: bytes | str) -> Any:
@@ -121,7 +121,7 @@ class Enqueuer(Protocol):
 
 
 class Owner(Protocol):
-    """The group that a job is declared on. It has no application until one includes it."""
+    """The group that a job is declared on. Its `app` is None until an application includes the group."""
 
     @property
     def app(self) -> Enqueuer | None:
@@ -174,8 +174,8 @@ class ConfiguredJob(Generic[P]):
                 Rowlock's own.
             detached: Ignore a bound connection.
             **options: `key`, `delay`, `run_at`, `debounce`, `debounce_max`, `expires`, `timeout`, `priority`, `queue`,
-                `lock`, `headers` and `batch`. `EnqueueOptions` has their units and bounds. Each replaces the same
-                option of an earlier `using`.
+                `lock`, `headers`, `batch` and `schema`. `EnqueueOptions` has their units and bounds. Each replaces
+                the same option of an earlier `using`.
 
         Returns:
             A new object with `enqueue`, `enqueue_many`, their async forms, `prepare` and `using`.
@@ -318,7 +318,7 @@ class ConfiguredJob(Generic[P]):
         )
 
     def _app(self) -> Enqueuer:
-        return self._job._app()  # noqa: SLF001 - a job overrides this
+        return self._job._app()  # noqa: SLF001 - `Job` overrides this method
 
     def _read(self, options: Mapping[str, Any]) -> dict[str, Any]:
         job = self._job
@@ -374,7 +374,7 @@ class ConfiguredJob(Generic[P]):
         ]
 
     def _complete(self, call: Call) -> Call:
-        """Return a prepared call with these options as its defaults."""
+        """Apply this object's `using` options to a prepared call. The call's own options take precedence."""
         if call.job is not self._job:
             raise EnqueueValueError(f"job {self._job.name!r}: {call!r} is of another job; use app.enqueue_many")
         if not self._fields:
@@ -427,7 +427,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self.names: tuple[str, ...] = (name, *policy.aliases)
         """The job's name and its aliases. Calls stored under any of them belong to it, and share its keys."""
         self.schedule: Any = schedule
-        """The checked times, `catch_up`, `catch_up_max` and `overlap` of a scheduled job, else None."""
+        """The validated schedule, with its `catch_up`, `catch_up_max` and `overlap`. None if the job has none."""
         self._parameters = versions.present
         self.dedupe_ms: int = whole_ms(policy.dedupe_for)
         self.lock: Template | None = policy.lock
@@ -516,7 +516,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
 
     @contextmanager
     def _override_handler(self, handler: Any) -> Generator[None]:
-        """Use the test kit's wrapper of the handler, in workers that are created during the block."""
+        """Replace the handler for workers that are created during the block. Only the test kit uses this."""
         own, self._handler = self._handler, handler
         try:
             yield
@@ -526,7 +526,8 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     def _caller(self, payload_max: int) -> Callable[[Arguments, Any], Any]:
         """Return the function that every executor calls with decoded arguments and a Context.
 
-        It is async if the handler is, and returns None or an outcome. A kept result can have `payload_max` bytes.
+        The function is async if the handler is, and returns None or an outcome. `payload_max` is the max size of
+        a stored result, in bytes.
         """
         handler: Any = self.handler
         call = self._parameters.call
@@ -544,7 +545,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
 
     @property
     def _template_fields(self) -> tuple[str, ...]:
-        """The names that a lock or a limit can use: the parameters, and the fields of the first one."""
+        """The placeholders for lock and limit templates: parameter names, and the first parameter's field names."""
         return tuple(dict.fromkeys((*self._parameters.names, *self._parameters.fields)))
 
     @property
@@ -557,10 +558,10 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         return self._versions.knows(fingerprint, schemas)
 
     def _decode(self, fingerprint: str, payload: bytes | str) -> Arguments:
-        """Return the arguments of a stored payload by name. Those of a signature in `accepts` are converted.
+        """Decode a payload to arguments by name. A payload of an earlier signature (`accepts`) is converted.
 
         Raises CorruptPayload; LookupError for an unknown fingerprint; TypeError if an upgrade function
-        returns something else than arguments of this job; and whatever an upgrade function raises.
+        returns something other than arguments of this job; and whatever an upgrade function raises.
         """
         return self._versions.decode(fingerprint, payload, self._encode_upgraded)
 

@@ -56,7 +56,7 @@ class DeclareOptions(TypedDict, total=False):
     function)`. The function returns `job.prepare(…)`, or the job's first argument.
     """
     database: str
-    """The configured database that keeps the jobs. If not given, the group's."""
+    """The name of the database that stores the jobs. The default is the group's database."""
     queue: str
     """The queue's name, 1..128 bytes; "default" if not given."""
     priority: int
@@ -129,9 +129,9 @@ class Policy:
 
 
 def read_policy(options: Mapping[str, object], known: frozenset[str], *, job: str, name: str, database: str) -> Policy:
-    """Check the engine's `options`, and refuse names that aren't `known`.
+    """Validate the job options that the engine handles, and reject option names that aren't in `known`.
 
-    `job` is the message prefix, and `database` is the group's.
+    `job` is the message prefix, and `database` is the default from the job's group.
 
     Raises `DeclarationError`.
     """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def job_label(id: object, job: str | None, database: str | None) -> str:
-    """Return how the log names a job. Ids repeat in each database and schema, so all but the default are named."""
+    """Return a job's label for log messages. It names a non-default database, because ids repeat across databases."""
     return f"job {id} ({job!r})" + ("" if database in (None, "default") else f" in {database}")
 
 

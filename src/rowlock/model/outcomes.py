@@ -40,7 +40,7 @@ class Outcome(Exception):  # noqa: N818  # a handler's answer, not an error
     __str__ = __repr__
 
     def __reduce__(self) -> tuple[object, ...]:
-        # Copy without calling `__init__`, whose parameters differ from the exception's `args`.
+        # Copy and unpickle without calling `__init__`, whose parameters differ from the exception's `args`.
         return _copied, (type(self), self.args, vars(self))
 
 

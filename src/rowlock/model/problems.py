@@ -1,4 +1,4 @@
-"""One finding of the diagnosis that `app.status()`, `rowlock status` and the dashboard's overview share."""
+"""The problems that `app.status()`, `rowlock status` and the dashboard's overview report."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Problem:
     advice: str
     """What to do, in full sentences."""
     command: tuple[str, ...] = ()
-    """The arguments of the `rowlock` command that is the next step, without the application."""
+    """The arguments of the suggested `rowlock` command, without the application argument."""
     needs_attention: bool = True
     """False for a notice, such as a few retrying jobs."""
     count: int = 0
@@ -56,11 +56,11 @@ class Problem:
     """The queue table, if `queue` names a subscription."""
     job: str | None = None
     job_id: int | None = None
-    """A job that shows the cause."""
+    """The id of a job to inspect for the cause."""
 
 
 def database_option(database: str | None) -> tuple[str, ...]:
-    """Return the option that sends a command to this database. Without it, an id would mean another job."""
+    """Return the `--database` option for a suggested command, or nothing for the default database."""
     return () if database in (None, "default") else ("--database", database)
 
 

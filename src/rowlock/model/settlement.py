@@ -83,7 +83,7 @@ class TimedOut:
     """The handler exceeded its timeout. Its later result is ignored."""
 
     stopped: BaseException | None = None
-    """What the handler raised when it was stopped. It shows where the handler was."""
+    """What the handler raised when it was stopped. The traceback shows where it was interrupted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class Blocked:
 class Cancelled:
     """An operator cancelled the job, and its handler didn't succeed.
 
-    `started` is False if the handler never began. Then the attempt isn't spent.
+    `started` is False if the handler never began. Then the attempt isn't counted.
     """
 
     started: bool = True
@@ -105,7 +105,7 @@ class Cancelled:
 
 @dataclass(frozen=True, slots=True)
 class Interrupted:
-    """The worker requeues the job. The attempt isn't spent, and the job keeps its place.
+    """The worker requeues the job. The attempt isn't counted, and the job keeps its `run_at`.
 
     `started` is True if the handler had started, and a shutdown or a failing database ended it. Such interruptions are
     counted in `handed_back`.
@@ -121,7 +121,7 @@ End = Returned | Raised | TimedOut | Blocked | Cancelled | Interrupted
 
 
 class Settlement(msgspec.Struct, frozen=True, gc=False):
-    """The new state of a job after its attempt. It is a value, and only the store writes it.
+    """The new state of a job after its attempt. This is plain data, which the store writes to the job's row.
 
     If it is pending and has neither `delay_ms` nor `at`, the job keeps its `run_at`.
     """
@@ -143,7 +143,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     refund: bool = False
     """Whether this attempt is excluded from the job's attempt count."""
     handed_back: bool = False
-    """A shutdown or an outage requeued the job. From the 10th time on, the store counts the attempt."""
+    """Whether a shutdown or an outage requeued the job. From the 10th such requeue on, each uses up an attempt."""
     category: ErrorCategory | None = None
     error_class: str | None = None
     summary: str | None = None
@@ -172,8 +172,8 @@ def decide(
 ) -> Settlement:
     """Return the settlement of an attempt that ended in `end`. Never raises, whatever the handler did.
 
-    `attempt` is 1 for the first. Without `max_attempts`, no attempt is the last. `jitter` is a random number in 0..1.
-    `keep_texts` keeps the texts of all exceptions, which can be secret.
+    `attempt` is 1 for the first. Without `max_attempts`, attempts are unlimited. `jitter` is a random number in 0..1.
+    `keep_texts` stores every exception's message and traceback, which can contain secrets.
     """
     last = max_attempts is not None and attempt >= max_attempts
 

@@ -93,7 +93,7 @@ def is_annotated_as(cls: type, annotation: Any) -> bool:
 def names_around(handler: object, local_names: Mapping[str, Any]) -> dict[str, Any]:
     """Return the extra namespace for resolving annotations, so that types can be defined inside a function.
 
-    These are the local names at the declaration, and those of the enclosing functions that the handler uses.
+    The namespace has the local variables at the declaration, and the handler's closure variables.
     """
     found = dict(local_names)
     function = inspect.unwrap(handler) if callable(handler) else handler
@@ -172,7 +172,7 @@ def name_of(annotation: Any) -> str:
 
 
 def members_of(annotation: Any) -> Iterator[Any]:
-    """Yield the types that an annotation allows: the members of a union, or the only one."""
+    """Yield the types that an annotation allows: the members of a union, or else the annotation itself."""
     plain = plain_type(annotation)
     if get_origin(plain) in (Union, types.UnionType):
         for member in get_args(plain):

@@ -45,7 +45,7 @@ def local_names(frame: FrameType) -> dict[str, Any]:
 def import_name(module: Mapping[str, Any]) -> str:
     """Return the name under which other programs import a module, given its globals.
 
-    Records are stored under this name, so it must not depend on how the program was started. Python calls a module
+    Default job names include this name, so it must not depend on how the program was started. Python calls a module
     `__main__` if it was run by `python -m newsroom.main`, and `newsroom.main` in every process that imports it.
     """
     name: str = module.get("__name__") or "__main__"

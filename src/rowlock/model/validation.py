@@ -48,7 +48,7 @@ def counted(number: int, noun: str) -> str:
 def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return a "did you mean" suffix with the closest match, or "" if nothing is similar.
 
-    A name without its module is similar, too: for `nightly`, that is `shop.jobs.nightly`.
+    An unqualified name also matches: `nightly` suggests `shop.jobs.nightly`.
     """
     words = list(known)
     near = [word for word in words if word.endswith(f".{name}")] or difflib.get_close_matches(name, words, n=1)

@@ -38,7 +38,7 @@ class AppReference(NamedTuple):
             return None
 
     def resolve(self, module: ModuleType) -> object:
-        """Return what the reference names in its imported module. For a Flask application, return its extension."""
+        """Look up the attribute in `module`, and call it if needed. For a Flask app, return Rowlock's extension."""
         found = attrgetter(self.attribute)(module)
         if self.arguments is not None:
             found = found(*self.arguments[0], **self.arguments[1])

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 PACE_S = 0.95
-"""The minimum interval between writes. It is just under 1 s, because the buffer is checked at least once a second."""
+"""The minimum interval between writes. Just under 1 s, so that a check once a second doesn't skip every other write."""
 
 
 class AttachmentBuffer:

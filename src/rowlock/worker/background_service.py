@@ -30,7 +30,7 @@ MIN_POLL_S = 0.005
 
 
 def adaptive_interval(work: float, longest_s: float) -> float:
-    """Return an adaptive poll interval: half the time since the last activity at `work`, up to `longest_s`."""
+    """Return an adaptive poll interval: half the time since `work` (the last activity), up to `longest_s`."""
     return min(longest_s, max(MIN_POLL_S, (monotonic() - work) / 2))
 
 
@@ -43,7 +43,7 @@ class Service(ABC):
     longest_backoff_s = LONGEST_PAUSE_S
     """The longest pause after a database failure."""
     max_idle_pause_s = 30.0
-    """In one of many idle schemas, pauses are extended up to this length."""
+    """The upper bound for extending this service's poll interval while its tenant schema is idle."""
 
     def __init__(self, db: Database, health: ServiceHealth) -> None:
         self.db = db
@@ -54,14 +54,14 @@ class Service(ABC):
         self._pause: asyncio.Future[None] | None = None
 
     def limit_queries(self, limiter: QueryLimiter) -> None:
-        """Let each query of `query` wait for a permit. Call this before the start."""
+        """Make `query` wait for a permit from `limiter`. Call this before starting the service."""
         self._limiter = limiter
 
     async def query(self, statement: Coroutine[Any, Any, T], seconds: float | None = None) -> T:
         """Await a query with a timeout. See `ServiceHealth.query`."""
         if self._limiter is None:
             return await self.health.query(statement, seconds)
-        with closing(statement):  # it may never get a permit
+        with closing(statement):  # close the coroutine even if it is never awaited
             async with self._limiter.permit():
                 return await self.health.query(statement, seconds)
 
@@ -90,7 +90,7 @@ class Service(ABC):
                     if self._limiter is not None:
                         pause_s = self._limiter.pause(pause_s, self.max_idle_pause_s)
                 except Exception as error:
-                    # A new connection can need a thread: to resolve a host name, or for SQLite.
+                    # Also back off on a resource shortage: connecting can need a thread, for DNS or for SQLite.
                     if not isinstance(error, DATABASE_FAILURES) and shortage_of(error) is None:
                         raise
                     pause_s = min(self.health.failed(error), self.longest_backoff_s)

@@ -32,7 +32,7 @@ class ConnectionBudget(NamedTuple):
 
     @property
     def connections(self) -> int:
-        """All connections, except those for renewal and the listener."""
+        """The required pool size. Lease renewal and the listener use additional connections."""
         return self.slots + PER_CONSUMED_TABLE * self.consumed_tables + PER_DATABASE
 
 

@@ -77,7 +77,7 @@ class DatabaseWorker:
         self._serving: list[Service] = [self._heartbeat]
         """The services that must run until the last attempt has finished."""
         group.subscribe(db, self._wake)
-        is_main = db.tenant is None  # the main schema starts and stops what the group shares
+        is_main = db.tenant is None  # only the main schema owns the shared listener and process pool
         self._listener = Listener(db, self._health("listener"), resources, group.wakes) if is_main else None
         self._pollers: list[Service] = [] if self._listener is None else [self._listener]
         """The services that find new work. They stop when the shutdown begins."""
@@ -203,7 +203,7 @@ class DatabaseWorker:
 
     async def leave(self) -> None:
         """Record this worker's exit, and flush its history counts."""
-        await end_all([self._tasks[self._heartbeat]])  # otherwise a late heartbeat could undo the exit
+        await end_all([self._tasks[self._heartbeat]])  # otherwise a late heartbeat could mark this worker alive
         with suppress(*DATABASE_FAILURES):
             for service in (self._heartbeat, *self._feature_services):
                 await service.leave()
@@ -281,5 +281,5 @@ class DatabaseWorker:
         return ServiceHealth(self.outage, self._beat(service))
 
     def _beat(self, service: str, within: float = IDLE_HEARTBEAT_S) -> Beat:
-        # One tenant's failure must not make an orchestrator take the process away from the others.
+        # A failing tenant schema must not fail the health check, because the process also serves other tenants.
         return self._resources.health.beat(service + self._suffix, within, optional=self.db.tenant is not None)

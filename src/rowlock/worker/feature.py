@@ -41,7 +41,7 @@ class ServiceContext:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class ConsumedTable:
-    """A table that a feature serves as a queue, as the engine and other features see it."""
+    """A description of a table that a feature serves as a queue, for the engine and other features."""
 
     queue: str
     """The name for `--queue`, `job.queues` and pausing."""
@@ -55,7 +55,7 @@ class ConsumedTable:
     finding: Callable[[str, str], Finding]
     """Creates a finding at the handler's declaration, from a code and a message."""
     counts: Callable[[Connection, Database, Collection[State]], list[Count] | None]
-    """Counts the rows in these states. Returns None if the table can't be read. Don't call it in a snapshot."""
+    """Counts the rows in these states. Returns None if the table can't be read. Call it outside a transaction."""
 
 
 class Feature(StoreFeature):

@@ -42,7 +42,7 @@ def handle_signal(number: int, handler: Callable[[int, FrameType | None], None])
 
 
 def ignore_signal(number: int) -> None:
-    """Ignore a signal in this process only. Subprocesses would inherit SIG_IGN."""
+    """Ignore a signal in this process only. This avoids SIG_IGN, which subprocesses would inherit."""
     handle_signal(number, lambda _number, _frame: None)
 
 
@@ -71,7 +71,7 @@ def _register() -> None:
 
 
 def _block_signals() -> None:
-    """Hold signals back until the child has its own handlers. A `terminate()` right after the fork would be lost."""
+    """Block signals until the child has reset its handlers. Otherwise an immediate `terminate()` would be lost."""
     _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _handlers)
 
 

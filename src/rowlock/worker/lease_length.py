@@ -43,7 +43,7 @@ def lease_of(job: Job[Any, Any], default: timedelta, db: Database) -> timedelta:
 
 
 def effective_lease(served: DeclaredHandler, given: timedelta | None, default: timedelta, db: Database) -> timedelta:
-    """Return the lease for a handler that declared `given`. Raises `StartRefused` if that is too short."""
+    """Return the lease duration to use. `given` is the declared lease. Raises `StartRefused` if it is too short."""
     if not db.writes_alone:
         return given or default
     if given is None:
@@ -57,7 +57,7 @@ def lease_problem(served: DeclaredHandler, given: timedelta | None, db: Database
     """Return why the declared lease is too short on this database, or None."""
     if given is None or not served.transactional or not outlives_lease(served.timeout, given, db):
         return None
-    if db.clock.bound is not None:  # the test kit may use SQLite in place of a server, and gets a longer lease
+    if db.clock.bound is not None:  # in the test kit, `effective_lease` extends the lease instead
         return None
     return (
         f"{served.where}: its lease of {given.total_seconds():g} s doesn't cover "

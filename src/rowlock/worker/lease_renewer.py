@@ -38,7 +38,7 @@ RENEW_DIVISOR = 3
 
 
 class RenewalService(Protocol):
-    """A service that runs on the renewal thread, and watches over claimed records."""
+    """A service that runs on the renewal thread, and keeps or checks the claims of running attempts."""
 
     @property
     def held(self) -> Mapping[str, Attempt]:

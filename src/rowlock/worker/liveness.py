@@ -1,7 +1,7 @@
 """Proves that a worker process on this machine is dead, so that its jobs needn't wait for their leases.
 
-Each process locks a file until it dies. The only proof is that this file exists and its lock is free. A process that
-can't be seen may just be hidden (hidepid), or run on a clone of this machine.
+Each process holds a file lock for its lifetime. It counts as dead only if its file exists and is unlocked. A missing
+PID proves nothing: the process may be hidden (hidepid), or run on a clone of this machine.
 """
 
 from __future__ import annotations

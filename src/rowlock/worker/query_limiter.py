@@ -1,4 +1,4 @@
-"""Limit the connections and the time that the polls and the maintenance of many schemas use."""
+"""Limit the concurrency and frequency of background queries when a worker serves many tenant schemas."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from time import monotonic
 
 MAX_QUERIES = 2
 STALL_S = 1.0
-"""A query that takes longer is probably blocked, and no longer counts against the limit of the healthy schemas."""
+"""After this long, a query is probably blocked. Its permit is released, so that other schemas can continue."""
 IDLE_AFTER_S = 10.0
 """A schema is idle when this worker hasn't seen a job in it for this long."""
 
@@ -18,7 +18,10 @@ Preparation = Callable[[], Awaitable[None]]
 
 
 class QueryLimits:
-    """The limits that the schemas of one database share. Failing ones have their own, and can't fill the pool."""
+    """The query concurrency limits of one database.
+
+    Failing schemas have a separate semaphore, so they can't starve healthy schemas or exhaust the connection pool.
+    """
 
     def __init__(self) -> None:
         self._healthy = asyncio.Semaphore(MAX_QUERIES)
@@ -44,7 +47,7 @@ class QueryLimits:
 class QueryLimiter:
     """Runs the background queries of one schema, one at a time.
 
-    `prepare` is the schema's startup, if that has failed. It is retried before each query until it succeeds.
+    `prepare` is given if the schema's startup checks haven't passed. It runs before each query until it succeeds.
     While the schema is idle, its services pause `idle_factor` times as long.
     """
 

@@ -107,7 +107,7 @@ class JobRegistry:
         """All jobs that this application knows, including those whose handlers are in another program."""
         used = {job.limit for job in known.values()}
         self.limits = [limit for name, limit in sorted(app.declared_limits.items()) if name in used]
-        """The limits of these jobs."""
+        """The concurrency and rate limits that the known jobs use."""
         self._timeout_max_ms = settings.timeout_max_ms
         self._keep_texts = settings.errors == "full"
 
@@ -244,7 +244,7 @@ def _overrun(milliseconds: int | None) -> timedelta | None:
 
 
 def served_databases(app: AppView) -> dict[str, Database]:
-    """Return the databases, and the listed schemas that `runtime.schemas` allows. Raises `StartRefused`."""
+    """Return the databases, and the tenant schemas that `runtime.schemas` allows. Raises `StartRefused`."""
     known = {name for db in app.databases.values() for name in (db.tenant, db.schema)}
     if unknown := [name for name in app.settings.runtime.schemas or () if name not in known]:
         raise StartRefused(f"schema {unknown[0]!r} can't be served; add it to database.<name>.schemas in the settings")

@@ -19,13 +19,13 @@ if TYPE_CHECKING:
     from rowlock.worker.resources import WorkerResources
 
 IDLE_BUDGET = 3
-"""All idle schemas together cost about as much as this many. With more schemas, each is polled less often."""
+"""With more tenant schemas than this, idle ones are polled less often, so that their total poll rate stays constant."""
 
 
 class SchemaGroup:
-    """The slots, handler connections, handler processes and listener of a database and its listed schemas.
+    """The slots, handler connections, handler processes and listener of a database and its tenant schemas.
 
-    `tenants` has the listed schemas that share the slots by name, each with its startup if that has to be retried.
+    `tenants` maps each tenant schema's name to a function that retries its startup, or to None if it is ready.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class SchemaGroup:
         if tenants:
             self.limiters[db.name] = QueryLimiter(limits)
         self.wakes: dict[Database, Wake] = {}
-        """The callbacks of the listener."""
+        """The callback that the listener calls after an enqueue, for each schema."""
 
     def subscribe(self, db: Database, wake: Wake) -> None:
         """Let the listener call `wake` after an enqueue into this schema."""

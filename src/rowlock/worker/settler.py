@@ -36,7 +36,7 @@ MAX_DEFERRED = 32
 MAX_DEFER_S = 0.1
 """How long a success may wait for a claim to write it.
 
-The limit applies to the claim's start, and again to its result. After that, the settler writes the success itself.
+It waits this long for a claim to start, and as long again for the claim to finish. Then the settler writes it.
 """
 
 

@@ -34,8 +34,8 @@ async def bounded(db: Database, statement: Coroutine[Any, Any, T], seconds: floa
 async def end_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
     """Cancel tasks until all of them have ended.
 
-    Cancelling once isn't always enough. Before Python 3.12, `asyncio.wait_for` forgets a cancellation that comes just
-    when its task is done. Drivers use it to connect, and the cancelled task would then go on.
+    Cancelling once isn't always enough. Before Python 3.12, `asyncio.wait_for` swallows a cancellation that arrives
+    just as its task finishes. Drivers use `wait_for` to connect, so a cancelled task could keep running.
     """
     left = set(tasks)
     while left:

@@ -104,7 +104,7 @@ class Worker:
             self.served[database] = []
 
     def prepare_later(self, db: Database, prepare: Preparation) -> None:
-        """Serve this listed schema only after `prepare` has succeeded. The running worker retries it."""
+        """Serve this tenant schema only after `prepare` has succeeded. The running worker retries it."""
         self._unprepared[db.name] = prepare
 
     def acquire_locks(self) -> None:
@@ -305,7 +305,7 @@ class Worker:
         if self._renewer is not None:
             self._renewer.stop()
         await end_all(self._feature_tasks)
-        for pipeline in reversed(self.pipelines):  # a main schema closes what its listed schemas use
+        for pipeline in reversed(self.pipelines):  # stop tenant schemas first: the main schema closes shared resources
             await pipeline.stop()
         if self._renewer is not None:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
@@ -334,7 +334,7 @@ class Worker:
             await pipeline.flush()
 
     async def _leave(self) -> None:
-        for pipeline in sorted(self.pipelines, key=lambda each: each.outage.is_recent):  # a failing one may hang
+        for pipeline in sorted(self.pipelines, key=lambda each: each.outage.is_recent):  # failing databases last
             await pipeline.leave()
 
     async def _drain_round(self, limit: int) -> int:

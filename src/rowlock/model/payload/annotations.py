@@ -29,7 +29,7 @@ class Place:
 
 
 def field_hints(tp: Any, place: Place, localns: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return the annotations of a class or a closed generic of one, inherited ones included.
+    """Return the annotations of a class, or of a parameterized generic like `Box[int]`, including inherited ones.
 
     Raises `DeclarationError` if a name can't be found.
     """

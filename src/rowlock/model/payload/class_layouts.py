@@ -37,7 +37,7 @@ def reader_of(cls: Any) -> Callable[[Any, Any, Place, Locals], Layout] | None:
 
 
 def layout_of(tp: Any, cls: type, place: Place, localns: Locals) -> Layout | None:
-    """Return the layout of a payload class or of a closed generic of one; None for other classes."""
+    """Return the layout of a payload class, which may be parameterized like `Box[int]`. None for other classes."""
     read = reader_of(cls)
     if read is None:
         return None
@@ -51,8 +51,8 @@ def layout_of(tp: Any, cls: type, place: Place, localns: Locals) -> Layout | Non
 def _builder(make: Callable[..., Any], put: Callable[[Any, str, Any], None] | None) -> Callable[[dict[str, Any]], Any]:
     """Return a function that creates an instance from the values of its fields.
 
-    A constructor may change the values, for example count or hash them. It already did so before the record was
-    enqueued, so `put` restores the stored values.
+    A constructor may transform the values, for example hash them. The stored values were already transformed before
+    the enqueue, so `put` writes them back to undo the second transformation.
     """
     if put is None:
         return lambda values: make(**values)
@@ -103,7 +103,7 @@ def _typed_dict(tp: Any, cls: Any, place: Place, localns: Locals) -> Layout:
 
 
 def _without_qualifiers(hint: Any) -> tuple[Any, bool | None]:
-    """Return the annotation without Required, NotRequired and ReadOnly, and whether it said that it is required."""
+    """Strip Required, NotRequired and ReadOnly. Also return whether the key is required, or None if unspecified."""
     origin = get_origin(hint)
     if origin is Annotated:
         inner, required = _without_qualifiers(hint.__origin__)
@@ -183,7 +183,7 @@ def _with_enum_values(hint: Any) -> Any:
     if origin is Annotated:
         return Annotated[_with_enum_values(args[0]), *args[1:]]
     if origin in (Union, types.UnionType):
-        return Union[tuple(map(_with_enum_values, args))]  # noqa: UP007 - the members are known only now
+        return Union[tuple(map(_with_enum_values, args))]  # noqa: UP007 - the members are computed at run time
     if args and origin in (list, tuple, set, frozenset):
         return types.GenericAlias(origin, tuple(map(_with_enum_values, args)))
     return types.GenericAlias(dict, (args[0], _with_enum_values(args[1]))) if args and origin is dict else hint
@@ -194,7 +194,7 @@ def _validator_by_name(cls: Any) -> Callable[[dict[str, Any]], Any]:
     if "by_name" in inspect.signature(sys.modules["pydantic"].BaseModel.model_validate).parameters:
         return lambda values: cls.model_validate(values, by_name=True, by_alias=False)
 
-    def validate(values: dict[str, Any]) -> Any:  # before pydantic 2.11, each value must stand under its alias
+    def validate(values: dict[str, Any]) -> Any:  # before pydantic 2.11, each value must be keyed by its alias
         data: dict[Any, Any] = {}
         for name, value in values.items():
             alias = cls.model_fields[name].validation_alias or name

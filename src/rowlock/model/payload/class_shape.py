@@ -17,7 +17,7 @@ _Convert = Callable[[Any], Any]
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The fields of a payload class with their annotations in order, and the way to make an instance."""
+    """A payload class's fields, their annotations in order, and a function that creates an instance."""
 
     cls: type
     hints: dict[str, Any]
@@ -50,7 +50,7 @@ class ClassShape:
         self.shape = Shape("payload class", encode, decode, self._schema)
 
     def fill(self, fields: dict[str, Shape]) -> None:
-        """Set the shapes of the fields. This isn't part of the constructor, because they may refer to this class."""
+        """Set the fields' codecs. This is a separate step, because a field of a recursive class needs this codec."""
         self._fields = fields
         self._encoders = [(name, shape.encode) for name, shape in fields.items()]
         self._decoders = [(name, shape.decode) for name, shape in fields.items()]

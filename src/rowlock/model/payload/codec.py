@@ -1,7 +1,7 @@
 """The codec of payloads: it compiles a declared type, encodes its values and decodes stored payloads.
 
 Each annotation is compiled once into a tree of shapes. Encoding goes from the value to plain JSON to text, and decoding
-goes back. It is strict: every field is written, only one with a default may be missing, and nothing else is allowed.
+reverses that. Encoding writes every field. Decoding rejects unknown fields, and missing fields without a default.
 Errors name a path and a rule, never a value.
 """
 
@@ -138,7 +138,7 @@ def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) 
 def wire_type(tp: Any, *, where: str, localns: Mapping[str, Any] | None = None) -> WireType[Any]:
     """Return the codec of a type. Each type is compiled once.
 
-    `tp` is a payload class, a closed generic of one, or the type of a single value. `where` is the message prefix, as
+    `tp` is a payload class, possibly parameterized, or the type of a single value. `where` is the message prefix, as
     in "job news.publish". `localns` has names of an enclosing function that annotations use.
 
     Raises `DeclarationError`, with the path to the field.

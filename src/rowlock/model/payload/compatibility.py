@@ -1,4 +1,4 @@
-"""Compare schemas: can a payload that was stored under one be read under another, with the same meaning?"""
+"""Check whether a payload stored with one schema can be decoded with another, without changing its meaning."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ _TYPES_OF_KIND = {
 
 
 def fits(stored: Any, wanted: Any) -> bool:
-    """Return whether payloads of the `stored` schema can be read as `wanted`, whose fields with defaults are marked.
+    """Return whether payloads of the `stored` schema can be decoded with the `wanted` schema.
 
-    An untyped value fits nearly every type here. Decoding then checks the value itself.
+    `wanted` must be built with `MARK_DEFAULTS`. An untyped value matches nearly every type here, and is only validated
+    when it is decoded.
     """
     return _Comparison().fits(stored, wanted, (), ())
 
@@ -73,7 +74,7 @@ def _parts(schema: Any) -> list[Any]:
 def _reads_untyped(schema: Any) -> bool:
     """Return whether an untyped value can be read as this type.
 
-    Untyped strings aren't base64, and untyped objects have no union tag.
+    Bytes and tagged unions can't be, because an untyped value is stored without base64 encoding or a union tag.
     """
     return _kind(schema) not in ("bytes", "tagged") and all(map(_reads_untyped, _parts(schema)))
 

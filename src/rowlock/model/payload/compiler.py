@@ -50,7 +50,7 @@ _MAPPINGS = (dict, abc.Mapping, abc.MutableMapping)
 
 
 class Compiler:
-    """Compiles one declaration. `localns` has names that annotations may use besides their module's."""
+    """Compiles the types of one declaration. `localns` is an extra namespace for resolving annotations."""
 
     def __init__(self, localns: Mapping[str, Any] | None) -> None:
         self._localns = localns
@@ -69,7 +69,7 @@ class Compiler:
             raise place.error("the type never ends; flatten it") from None
 
     def shape(self, tp: Any, place: Place, module: str = "") -> Shape:
-        """Return the shape of an annotation in a class of `module`, or outside of any class."""
+        """Return the codec of an annotation. `module` is the enclosing class's module, or "" outside a class."""
         if place.depth > _DEPTH_LIMIT:
             raise place.error(f"the type is nested more than {_DEPTH_LIMIT} levels deep, or never ends; flatten it")
         origin = get_origin(tp)
@@ -146,7 +146,7 @@ class Compiler:
         raise place.error("the keys of a dict must be stored as str or as int; use such a type, or a list of pairs")
 
     def _class(self, tp: Any, cls: Any, place: Place) -> Shape:
-        # All datetimes in payloads are aware anyway.
+        # Treat pydantic's AwareDatetime as datetime, whose codec already requires a time zone.
         is_aware = (cls.__module__, cls.__name__) == ("pydantic.types", "AwareDatetime")
         scalar = SCALARS.get(datetime if is_aware else cls)
         if scalar is not None:
@@ -199,7 +199,7 @@ class Compiler:
 
 
 def _label(tp: Any) -> str:
-    """Return the name of a type in a payload or a schema. It has no module, and is the same in every Python."""
+    """Return the name of a type in a payload or a schema. It is independent of module and Python version."""
     for marker in getattr(tp, "__metadata__", ()):
         if isinstance(marker, ModelId):
             return repr(marker)

@@ -1,6 +1,6 @@
 """Codecs (shapes) for containers and constants: optional, list, tuple, set, dict, Enum, Literal and Id.
 
-A path is built only if something doesn't fit: each level adds its part to the `TypeMismatch` that passes through it.
+A field's path is built only on an error: each container prepends its segment as the `TypeMismatch` propagates.
 """
 
 # This module checks values of any type, so pyright's "Unknown" is expected here.
@@ -19,8 +19,8 @@ from rowlock.model.payload.model_id import why_forbidden
 from rowlock.model.payload.scalars import SCALARS
 from rowlock.model.payload.shape import Shape, TypeMismatch, wrong_json, wrong_kind
 
-# The maximum nesting depth of objects and arrays in the payload of a recursive type. The limit is the same in
-# both directions, so an accepted value can be decoded again, however full the caller's stack is.
+# The maximum nesting depth of objects and arrays in the payload of a recursive type. Encoding and decoding
+# share this fixed limit, so whether a value is accepted doesn't depend on the caller's stack depth.
 NESTING_LIMIT = 100
 
 _Convert = Callable[[Any], Any]

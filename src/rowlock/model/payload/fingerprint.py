@@ -1,7 +1,7 @@
 """The fingerprint of a payload's schema.
 
-The shapes of a type describe themselves as a JSON value. It contains only what matters for the stored payload, so equal
-schemas have equal fingerprints, however they are written.
+A schema is a JSON description of a type. It contains only what affects the stored payload, so equivalent
+annotations, such as `Optional[int]` and `int | None`, have the same fingerprint.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ DEFAULT = "has a default"
 
 
 def canonical(schema: Schema) -> str:
-    """Return a schema as it is stored: ASCII with sorted names, the same for any order of fields and any Python."""
+    """Serialize a schema as canonical JSON, which is independent of field order and Python version."""
     return json.dumps(schema, sort_keys=True, separators=(",", ":"), ensure_ascii=True, allow_nan=False)
 
 

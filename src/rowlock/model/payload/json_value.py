@@ -21,7 +21,7 @@ _SCALARS = {cls: SCALARS[cls].encode for cls in (bool, int, float, str)}
 
 
 class _NotJson(TypeMismatch):
-    """A value isn't JSON. `_encode` adds a suggested annotation, because it has the whole value."""
+    """A value isn't JSON. `_encode` catches this error, and suggests an annotation for the top-level value."""
 
 
 def _encode(value: Any) -> Any:

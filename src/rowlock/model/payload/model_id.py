@@ -85,11 +85,11 @@ if TYPE_CHECKING:
 else:
 
     class Id:
-        """`Id[Article]`: the id of an `Article`, and of nothing else.
+        """`Id[Article]`: an annotation for the primary key of an `Article`.
 
-        The payload has the plain key. A type checker sees the plain type, too: int, unless you write another one, as in
-        `Id[Article, UUID]`. At run time, the type is the second parameter, that of the mapped primary key, or that of
-        the class's annotation `id`; else it is int. Ids of two models are two types in the payload's schema.
+        The payload stores the plain key. A type checker sees an int, unless you give another key type, as in
+        `Id[Article, UUID]`. Without one, the run-time key type comes from the mapped primary key or the class's `id`
+        annotation, and defaults to int. In the payload's schema, ids of different models are different types.
 
         A composite primary key is refused, and so is a second parameter that contradicts the mapped key.
         """
@@ -105,8 +105,8 @@ else:
                 raise DeclarationError(f"Id takes a class, not {model!r}; write Id[Model]")
             if key is not None and key not in KEY_TYPES:
                 raise DeclarationError(f"the key type of {model!r} in Id must be int, str or UUID, not {key!r}")
-            # pydantic and msgspec need the key type now. If it isn't known yet, they see int, and it is checked later,
-            # when the payload's type is declared.
+            # pydantic and msgspec need the key type now, so fall back to int if it can't be resolved yet. The real
+            # key type is checked when the job is declared.
             early = key or int
             if key is None and isinstance(model, type):
                 try:

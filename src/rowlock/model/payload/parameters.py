@@ -1,6 +1,6 @@
-"""The parameters of a job as its payload: one JSON object, by name.
+"""Store a job's arguments as its payload: one JSON object, keyed by parameter name.
 
-Only arguments that were given are stored. A default belongs to the function, and may be a sentinel or a secret.
+Only arguments that were given are stored. Defaults aren't, because a default may be a sentinel or a secret.
 `*args` is stored as an array and `**kwargs` as an object, each under its own name.
 """
 
@@ -57,7 +57,7 @@ class Parameters(WireType[Arguments]):
         self.late = None if late_class is None else _annotated_as(late_class, parameters, where)
         """The name of the parameter that gets a `LateArgument`."""
         self.placeholder = None if late_class is None else late_class._placeholder()  # noqa: SLF001
-        """That parameter's value in a prepared call that leaves it out."""
+        """The stand-in value for the `late` parameter, used when `prepare` is called without it."""
         stored = [each for each in parameters if each.name != self.context]
         self.first = stored[0].name if stored else None
         self.defaults = {each.name: each.default for each in stored if each.default is not Parameter.empty}
@@ -92,7 +92,7 @@ class Parameters(WireType[Arguments]):
     # --- from a call to arguments by name, and back -------------------------------------------------------
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any], late: LateArgument | None = None) -> Arguments:
-        """Return the arguments of a call by name. `late` fills in a missing one. Raises `EnqueueValueError`."""
+        """Map arguments to parameter names. `late` replaces a missing `LateArgument`. Raises `EnqueueValueError`."""
         # `inspect.Signature.bind` takes several times as long, and doesn't suggest a name for a misspelt one.
         if self._plain is not None and len(args) == len(self._plain) and not kwargs:
             return dict(zip(self._plain, args))  # noqa: B905 - the lengths are equal
@@ -124,7 +124,7 @@ class Parameters(WireType[Arguments]):
         return arguments
 
     def call(self, function: Callable[..., Any], arguments: Arguments, context: object) -> Any:
-        """Call `function`, by position where possible, because a decorator's wrapper may have other names."""
+        """Call `function`, by position where possible, because a decorator's wrapper may rename the parameters."""
         if [*arguments] == self._plain:
             return function(*arguments.values())
         kwargs = dict(arguments)
@@ -142,7 +142,7 @@ class Parameters(WireType[Arguments]):
         return function(*args, *more_args, **kwargs)
 
     def template_values(self, payload: str) -> Arguments:
-        """Return the JSON values that fill a lock or a limit: arguments, defaults, and the first argument's fields."""
+        """Return the JSON values for lock and limit templates: arguments, defaults, and the first argument's fields."""
         values: Arguments = msgspec.json.decode(payload)
         for name in self.defaults.keys() - values.keys():
             try:

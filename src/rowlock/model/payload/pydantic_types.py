@@ -52,7 +52,7 @@ def pydantic_shape(tp: Any, name: str, place: Place) -> Shape:
 
 
 def constrained_shape(tp: Any, inner: Shape, place: Place) -> Shape:
-    """Return `inner` with the constraints of `Annotated[…]` checked at the enqueue. They aren't in the schema."""
+    """Wrap the codec `inner` to check `Annotated[…]` constraints when encoding. The schema stays the same."""
     adapter = _adapter(tp, place)
 
     def encode(value: Any) -> Any:

@@ -98,14 +98,14 @@ def _decode_float(raw: Any) -> float:
 
 
 def encode_str(value: Any) -> str:
-    """Return the plain text of a str or an equal subclass. The keys of a dict use it, too."""
+    """Validate a string value or a dict key, and return it as a plain `str`."""
     if type(value) is not str:
         value = _plain(value, str, "a str", str.__str__)
     if not value.isascii():
         try:
             value.encode()
         except UnicodeEncodeError:
-            # `from None`, because the codec's error contains the whole text
+            # `from None`, because the UnicodeEncodeError contains the string, which may be secret
             raise TypeMismatch("the str has a lone surrogate, which UTF-8 can't store; give valid text") from None
     return value
 

@@ -1,4 +1,4 @@
-"""The signatures that a job has had, and which of them reads a stored payload."""
+"""A job's current and earlier signatures, and the choice of the signature that decodes a stored payload."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class _Upgrade(NamedTuple):
 
 
 class Versions:
-    """The present parameters of a job, the earlier ones in `accepts`, and the stored schemas that fit one of these.
+    """A job's current signature and its earlier ones (`accepts`). Maps stored fingerprints to compatible signatures.
 
     Raises `DeclarationError` for an invalid entry of `accepts`.
     """
@@ -62,7 +62,7 @@ class Versions:
         self._upgrades[old.fingerprint] = upgrade
 
     def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
-        """Return whether a declared signature reads these payloads. `schemas` are the stored ones by fingerprint."""
+        """Return whether payloads with this fingerprint can be decoded. `schemas` maps fingerprints to schemas."""
         if fingerprint not in self._readers and fingerprint in schemas:
             stored = json.loads(schemas[fingerprint])
             fitting = (each for each, parameters in self.declared.items() if parameters.can_read(stored))
@@ -74,7 +74,7 @@ class Versions:
         return self._readers.get(fingerprint) is not None
 
     def decode(self, fingerprint: str, payload: bytes | str, encode_upgraded: Callable[[Any], str]) -> Arguments:
-        """Return the arguments of a stored payload. `encode_upgraded` makes a payload of what an upgrade returns."""
+        """Return the arguments of a stored payload. `encode_upgraded` encodes the return value of a converter."""
         reader = self._readers.get(fingerprint)
         if reader is None:
             raise LookupError(f"{self._job} can't read payloads with the fingerprint {fingerprint}")

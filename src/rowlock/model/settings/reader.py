@@ -39,11 +39,11 @@ class Node(NamedTuple):
     """The environment variable that the value came from."""
 
     def refuse(self, rule: str) -> NoReturn:
-        """Refuse the value. The message shows it only if it can't be a secret: no strings under `database`, no URLs."""
+        """Raise `SettingsError` for this value. The message hides possible secrets, such as URLs and passwords."""
         raise SettingsError(f"{self.origin}: {self.path or 'the top level'} is {self._shown()}; it must be {rule}")
 
     def child(self, key: str, value: object) -> Node:
-        """Return the value of `key` in this object."""
+        """Return the node for this object's entry `key`."""
         return Node(value, f"{self.path}.{key}" if self.path else key, self.origin)
 
     def _shown(self) -> str:
@@ -205,7 +205,7 @@ def _read_secret(node: Node, make: type[Url]) -> Url:
 
 
 def _read_variable(node: Node) -> str:
-    # Somebody may have put the URL itself here, so it isn't shown.
+    # The value may be a URL given by mistake, so `refuse` hides URLs.
     if not isinstance(node.value, str) or not _VARIABLE.fullmatch(node.value):
         node.refuse("the name of an environment variable")
     return str(node.value)

@@ -1,4 +1,4 @@
-"""The settings of a deployment: one strict file, `config/setting.json`, or the same as an object."""
+"""The settings of a deployment, from a JSON or TOML file or from a mapping. Unknown keys are rejected."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class DatabaseSettings(msgspec.Struct, frozen=True, kw_only=True):
     schemas: tuple[_SchemaName, ...] | None = None
     """More schemas, each with its own copy of Rowlock's tables: one for each tenant or partition."""
     auto_migrate: bool = True
-    """Whether a start creates and upgrades Rowlock's tables."""
+    """Whether a starting worker creates and upgrades Rowlock's tables."""
     pooler: Literal["transaction"] | None = None
     """The kind of pooler in front of the database. It turns off prepared statements and LISTEN."""
     notify: bool = True
@@ -52,7 +52,7 @@ class RuntimeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     mode: Mode | None = None
     schemas: tuple[_SchemaName, ...] | None = None
-    """Those of `database.<name>.schemas` that workers serve. None means all."""
+    """The subset of `database.<name>.schemas` that workers serve. None means all."""
     shutdown_ms: Annotated[int, Meta(ge=1, le=300_000)] = 30_000
     """How long attempts and requests may take to finish at a shutdown."""
 
@@ -103,7 +103,7 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
     payload_max: Annotated[int, Meta(ge=1, le=16 * 1024 * 1024)] = 1024 * 1024
     """The largest payload in bytes."""
     sweep_ms: Annotated[int, Meta(ge=100, le=600_000)] = 60_000
-    """How long one sweep may take."""
+    """How long one retention sweep may take."""
     overrun_ms: Annotated[int, Meta(ge=1, le=172_800_000)] | None = None
     """How long a handler may go on after its deadline before its attempt is settled. None: one lease."""
 
@@ -172,7 +172,7 @@ class Settings(_Sections, frozen=True, kw_only=True):
         )
 
     def with_errors(self, errors: str | None) -> Settings:
-        """Return the settings with the `job.errors` that a program gives in code. Raises `SettingsError`."""
+        """Return a copy with `job.errors` taken from `App(errors=…)`. Raises `SettingsError`."""
         if errors is None:
             return self
         if self.given("job.errors"):
@@ -189,16 +189,16 @@ class Settings(_Sections, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, runtime=msgspec.structs.replace(self.runtime, schemas=tuple(schemas)))
 
     def tenants(self, database: str) -> tuple[str, ...]:
-        """Return the `schemas` of `database`, each once, and without its own `schema`."""
+        """Return the database's tenant schemas: its `schemas` setting, without duplicates and the main `schema`."""
         entry = self.database.get(database) or DatabaseSettings()
         return tuple(each for each in dict.fromkeys(entry.schemas or ()) if each != entry.schema)
 
     def serves(self, tenant: str | None) -> bool:
-        """Return whether workers serve the listed schema `tenant`. None is a main schema, which they always do."""
+        """Return whether workers serve this tenant schema. None means the main schema, which is always served."""
         return tenant is None or self.runtime.schemas is None or tenant in self.runtime.schemas
 
     def workers_for(self, queue: str) -> int:
-        """Return the slots of `queue` in one process."""
+        """Return the concurrency of `queue`, per process."""
         return self.job.queues.get(queue, self.job.workers)
 
     def given(self, path: str) -> bool:

@@ -80,7 +80,7 @@ class Password(Url):
         return found
 
     def check(self) -> None:
-        """Raise `SettingsError` if the password is too short. It may be missing, as it is in CI and in workers."""
+        """Raise `SettingsError` if the password is too short. An unset one passes, for CI and workers."""
         try:
             super().resolve()
         except SettingsError:

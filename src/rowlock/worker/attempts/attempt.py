@@ -160,8 +160,8 @@ class Attempt:
         self.task = asyncio.Task(run, loop=self.owner.resources.loop, name=self.spec.name)
 
     def start_thread(self, run: Work) -> None:
-        """Submit work that calls `in_thread` to the thread pool."""
-        self.check_at = monotonic() + self.record.timeout_ms / 1000  # the real deadline can only be later
+        """Submit `run` to the thread pool, where it calls this attempt's `in_thread`."""
+        self.check_at = monotonic() + self.record.timeout_ms / 1000  # the earliest possible deadline
         self.owner.deadline_timer.set(self.check_at)
         if not self.owner.resources.threads.submit(run):
             self.postpone()
@@ -169,7 +169,7 @@ class Attempt:
     # --- 2. run the handler ---------------------------------------------------------------------------------
 
     async def arun(self, remote: Callable[[Attempt], Awaitable[Any]] | None = None) -> None:
-        """Run an async handler, as its task, or let `remote` run it in another process. This doesn't raise."""
+        """Run an async handler in the current task, or use `remote` to run it in another process. Never raises."""
         self._remote = remote
         value: Any = None
         error: BaseException | None = None
@@ -180,7 +180,7 @@ class Attempt:
                 self.owner.deadline_timer.set(self.deadline)
                 try:
                     current.set(self)
-                    if remote is not None:  # the middleware runs in that process, too
+                    if remote is not None:  # the middleware runs in the handler process
                         value = await remote(self)
                     elif resources.middleware:
                         value = await middleware.acall(self._handle, resources.middleware, self.context())
@@ -231,7 +231,7 @@ class Attempt:
         begun = monotonic()
         self.deadline = begun + self.record.timeout_ms / 1000
         self.limit = self.deadline + self.spec.overrun_s
-        self.begun = begun  # set last, because the event loop trusts `deadline` once this is set
+        self.begun = begun  # set last, because the event loop reads `deadline` once this is set
         return True
 
     # --- 3. decide the outcome ------------------------------------------------------------------------------
@@ -302,7 +302,7 @@ class Attempt:
         self.transition(Trigger.CLOSE)
 
     def pop_cause(self) -> Cause:
-        """Return the exception that ends the job, and forget it, because its traceback refers to this attempt."""
+        """Return and clear the exception that ends the job. Its traceback would otherwise form a reference cycle."""
         cause, self._cause = self._cause, NO_CAUSE
         return cause
 
@@ -605,7 +605,7 @@ class Owner(Protocol):
 
     @property
     def deadline_timer(self) -> DeadlineTimer:
-        """The timer of all deadlines."""
+        """The timer that enforces the timeouts of the queue's attempts."""
         ...
 
     @property

@@ -41,7 +41,7 @@ class HandlerSpec:
     name: str
     """The handler's declared name."""
     handler: Callable[[Any, Any], Any]
-    """Calls the user's function with what `decode` returns, and the Context."""
+    """Calls the user's function. Its arguments are the decoded input and the Context."""
     is_async: bool
     in_process: bool
     """Whether the handler runs in a process of its own."""

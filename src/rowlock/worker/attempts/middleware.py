@@ -90,7 +90,7 @@ def _inside_async(
             async with manager:
                 entered.set_result(contextvars.copy_context())
                 if (raised := await asyncio.wrap_future(ended)) is not None:
-                    raise raised  # noqa: TRY301 - for the manager to see
+                    raise raised  # noqa: TRY301 - pass the exception to the manager's `__aexit__`
         except BaseException as error:  # noqa: BLE001 - raised again on the thread
             return error
         return None

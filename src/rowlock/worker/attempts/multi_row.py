@@ -1,6 +1,6 @@
 """Attempts of batch handlers, which process several records in one call.
 
-Each record has an attempt of its own, which is renewed and settled by itself. The batch runs the handler.
+Each record has a `RowAttempt`, which is renewed and settled separately. One `MultiRowAttempt` runs the handler.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class MultiRowAttempt(Attempt):
     # --- for a transactional handler ------------------------------------------------------------------------
 
     def join(self, transaction: HandlerTransaction) -> None:
-        """Share the transaction with the handler and all members, so that a lost member can abort it."""
+        """Share the transaction with the handler and all members, so that losing any claim can abort it."""
         super().join(transaction)
         for member in self.members:
             member.join(transaction)

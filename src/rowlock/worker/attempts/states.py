@@ -17,7 +17,7 @@ class AttemptState(StrEnum):
     COMMITTING_LOST = auto()
     """The claim appeared lost during the commit.
 
-    The commit itself can cause that, so the attempt waits for the commit's result.
+    A successful commit also releases the claim, so the attempt waits for the commit's result.
     """
     LOSING = auto()
     """Another thread detected that the claim is lost, and the event loop hasn't closed the attempt yet."""

@@ -84,7 +84,7 @@ class TransactionalRun:
         self._attempt.on_loop()
 
     async def arun(self) -> None:
-        """Run an async handler, as its task."""
+        """Run an async handler in the current task."""
         attempt, timeout_s = self._attempt, self._transactions.health.timeout_s
         try:
             async with self._transactions.aopen(attempt, timeout_s) as transaction:
@@ -132,13 +132,13 @@ class TransactionalRun:
         answers_each = isinstance(end, Returned) and isinstance(end.value, list)
         if not (answers_each or all(settlement.outcome in FINISHING for settlement in settlements)):
             return []
-        if not attempt.begin_commit():  # a record is lost already
+        if not attempt.begin_commit():  # the claim on a record is already lost
             attempt.undone()
             return []
         return settlements
 
     def _settle(self, transaction: HandlerTransaction, settlements: Sequence[Settlement]) -> Iterator[bool]:
-        """Commit the handler's work with its settlements. Yield for a pause while somebody else has a row locked."""
+        """Commit the handler's work with its settlements. While a row is locked, yield so the caller can sleep."""
         attempt = self._attempt
         try:
             fault_points.hit("settling")
@@ -163,7 +163,7 @@ class TransactionalRun:
         attempt = self._attempt
         if attempt.settled is not None:  # the commit succeeded, and only releasing the connection failed
             return 0.0
-        # With a missing driver, the record would be requeued forever.
+        # A missing driver fails the attempt instead, or the record would be requeued forever.
         if attempt.begun is None and not isinstance(error, MissingDriver):
             attempt.abort_commit(Interrupted())
             health = self._transactions.health

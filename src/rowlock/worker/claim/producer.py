@@ -50,7 +50,7 @@ class Producer(Service):
     finishes.
     """
 
-    max_idle_pause_s = 0.0  # `poll_s` allows for idle schemas already, and a pause can end when a job is due
+    max_idle_pause_s = 0.0  # `poll_s` is already scaled for idle schemas, and a longer pause would delay due jobs
 
     def __init__(
         self, slots: Slots, claimer: Claimer, health: ServiceHealth, *, poll_s: float, excludes: bool = False
@@ -61,7 +61,7 @@ class Producer(Service):
         self._poll_s = poll_s
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
-        self._expects_work = slots.db.tenant is None  # most listed schemas are idle
+        self._expects_work = slots.db.tenant is None  # tenant schemas are usually idle, so poll them first
         """Whether work is likely due, so that the next iteration claims without polling first."""
         self._called = False
         """Whether `call` was invoked since the last claim began."""
@@ -110,7 +110,7 @@ class Producer(Service):
         return adaptive_interval(self._worked_at, self._poll_s)
 
     def _reserve(self, free: int) -> AbstractContextManager[int]:
-        """Reserve slots for a claim, if other schemas share them. After a failure, a claim only risks one."""
+        """Reserve slots for a claim, if other schemas share them. A failing schema reserves only one slot."""
         if self.slots.pool is None:
             return nullcontext(free)
         return self.slots.pool.reserve(self.slots, 1 if self.health.is_failing else free, self.wake)

@@ -11,7 +11,7 @@ from typing import Protocol
 MAX_CLAIMS = 3
 """Max concurrent claims of one queue. Each needs a connection."""
 RESERVATION_S = 0.5
-"""How long a claim keeps its slots. After that, other schemas may use them, because the claim is probably blocked."""
+"""The timeout of a slot reservation. A slower claim is probably blocked, so other schemas may then use the slots."""
 
 
 class Member(Protocol):
@@ -32,7 +32,7 @@ class SlotPool:
     def __init__(self, size: int) -> None:
         self._size = size
         self._active: set[Member] = set()
-        """The members that may have running jobs. Idle schemas cost nothing here."""
+        """The members that may have running jobs. Only these are scanned to count the used slots."""
         self._reserved: dict[Member, int] = {}
         self._waiting: dict[Member, Callable[[], None]] = {}
         self.overran: set[object] = set()
@@ -42,7 +42,8 @@ class SlotPool:
     def reserve(self, member: Member, limit: int, wake: Callable[[], None]) -> Generator[int]:
         """Reserve at most `limit` slots for the claim in the block, and yield their number.
 
-        With 0, the member waits. `wake` is called when it is next; it must then reserve again, or `withdraw`.
+        If it yields 0, the member joins the wait list. `wake` is called on the member's turn, and the member must then
+        call `reserve` again, or `withdraw`.
         """
         self._waiting[member] = wake
         if self._next() is not member:
@@ -59,7 +60,7 @@ class SlotPool:
             self._release(member)
 
     def admit(self, member: Member) -> bool:
-        """Return whether the member may start a claimed job. Only an expired reservation can leave it no slot."""
+        """Return whether a slot is free for a claimed job. This can only be False after a reservation has expired."""
         self._active.add(member)
         return self._running() < self._size
 

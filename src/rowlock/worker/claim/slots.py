@@ -188,10 +188,10 @@ class Slots:
     async def let_short_handlers_end(self, started: int) -> None:
         """Wait up to `SHORT_S` for the new handlers to finish, if the previous handlers were that fast.
 
-        Otherwise the first thread to end triggers a claim for its slot alone, and the slots stay split over two claims.
+        One claim can then refill all slots. Otherwise the first handler to finish would trigger a claim for one job.
         """
         newest = list(islice(reversed(self.running), started))
-        await asyncio.sleep(0)  # short async handlers end in their first step
+        await asyncio.sleep(0)  # short async handlers finish within one event loop iteration
         if self._short_in_a_row >= self.size:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SHORT_S):
@@ -209,7 +209,7 @@ class Slots:
         if (earlier := self.here.get(attempt.id)) is not None:
             if not earlier.closed:  # claiming it again proves that the earlier claim was lost
                 earlier.lose()
-            if earlier.lost:  # a timed-out handler past its grace period may overlap with the retry
+            if earlier.lost:  # only a lost claim delays the retry; a timed-out handler may overlap with it
                 self._release(attempt, STILL_RUNNING_DELAY_MS)
                 return False
         self.here[attempt.id] = attempt
@@ -396,7 +396,7 @@ class Slots:
             try:
                 await changed
             finally:
-                if self._changed is changed:  # otherwise the shutdown is now the waiter
+                if self._changed is changed:  # otherwise the shutdown has replaced the future with its own
                     self._changed = None
 
     def _notify_change(self) -> None:

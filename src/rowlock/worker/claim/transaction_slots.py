@@ -127,7 +127,7 @@ class WriterSlot:
         """Keep the slot for this record until `leave`. If `token` is None, release it."""
         self.token = token
         if token is None:
-            self.skip_others_until = 0.0  # there is no backlog to read past
+            self.skip_others_until = 0.0  # no transactional backlog slows down the other claims
             self._file_lock.release()
 
     def leave(self, loop: asyncio.AbstractEventLoop) -> None:

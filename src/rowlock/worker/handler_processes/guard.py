@@ -1,6 +1,6 @@
 """A watchdog that kills handler processes when their worker dies, even if a handler holds the GIL.
 
-The guard runs this file alone, so that it stays small. It imports nothing of Rowlock.
+The guard process runs this file as a script. To save memory, the file imports nothing from Rowlock.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ IDLE_S = 300.0
 
 
 class ProcessPool:
-    """A worker's busy and idle handler processes. `modules` declare the jobs."""
+    """A worker's busy and idle handler processes. Each process imports `modules` to find the jobs."""
 
     def __init__(self, resources: WorkerResources, modules: Sequence[str]) -> None:
         self._resources = resources
@@ -38,7 +38,7 @@ class ProcessPool:
         process: HandlerProcess | None = None
         try:
             process = await self._take(attempt)
-        except BaseException as error:  # noqa: BLE001 - the attempt fails with it
+        except BaseException as error:  # noqa: BLE001 - any startup error fails the attempt
             if shortage_of(error) is not None:
                 self._resources.shortage.report(error)
                 attempt.postpone()
@@ -51,7 +51,7 @@ class ProcessPool:
             self._release(process)
 
     async def aclose(self) -> None:
-        """Let idle processes flush, and then kill all processes."""
+        """Let idle processes run their `atexit` functions, and then kill all processes."""
         while self._idle:
             self._retire(self._idle.pop())
         try:

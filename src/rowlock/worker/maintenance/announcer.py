@@ -109,7 +109,7 @@ class Announcer(Service):
         unnamed = {JobVersion(name, job._parameters.unnamed_fingerprint) for name, job in registry.names.items()}
         await self._load_schemas({*registry.versions, *unnamed, *(version for version, _ in blocked)})
         own = {job._parameters.fingerprint: job._parameters.schema for job in registry.jobs}
-        if not own.keys() <= db.payload_schemas.keys():  # schedules rely on this
+        if not own.keys() <= db.payload_schemas.keys():  # schedules enqueue without storing the schema
             await self.query(db.arun(payload_schemas.save, own))
             db.payload_schemas.update(own)
         await self._learn(unnamed)

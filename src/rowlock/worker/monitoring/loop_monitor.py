@@ -1,4 +1,4 @@
-"""Notices a handler that blocks the worker's event loop, and names it.
+"""Detect a blocked event loop in the worker, and log which handler blocks it.
 
 This runs on the thread that renews leases, because a blocked loop can't report anything itself.
 """

@@ -29,7 +29,7 @@ DATABASE_FAILURES = (SQLAlchemyError, DatabaseError, OSError, TimeoutError)
 FIRST_PAUSE_S = 0.05
 LONGEST_PAUSE_S = 5.0
 MAX_TRANSIENT_ERRORS = 3
-"""This many consecutive lock timeouts count as an outage, and this many conflicts are logged."""
+"""The number of consecutive errors at which lock timeouts count as an outage, and conflicts log a warning."""
 FIRST_TIMEOUT_S = 10.0
 """The initial query timeout. Without one, an unresponsive server would block a service forever."""
 MAX_TIMEOUT_S = 60.0
@@ -205,7 +205,7 @@ class ServiceHealth:
             passing = monotonic() - self.timeout_s < self.outage.over_since
             self.timeout_s = min(MAX_TIMEOUT_S, self.timeout_s * 2)
         db = self.outage.db
-        if isinstance(error, DBAPIError) and db.dialect.errors.is_conflict(error):  # the other transaction succeeded
+        if isinstance(error, DBAPIError) and db.dialect.errors.is_conflict(error):  # a conflict isn't an outage
             if self._in_a_row == MAX_TRANSIENT_ERRORS:
                 log.warning(
                     "database %r: %s conflicted with other transactions repeatedly (%s), and tries again",

@@ -1,1 +1,1 @@
-"""The process around a worker: start, signals, HTTP, exit."""
+"""The life cycle of a worker process: startup, signals, HTTP, exit."""

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
-    """Return the slots and attempts of each queue, the settlements that wait, and the state of each loop."""
+    """Return gauges for slots, running attempts and unwritten settlements, and the background loops' metrics."""
     slots, running, waiting, failures = Counter[str](), Counter[str](), Counter[str](), Counter[str]()
     silent, now = dict[str, float](), time.time()
     for worker in workers:

@@ -43,7 +43,7 @@ def main(
 ) -> int:
     """Call `run` in a new event loop, and return the exit code. `uvloop` uses that library if it is installed.
 
-    If a handler can't be stopped, this doesn't return: the process ends here with 1, because nothing may wait for it.
+    If a handler can't be stopped, this doesn't return: the process exits with code 1 instead of waiting for it.
     Otherwise the caller must exit next: see `limit_exit`.
     """
     factory: Callable[[], asyncio.AbstractEventLoop] = new_event_loop
@@ -61,7 +61,7 @@ async def run(
 ) -> int:
     """Serve until a signal or `app.stop()`. Return the exit code: 0 after a clean shutdown, otherwise 1.
 
-    `mode` narrows the configured mode. `queues` selects the queues, None for all. With `wait`, wait for a database that
+    `mode` restricts `runtime.mode`. `queues` selects the queues, None for all. With `wait`, wait for a database that
     is down; otherwise raise `DatabaseUnavailable` within 5 s. Call this on the main thread. Raises the errors of
     `startup.prepare`.
     """
@@ -150,7 +150,7 @@ async def embedded(
 def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generator[None]:
     """Run a worker on a thread with its own event loop while the block lasts. It handles no signals.
 
-    The block begins when the worker may claim, and ends like that of `embedded`.
+    Entering waits until the worker has started. On exit, it waits about `shutdown_ms` for running attempts.
     """
     begun = threading.Event()
     failure: list[BaseException] = []
@@ -189,7 +189,7 @@ def in_thread(app: AppView, *, queues: Collection[str] | None = None) -> Generat
 
 
 def stop(app: AppView) -> None:
-    """Ask all workers of the application in this process to shut down, without waiting. From any thread or handler."""
+    """Ask all workers of the application in this process to shut down, without waiting. Thread-safe."""
     for live in tuple(_live.get(app, ())):
         live.stop_claiming()
         with suppress(RuntimeError):

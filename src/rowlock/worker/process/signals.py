@@ -30,7 +30,7 @@ EXIT_S = 5.0
 class Signals:
     """The signal handlers. The first signal starts a graceful shutdown, and the second exits immediately.
 
-    The same signal again within 0.2 s is an echo of the first, and is ignored.
+    The same signal again within 0.2 s is ignored as a duplicate.
     """
 
     def __init__(self) -> None:

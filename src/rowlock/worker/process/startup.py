@@ -71,7 +71,7 @@ async def prepare(
 
 
 async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) -> None:
-    """Prepare the listed schemas. The running worker retries those that fail, so that they don't stop the others."""
+    """Migrate and check the tenant schemas. A failure doesn't stop the startup: the running worker retries it."""
     lost_s = 0.0
     for db in (db for db in served_databases(app).values() if db.tenant is not None):
         step, began = partial(_prepare_tenant, app, db, worker, dead), monotonic()
@@ -92,7 +92,7 @@ async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) 
 
 
 async def _prepare_tenant(app: AppView, db: Database, worker: Worker, dead: Collection[str]) -> None:
-    try:  # a repair reads the catalog, which is too slow for each of many schemas; `rowlock migrate` does it
+    try:  # skip schema repair, which is too slow to run for every tenant; `rowlock migrate` does it
         installation = await bounded(db, db.aread(verify), FAIL_FAST_S)
     except NotMigrated:
         installation = await _installation(db, FAIL_FAST_S, automatic=_auto_migrate(app, db.declared_name))
@@ -159,7 +159,7 @@ def planned(app: AppView, *, queues: Collection[str] | None = None) -> Worker:
         )
     app.validate(queues=queues)
     worker = Worker(app, queues=queues)
-    if not has_fork() and app._imports:  # without imports, as in a test case, such jobs run on threads
+    if not has_fork() and app._imports:  # the test kit has no `_imports`, and runs process jobs on threads
         _refuse_handler_processes(worker)
     return worker
 

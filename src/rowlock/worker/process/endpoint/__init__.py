@@ -1,1 +1,1 @@
-"""The health endpoint: whether the processes of a command work, and their metrics."""
+"""The health endpoint: liveness, readiness and metrics of the processes of `rowlock run`."""

@@ -42,7 +42,7 @@ class Backlog:
         self._counted_at = self._began_at = float("-inf")
         self._found: list[Count] = []
         self._tenants: dict[str, Collection[Count] | None] = {}
-        """The counts of each listed schema. None if it can't be read."""
+        """The job counts of each tenant schema, or None for a schema that can't be read."""
         self._queues = {queue for queues in queues_of(app).values() for queue in queues}
 
     def read(self) -> list[Metric]:

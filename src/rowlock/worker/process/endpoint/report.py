@@ -24,7 +24,7 @@ class Report(NamedTuple):
     metrics: Families
 
     def after(self, seconds: float) -> Report:
-        """Return this report at an age of `seconds`. A stale report is marked as failing or hung."""
+        """Return this report, marked as failing or hung if it is stale. `seconds` is the report's age."""
         if seconds < SILENT_S:
             return self
         is_hung = self.is_hung or seconds > HUNG.total_seconds()

@@ -97,7 +97,7 @@ class Endpoint:
                 continue
             clients = [each for each in clients if not each.done()]
             clients.append(asyncio.create_task(self._serve(client)))
-            await asyncio.sleep(0)  # answer before the next accept, also during a flood
+            await asyncio.sleep(0)  # yield, so that a flood of connections can't starve the responses
             await end_all(clients[:-MAX_CLIENTS])
 
     async def _serve(self, client: socket.socket) -> None:

@@ -98,7 +98,7 @@ class Supervised:
         self.send_report()
 
     def send_report(self, *, last: bool = False) -> None:
-        """Send a report now. The `last` one has the final counters, and disables further reports."""
+        """Send a report now. With `last`, this is the final report before the process exits."""
         with self._send_lock:
             if self._reporter is not None:
                 self._send(f"{REPORT}{self._reporter.report(with_backlog=self._counts and not last).as_line()}")

@@ -47,7 +47,7 @@ log = logging.getLogger("rowlock")
 
 TICK_S = 0.1
 HEALTHY_S = 10.0
-"""A process that exits after this long is restarted immediately. Earlier exits cause a backoff."""
+"""A process that ran for this long before exiting is restarted immediately. Earlier exits cause a backoff."""
 MAX_DEAD = 100
 """Max names of dead processes to keep until a new process is ready."""
 FIRST_PAUSE_S = 0.5
@@ -252,7 +252,7 @@ class Supervisor:
                 self._start_s = 2 * start_s  # startup may just have become slower
 
     def _reap_orphans(self) -> None:
-        """Reap the orphans that a container's first process inherits. They would stay as zombies."""
+        """When running as PID 1 in a container, reap orphaned processes so that they don't remain zombies."""
         if os.getpid() != 1:
             return
         workers = {process.pid for process in self._processes}
@@ -296,7 +296,7 @@ class Supervisor:
                 log.warning("a worker process can't start (%s); the next try is in %g s", error, self._pause_s)
                 return
             self._processes.append(process)
-            if self._stopping is not None:  # the signal came before this process was known
+            if self._stopping is not None:  # a signal arrived before this process was in `_processes`
                 process.end()
 
     def _back_off(self) -> None:
