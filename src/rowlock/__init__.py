@@ -3,16 +3,16 @@
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from rowlock.public import *  # noqa: F403 - one list of names is enough
+    from rowlock.public import *  # noqa: F403 - public.py lists the names
 
     __version__: str
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the public names when the first of them is used.
+        """Import the public names lazily, on first access.
 
-        The command `rowlock` listens for signals and answers `--help` before that, because SQLAlchemy takes half a
-        second to import.
+        SQLAlchemy takes half a second to import. This way, the `rowlock` command can install its signal handlers and
+        answer `--help` without that delay.
         """
         if name == "__version__":
             from importlib.metadata import version

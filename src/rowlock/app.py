@@ -116,7 +116,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             enters it before its first claim, and leaves it after its last attempt. Handlers find what it yields at
             `ctx.state`.
         schedule_changes: What happens after the times of a declared schedule have changed. With "refuse", no worker
-            starts until the change is accepted. With "follow", it takes over once no live worker declares the old one.
+            starts until the change is accepted. With "follow", it applies once no live worker declares the old times.
 
     Raises:
         DeclarationError: A value has a wrong type or is out of bounds.
@@ -174,7 +174,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     @property
     def _imports(self) -> Sequence[str]:
-        """What a handler process must import to get this application with its middleware."""
+        """The modules and APP reference that a handler process imports to load this application and its middleware."""
         return [*filter(None, [self._loaded_from]), self._site.module, *self._hooks.modules]
 
     @property
@@ -328,7 +328,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
         Raises:
             DeclarationError: The name is taken, or the times or an option are invalid.
-            EnqueueValueError: `call` is something else, or lacks an argument.
+            EnqueueValueError: `call` is neither a prepared call nor a job, or lacks an argument.
         """
         self._schedules.add(name, call, when, options, site_of(caller()))
 
@@ -449,7 +449,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             A sync and async context manager that yields the `Batch`.
 
         Raises:
-            EnqueueValueError: `then` is something else, or lacks an argument.
+            EnqueueValueError: `then` is neither a prepared call nor a job, or lacks an argument.
             RowlockError: The errors of `job.enqueue`.
         """
         call = callback_of(then)
@@ -530,7 +530,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     @contextmanager
     def _override(self, parts: Parts, results: Results | None = None) -> Generator[None]:
-        """Use a test case's parts, and its way to wait for results, during the block."""
+        """Replace the application's `Parts`, and optionally its `Results`, with a test case's during the block."""
         own = self._parts, self._results
         self._parts, self._results = parts, results or self._results
         try:

@@ -91,7 +91,7 @@ class Binding:
 
 
 def refuse_thread_pool(who: str, effect: str) -> None:
-    """Raise TransactionMisuse if a context variable that the calling block sets wouldn't reach its body."""
+    """Raise TransactionMisuse if a context variable set by the calling context manager would be lost."""
     if _entered_by_thread_pool(inspect.currentframe()):
         raise TransactionMisuse(
             f"{who} can't be used in a generator that a thread pool runs, such as a sync FastAPI dependency: "
@@ -102,11 +102,11 @@ def refuse_thread_pool(who: str, effect: str) -> None:
 
 
 def _entered_by_thread_pool(frame: FrameType | None) -> bool:
-    """Return whether a thread pool is entering the calling block, so that its body will run in another context.
+    """Return whether a thread pool is entering the calling context manager, so that its context variables get lost.
 
-    Python can't tell that a context is about to be dropped. But the stack shows who holds the block: the first caller
-    that isn't itself a context manager or a generator. If no `with` statement enters it, but a call, such as that of an
-    ExitStack, any caller can hold it.
+    Python has no API for this, so walk up the stack, past context managers and generators, to the frame that enters the
+    block. After an explicit `__enter__` or `ExitStack.enter_context` call, keep walking, because such a block can
+    outlive the function that entered it.
     """
     entering, by_call = True, False
     while frame is not None and (entering or by_call) and (frame := frame.f_back) is not None:

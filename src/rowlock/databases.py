@@ -80,7 +80,7 @@ def configured(
 
 
 def pick(databases: Mapping[str, Database], name: str | None) -> Database:
-    """Return the database with this name. A listed schema is named like "default.t7", or "t7" if that is unique.
+    """Return the database with this name. A tenant schema is named like "default.t7", or "t7" if that is unique.
 
     Without a name, return the current schema of the only database, or of the one named "default".
     """
@@ -107,7 +107,7 @@ def pick_all(databases: Mapping[str, Database], name: str | None) -> list[Databa
 
 @contextmanager
 def current_schema(schema: str | None) -> Generator[None]:
-    """Make a listed schema the default during the block. None is the main schema."""
+    """Make a tenant schema the default during the block. None is the main schema."""
     outer = _current_schema.get()
     _current_schema.set(schema)
     try:
@@ -117,7 +117,10 @@ def current_schema(schema: str | None) -> Generator[None]:
 
 
 def in_current_schema(databases: Mapping[str, Database], name: str) -> Database:
-    """Return the current schema of a declared database, if it lists any. Raises WrongDatabase if it lacks that one."""
+    """Return database `name` in the schema that `current_schema` has set.
+
+    A database without tenant schemas ignores that schema. Raises WrongDatabase if it isn't one of the database's.
+    """
     schema = _current_schema.get()
     if schema is None or not any(db.tenant and db.declared_name == name for db in databases.values()):
         return pick(databases, name)
@@ -147,7 +150,7 @@ def _in_schema(databases: Mapping[str, Database], name: str, schema: str) -> Dat
 
 
 def _with_tenants(declared: Sequence[Database], settings: Settings) -> dict[str, Database]:
-    """Return the databases by name, followed by their listed schemas."""
+    """Return the databases by name, followed by their tenant schemas."""
     databases = {db.name: db for db in declared}
     for db in declared:
         where = f"{settings.origin}: database.{db.name}.schemas"

@@ -134,7 +134,8 @@ def _session_in(db: SQLAlchemy, connection: Connection) -> Generator[None]:
     except (Retry, Snooze):  # don't commit: the worker rolls back anyway, and a failing commit would hide the outcome
         raise
     except Outcome as outcome:
-        if session.is_active or not isinstance(outcome, Dead):  # a failed flush has left nothing to commit
+        # Skip the commit if the handler raised `Dead` after a failed flush, which has already rolled back.
+        if session.is_active or not isinstance(outcome, Dead):
             session.commit()
         raise
     session.commit()

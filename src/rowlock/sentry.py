@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from rowlock.worker.monitoring.events import Event
 
 _NOTE = "Sentry event: "
-"""The prefix of the note that marks an exception as reported. Notes survive the trip from a handler process."""
+"""The prefix of the exception note that marks an error as reported, even if it came from a handler process."""
 
 
 def instrument(app: App, *, every_attempt: bool = False) -> None:

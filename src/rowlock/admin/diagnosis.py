@@ -62,7 +62,7 @@ class Diagnosis:
         yield from self._dead_letters()
 
     def _older(self, since: datetime | None, limit: timedelta) -> bool:
-        """Return whether `limit` has passed. A queue table without `run_at` has no times, and counts as old."""
+        """Return whether `since` is more than `limit` ago. None (a queue table without `run_at`) counts as older."""
         return since is None or self._now - since > limit
 
     def _due(self, queue: QueueInfo) -> str:
@@ -77,7 +77,7 @@ class Diagnosis:
             return
         waiting = [each.pending for each in self.queues if each.pending.due and not each.paused_at]
         due, abandoned = sum(each.due for each in waiting), any(each.running for each in self.queues)
-        if self._db.tenant is not None and not (due or abandoned):  # one notice is enough for all schemas
+        if self._db.tenant is not None and not (due or abandoned):  # the main schema already reports this
             return
         yield Problem(
             ProblemKind.NO_WORKERS,
@@ -125,7 +125,7 @@ class Diagnosis:
         return f"{typo}To run these jobs, add `app.queue({queue.name!r})` and restart a worker. Or cancel them."
 
     def _unknown_jobs(self, queues: set[str]) -> Iterator[Problem]:
-        # Announcements from before the oldest live worker started are those of a replaced deployment.
+        # Ignore job versions announced before the oldest live worker started. They are from an earlier deployment.
         since = max(self._now - workers.HEARTBEAT_TIMEOUT, min(each.started_at for each in self.workers) - GRACE)
         for each in unknown_due(self._conn, self._db, self._now, since):
             if each.queue not in queues:

@@ -116,7 +116,7 @@ def checked_filter(
 
 
 def _words(search: str) -> tuple[str, ...]:
-    if not search.strip():  # it would match all jobs, also in a purge
+    if not search.strip():  # a blank search would match all jobs, even in a purge
         raise ArgumentError("search is blank; give at least one word, or leave it out")
     if len(search) > SEARCH_LENGTH:
         raise ArgumentError(f"search has {len(search):,} characters; give at most {SEARCH_LENGTH}")

@@ -36,7 +36,7 @@ class QueueInfo:
     table: str | None = None
     """For a subscription, the name of its queue table. None for jobs."""
     unreadable: bool = False
-    """Whether the queue table is missing or forbidden, so that there are no counts."""
+    """Whether there are no counts because the queue table is missing, or the database user may not read it."""
 
     @property
     def pending(self) -> Count:

@@ -213,7 +213,7 @@ class StoredJobs:
         return await db.aread(in_snapshot(explain), checked_id(id), *self._known(db), error_text=error_text)
 
     def attempts(self, id: int, *, limit: int = 10, database: str | None = None) -> tuple[FailedAttempt, ...]:
-        """Return the last attempts of a job that didn't succeed, newest first.
+        """Return a job's latest unsuccessful attempts, newest first.
 
         Args:
             id: The job's id, as in `Enqueued`.
@@ -232,7 +232,7 @@ class StoredJobs:
     def replay(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
-        """Run dead and blocked jobs again: they become pending, with all their attempts, and due now.
+        """Run dead and blocked jobs again: they become pending and due now, and their attempt counts are reset.
 
         Id, key, queue, priority and headers stay. The last failure stays visible until the job ends again.
 
@@ -292,7 +292,7 @@ class StoredJobs:
         """Requeue the blocked jobs that this program can now run. They are due at once and lose no attempt.
 
         Args:
-            id: The id of one job. Leave it out to select jobs by filters, or all without any.
+            id: The id of one job. Leave it out to select jobs by filters. Without filters, all are selected.
             connection: A Session or Connection, whose transaction the change joins. By default it commits by itself.
             **options: The filters and other options of `ChangeOptions`.
 
@@ -344,9 +344,9 @@ class StoredJobs:
     def restore(
         self, id: int | None = None, *, connection: Sync | None = None, **options: Unpack[ChangeOptions]
     ) -> BulkResult:
-        """Bring back cancelled jobs: they become pending, with their ids and all their attempts.
+        """Make cancelled jobs pending again. They keep their ids, and their attempt counts are reset.
 
-        A job whose time is still in the future keeps it. A batch that has ended doesn't enqueue its callback again.
+        A `run_at` in the future is kept. A batch that has ended doesn't enqueue its callback again.
 
         Args:
             id: The id of one job. Leave it out to select jobs by filters.

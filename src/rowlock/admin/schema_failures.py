@@ -1,4 +1,4 @@
-"""Go on with the other schemas when an operation fails in one."""
+"""Continue with the other tenant schemas when an operation fails in one of them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rowlock.worker.monitoring.outage import DATABASE_FAILURES
 
 
 class SchemaFailures:
-    """A context manager that raises one `DatabaseError` at its end, for all listed schemas that have failed."""
+    """A context manager that collects the errors of tenant schemas, and raises them as one `DatabaseError` on exit."""
 
     def __init__(self) -> None:
         self._errors: dict[str, Exception] = {}
@@ -29,7 +29,7 @@ class SchemaFailures:
 
     @contextmanager
     def of(self, db: Database) -> Generator[None]:
-        """Collect a database error of the block if `db` is a listed schema."""
+        """Catch and record a database error in the block if `db` is a tenant schema. Otherwise let it propagate."""
         try:
             yield
         except DATABASE_FAILURES as error:

@@ -118,7 +118,7 @@ class _Results:
         self._unavailable: set[str] = set()
 
     def databases_to_read(self, app: AppView, name: str | None) -> Iterator[Database]:
-        """Skip the schemas of an unreachable database, because each would wait for the same timeout."""
+        """Yield the databases to diagnose. Skip an unreachable database's tenant schemas, as each would time out."""
         wanted = pick_all(app.databases, name) if app.databases else [pick(app.databases, name)]
         return (db for db in wanted if db.declared_name not in self._unavailable)
 

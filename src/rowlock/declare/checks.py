@@ -135,7 +135,7 @@ def _of_pools(app: AppView, databases: Mapping[str, Database], queues: Collectio
         return
     for name, db in databases.items():
         try:
-            if db.tenant is None:  # listed schemas use the same pool
+            if db.tenant is None:  # tenant schemas share their parent's pool
                 refuse_small_pool(db, needs[name])
         except StartRefused as exc:
             yield str(exc)

@@ -52,8 +52,11 @@ from rowlock.model.validation import shown
 
 R = TypeVar("R")
 _Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concatenate[BatchEnded, ...], R]
-"""Functions that earlier overloads take. In the last overload, this keeps mypy from matching them a second time: it
-would call a function with an `Any` in its signature ambiguous, and check none of its enqueues."""
+"""Handlers whose first parameter is injected, which the earlier overloads of `job` already match.
+
+Naming them in the catch-all overload works around mypy. It would otherwise treat a handler with an `Any` in its
+signature as ambiguous, and stop checking that job's enqueues.
+"""
 
 
 class JobOptions(DeclareOptions, ScheduleOptions, total=False):
@@ -62,7 +65,7 @@ class JobOptions(DeclareOptions, ScheduleOptions, total=False):
     name: str | None
     """The job's stable name, 1..1,024 bytes. If not given, the module and the qualified name of the function."""
     signature: Callable[..., Any] | None
-    """A function with the parameters that `enqueue` takes, if a decorator passes or converts some. It isn't called."""
+    """A function whose signature `enqueue` uses, for when a decorator injects or converts arguments. Never called."""
     schedule: When | None
     """A cron expression in UTC such as "0 9 * * MON-FRI", a `Cron`, an `Every`, a timedelta, or a list of these.
 
@@ -164,7 +167,7 @@ class JobDecorators:
         Args:
             name: The job's name in the other program, 1..1,024 bytes.
             signature: A function with the handler's parameters. It is never called.
-            input: Instead of `signature`, the type of the handler's first parameter, whatever its name. Without both,
+            input: Instead of `signature`, the type of the handler's first parameter, whatever its name. With neither,
                 the job takes no arguments.
             **options: `DeclareOptions` has them with units and bounds.
 
@@ -372,7 +375,7 @@ def _refuse_process(policy: Policy, where: str, handler: Callable[..., Any] | No
 
 
 class JobDecorator:
-    """The decorator that `jobs.job(…)` returns, typed by what the handler takes."""
+    """The decorator that `jobs.job(…)` returns. Its overloads infer the job's type from the handler's signature."""
 
     def __init__(self, group: JobGroup, options: Mapping[str, object]) -> None:
         self._group = group

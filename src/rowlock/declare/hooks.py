@@ -49,7 +49,7 @@ class HookDecorators:
     def before_enqueue(self, hook: F) -> F:
         """Call `hook(job, headers)` before each job is written. It can add to the dict `headers`.
 
-        The job finds them in `ctx.headers`. This is how a trace, a tenant or a language travels with a job. For a
+        The handler reads them from `ctx.headers`. Use this to propagate a trace, a tenant or a language. For a
         batch's callback, the hook runs in `app.batch(…)`. For a schedule, it runs in the worker.
 
         Args:

@@ -40,7 +40,7 @@ class _DriverThread(threading.Thread):
         self.connection: Any = None
         self._stopped = False
         self._pid = os.getpid()
-        # Looked up now, not at import: gevent replaces the class, and may do so after the application was loaded.
+        # Don't import `SimpleQueue` by name: gevent may monkey-patch it after this module is loaded.
         self._calls: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = queue.SimpleQueue()
 
     @property
@@ -59,7 +59,7 @@ class _DriverThread(threading.Thread):
         while (call := self._calls.get()) is not None:
             try:
                 call[1].set_result(run(call[0]))
-            except BaseException as error:  # noqa: BLE001 - the caller gets it
+            except BaseException as error:  # noqa: BLE001 - re-raised in the caller
                 call[1].set_exception(error)
             del call  # an error's traceback would keep the caller's objects alive
         with suppress(Exception):  # the connection may be broken already
@@ -139,7 +139,7 @@ class _Proxy:
 
 
 class _Cursor(_Proxy):
-    """A cursor that may wait for the server in any method."""
+    """A cursor proxy that runs every method on the connection's thread, because any of them may do network I/O."""
 
     def close(self) -> None:
         if not self.driver_thread.stopped:
@@ -197,7 +197,8 @@ class BridgedConnection(_Proxy):
 def bridged_dialect(dialect: Dialect) -> Dialect:
     """Return a view of a SQLAlchemy dialect that works on `BridgedConnection`: async if it is sync, and vice versa."""
     view: Any = object.__new__(_bridged_class(type(dialect)))
-    view.__dict__ = vars(dialect)  # shared, because a dialect learns the server's features at its first connection
+    # Share the attributes, because SQLAlchemy stores the server's capabilities there on the first connect.
+    view.__dict__ = vars(dialect)
     return view
 
 

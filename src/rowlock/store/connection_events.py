@@ -16,8 +16,8 @@ def listen(conn: Connection, name: str, listener: Callable[..., Any], *, retval:
     try:
         event.listen(conn, name, listener, retval=retval)
     except InvalidRequestError:
-        # Older releases of SQLAlchemy 2.0, such as 2.0.36, reject a connection of `engine.execution_options()` as a
-        # target. Only that check is wrong, so this skips it.
+        # Older releases of SQLAlchemy 2.0, such as 2.0.36, wrongly reject listeners on a connection from
+        # `engine.execution_options()`. Register the listener directly, which bypasses that validation.
         key = registry._EventKey[Any](conn, name, listener, conn)  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
         key.listen(retval=retval)
         return key.remove

@@ -71,7 +71,7 @@ class Database(SqlContext):
         self.target = target
         self.schema = schema
         self.configured_schema = schema
-        """The schema in the settings. The test kit may keep the tables elsewhere."""
+        """The schema name from the settings. It differs from `schema` if the test kit has moved the tables."""
         self.features: Sequence[StoreFeature] = features
         self.pool = pool
         self.telemetry: Database | None = None
@@ -93,7 +93,7 @@ class Database(SqlContext):
         self.telemetry = telemetry
 
     def reserve_for_handlers(self, slots: int) -> None:
-        """Plan for one connection per slot that runs transactional handlers."""
+        """Reserve one connection of `pool` for each slot that runs transactional handlers."""
         self.for_handlers = slots
 
     def __repr__(self) -> str:
@@ -219,7 +219,7 @@ class Database(SqlContext):
             raise  # the caller closes the connection, without waiting for an answer
         except Exception as error:
             if isinstance(error, PendingRollbackError) and conn.invalidated:
-                # A statement followed the loss of the connection, for example to release a lock.
+                # Cleanup code, such as a lock release, used the lost connection. Report the original error.
                 raise unavailable(self, error.__context__ or error) from error
             if is_outage(self, error):
                 conn.invalidate()
@@ -246,7 +246,7 @@ class Database(SqlContext):
         return self.dialect.connector.handler_lock_file(self)
 
     def ambient_connection(self) -> AbstractContextManager[Connection | None]:
-        """Yield the connection of a web framework's open transaction, for operations that were given none."""
+        """Yield the connection of a web framework's open transaction, or None. Used when the caller passes none."""
         return nullcontext()
 
     def on_framework_thread(self, function: Callable[[], T]) -> Awaitable[T] | None:
@@ -316,7 +316,7 @@ class Database(SqlContext):
             return self._block_engine
 
     def async_engine(self, *, for_blocks: bool = False) -> AsyncEngine:
-        """Return the async engine of the running loop: a connection never crosses loops."""
+        """Return the running event loop's async engine. Connections can't be shared between loops."""
         loop = asyncio.get_running_loop()
         with self._lock:
             self._after_fork()

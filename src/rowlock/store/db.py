@@ -36,11 +36,11 @@ class SqlContext:
     ) -> None:
         self.name = name
         self.declared_name = name
-        """The name that jobs and settings use. For a listed schema, it is that of its database."""
+        """The database name that jobs and settings use. A tenant schema has its parent database's name here."""
         self.tenant: str | None = None
-        """The entry of `database.<name>.schemas` that this stands for. None for a database's main schema."""
+        """The tenant schema's name, from `database.<name>.schemas`. None for a database's main schema."""
         self._tenants: weakref.WeakSet[SqlContext] = weakref.WeakSet()
-        """The listed schemas that use this database's connections."""
+        """The tenant schemas that use this database's connections."""
         self.url = url
         self.features: Sequence[Any] = ()
         """The installed `StoreFeature`s. The type is `Any` to avoid a circular import."""
@@ -55,9 +55,9 @@ class SqlContext:
         self.pooler_declared = pooler
         """Whether the settings declare a transaction pooler. An auto-detected pooler may be in session mode."""
         self.payload_schemas: dict[str, str] = {}
-        """The schemas of payloads that are known to be committed, by fingerprint."""
+        """A cache of the committed rows of `rowlock_payload_schema`, by fingerprint."""
         self.saves_schemas = True
-        """False in a test case that is one transaction: it only caches them, since other cases would wait for a row."""
+        """Whether to write payload schemas. False in a test's transaction, where the INSERT would block other tests."""
         self.save_schemas_after = 0.0
         """The monotonic time before which enqueues skip storing payload schemas, after a failed write."""
         self.dialect: Dialect = dialect_for(url)
@@ -76,15 +76,15 @@ class SqlContext:
 
     @property
     def has_tenants(self) -> bool:
-        """Whether listed schemas use this database's connections."""
+        """Whether tenant schemas use this database's connections."""
         return bool(self._tenants)
 
     def become_tenant(self, database: str, tenant: str) -> None:
-        """Stand for one of the listed schemas of `database`."""
+        """Mark this context as the tenant schema `tenant` of `database`."""
         self.declared_name, self.tenant = database, tenant
 
     def share_connections(self, other: SqlContext) -> None:
-        """Let `other` use this database's connections, and tell it what they find out about the server."""
+        """Register the tenant `other` as a user of these connections, so that it gets dialect and pooler updates."""
         self._tenants.add(other)
         other.use_server_dialect(self.dialect)
 

@@ -1,7 +1,7 @@
 """Create Rowlock's own engines from a URL or from the application's engine.
 
-The application's pool is never used: its traffic could starve claims and renewals. But with a given engine, every
-connection to a server is opened by that engine's own creator and listeners, so none is less secure than its own.
+The application's pool is never used, because its traffic could starve claims and renewals. Server connections are still
+opened by the given engine's creator and listeners, so they get the same TLS settings and credentials.
 """
 
 from __future__ import annotations
@@ -169,7 +169,7 @@ def _pool_options(max_connections: int | None, *, for_handlers: bool) -> dict[st
     if for_handlers:
         return {"pool_size": max_connections, "max_overflow": -1}
     size, overflow = (POOL_SIZE, POOL_OVERFLOW) if max_connections is None else (max_connections, 0)
-    # Nothing is left open when a connection is returned, so the pool need not roll back: one trip less.
+    # Returned connections have no open transaction, so skip the pool's ROLLBACK and save a round trip.
     return {"pool_size": size, "max_overflow": overflow, "pool_timeout": 10, "pool_reset_on_return": None}
 
 
@@ -218,7 +218,7 @@ def _listen(engine: Engine, db: SqlContext, *, given: bool, for_handlers: bool) 
     def set_up(dbapi_connection: Any) -> None:
         if engine.driver == "mysqldb":
             sockets.remember(dbapi_connection)
-        dbapi_connection.commit()  # keep what the application's listeners have set in an open transaction
+        dbapi_connection.commit()  # commit the settings that the application's `connect` listeners made
         if for_handlers:  # on SQLite, the `begin` listener sends BEGIN
             isolation = "AUTOCOMMIT" if db.dialect.one_writer else "READ COMMITTED"
             engine.dialect.set_isolation_level(dbapi_connection, isolation)

@@ -33,7 +33,7 @@ class Attached(NamedTuple):
 
 
 class JobSet(NamedTuple):
-    """The jobs that a feature's table lists under one id, in two forms of SQL."""
+    """A set of jobs defined by a feature's table, such as the members of a batch."""
 
     ids: Select[Any]
     """Selects the job ids. An index must provide their order."""
@@ -82,7 +82,7 @@ class StoreFeature:
         """Clean up in the transaction that has deleted expired rows from one of `tables`."""
 
     def job_set(self, id: int) -> JobSet:
-        """Return the jobs that this feature's filter of `app.jobs` selects."""
+        """Return the set of jobs with this id, such as a batch's members, for filtering `app.jobs`."""
         raise NotImplementedError
 
     def record_fields(self, conn: Connection, job_id: int, headers: Mapping[str, str]) -> Mapping[str, Any]:

@@ -27,7 +27,7 @@ _ROWS_PER_INSERT = 200
 
 
 class Counters(NamedTuple):
-    """Sums over some attempts. `run_us` is the run time of `runs` of them, `wait_us` the waiting time of `claims`."""
+    """Attempt totals. `run_us` is the total run time of `runs` attempts, `wait_us` the total wait of `claims` jobs."""
 
     succeeded: int = 0
     failed: int = 0
@@ -76,10 +76,10 @@ def bucket_start(moment: datetime, width: timedelta) -> datetime:
 
 
 def _first_id(start: datetime, width: timedelta) -> int:
-    """Return a bucket's lowest row id. A row's id is this plus a hash of its queue and job.
+    """Return a bucket's lowest row id. A row's id is this value plus a hash of its queue and job.
 
-    So the upsert needs no second unique index, whose gap locks deadlock on MySQL, and a period is one range of ids.
-    Buckets are numbered since 1970, so the numbers of the two widths are far apart.
+    With such ids, a time period is one primary key range, and the upsert needs no second unique index, whose gap locks
+    would deadlock on MySQL. Buckets are numbered from 1970, so the ids of 15-minute and 2-hour buckets don't collide.
     """
     return int(start.timestamp() // width.total_seconds()) * IDS_PER_BUCKET
 
@@ -102,7 +102,7 @@ def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters
             numbers = ", ".join(map(str, new[queue, job]))
             values.append(f"({id}, :at{n}, {width.seconds // 60}, :queue{n}, :job{n}, {numbers})")
             params |= {f"at{n}": db.dialect.to_db(bucket_start(at, width)), f"queue{n}": queue, f"job{n}": job}
-        # Each statement is unique, and would only evict others from the cache.
+        # Bypass SQLAlchemy's statement cache. The inlined values make each statement unique.
         statement = text(f"{insert} VALUES {', '.join(values)} {upsert}")
         conn.execute(statement, params, execution_options={"compiled_cache": None})
 
@@ -110,7 +110,7 @@ def add(conn: Connection, db: SqlContext, new: Mapping[tuple[str, str], Counters
 def history(
     conn: Connection, db: SqlContext, quarters: int, queue: str | None = None, job: str | None = None
 ) -> dict[datetime, Counters]:
-    """Return the buckets of the last `quarters` quarters of an hour by their start, oldest first, also empty ones."""
+    """Return the counters of the last `quarters` * 15 minutes by bucket start, oldest first, without gaps."""
     period, c = _last_quarters(conn, db, quarters), schema.history.c
     found = {row.at: _counters(row) for row in fetch(conn, _sums(period, queue, job).add_columns(c.at).group_by(c.at))}
     return {at: found.get(at, Counters()) for at in period.starts}

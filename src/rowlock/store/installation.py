@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 SEEN = "rowlock_installation"
 TRUSTED = "rowlock_trusted"
-"""The `Connection.info` key for the `Database` that was configured from this very connection, which needs no check."""
+"""The `Connection.info` key for a `Database` that was configured from this connection. It skips the id check."""
 
 
 class _CachedCheck(NamedTuple):

@@ -13,10 +13,10 @@ CLOSE_S = 2.0
 
 
 class LoopEngine:
-    """An engine of the running loop.
+    """A wrapper that disposes of an async engine when the running event loop shuts down.
 
-    Async views of Flask and Django can have a new loop for each request. Nothing could close their connections later.
-    asyncio has one hook for the end of a loop: `asyncio.run` closes all async generators that were started on it.
+    Flask and Django may create a loop for each async request, and connections can't be closed after their loop. asyncio
+    has no shutdown callback, but `asyncio.run` closes all started async generators. So a generator does the cleanup.
     """
 
     def __init__(self, engine: AsyncEngine) -> None:

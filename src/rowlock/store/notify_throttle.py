@@ -26,10 +26,10 @@ class NotifyThrottle:
 
     @contextmanager
     def inserting(self, queues: Iterable[str], *, autocommit: bool) -> Generator[list[str]]:
-        """Yield those of `queues` that the insert in the block should notify.
+        """Yield the queues for which the block's insert should send NOTIFY.
 
-        Inserts in `autocommit` are throttled separately. An open transaction must not silence them, because its own
-        notification can come much later, or never.
+        Inserts in `autocommit` are throttled separately. A transaction's NOTIFY is delivered only at its commit, so it
+        must not suppress the notifications of jobs that are already committed.
         """
         if len(self._last) > MAX_QUEUES:
             self._last.clear()

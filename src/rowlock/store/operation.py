@@ -100,7 +100,7 @@ async def _run_steps(
             while True:
                 try:
                     result: Any = [] if step.on is On.OUTSIDE_SNAPSHOT and not joined else await do(step)
-                except BaseException as error:  # noqa: BLE001 - the operation decides
+                except BaseException as error:  # noqa: BLE001 - retried, or thrown into the generator
                     tries += 1
                     if not _may_repeat(db, step, error, tries, joined=joined):
                         step = operation.throw(error)
@@ -133,7 +133,7 @@ def _do(conn: Connection, db: Database, step: Step) -> Any:
 
 
 def _may_repeat(db: Database, step: Step, error: BaseException, tries: int, *, joined: bool) -> bool:
-    """Return whether a conflict ended only a transaction of Rowlock's own, so that the step can be done again."""
+    """Return whether to retry the step: after a deadlock or serialization failure in Rowlock's own transaction."""
     own = step.on is On.OWN or (step.on is On.CALLER and not joined)
     return own and tries <= OWN_RETRIES and isinstance(error, DBAPIError) and db.dialect.errors.is_conflict(error)
 

@@ -49,7 +49,7 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
 
 
 def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:
-    """Load all schemas, and then run an operation that asks which jobs this application can run."""
+    """Load all payload schemas, then run `operation`, which needs them to tell which job versions can run here."""
     joined = (yield Step(lambda conn: load(conn, db), On.OUTSIDE_SNAPSHOT)) is None
     if not joined:  # without a caller, the first step is skipped
         yield Step(lambda conn: load(conn, db), On.OWN)

@@ -51,9 +51,9 @@ def qualify_engine(engine: Engine, db: SqlContext) -> None:
 
 
 def set_verbatim(conn: Connection, db: SqlContext, *, verbatim: bool) -> None:
-    """Set whether one of Rowlock's own connections leaves SQL unchanged, because a handler is using it.
+    """Turn schema qualification off (`verbatim`) while a handler uses one of Rowlock's connections, or back on.
 
-    Otherwise it qualifies with the schema of `db`, also if its engine belongs to another schema.
+    When it is on, statements get the schema of `db`, even if the engine is shared with other schemas.
     """
     if db.schema is not None:
         conn.execution_options(rowlock_target=None if verbatim else db)

@@ -169,7 +169,7 @@ history = Table(
     Column("claims", BigInteger, nullable=False),
     Column("wait_us", BigInteger, nullable=False),
 )
-"""The counts and durations of each job's attempts, by queue. Each attempt is in a row of 15 and one of 120 minutes."""
+"""Attempt counts and durations by queue and job. Each attempt is added to a 15-minute and a 2-hour bucket."""
 
 meta = Table(
     "rowlock_meta",
@@ -239,7 +239,7 @@ schedule = Table(
     Column("signature", String(64), nullable=False, server_default=text("''")),  # the payload's fingerprint
     Column("request", Text, nullable=False),  # JSON: the payload and the options of the enqueue
     Column("timing", Text, nullable=False),  # JSON: the times, catch-up and overlap
-    Column("fingerprint", String(64), nullable=False, server_default=text("''")),  # of the declared times
+    Column("fingerprint", String(64), nullable=False, server_default=text("''")),  # a hash of the declared times
     Column("cursor_at", Instant, nullable=False),  # all times up to this one are enqueued, skipped or in `backlog`
     Column("next_at", Instant),  # NULL while paused or suspended
     Column("backlog", Text, nullable=False),  # runs that were due when the times were changed
@@ -250,7 +250,10 @@ schedule = Table(
     Column("paused_at", Instant),
     Column("problem", String(32), nullable=False, server_default=text("''")),  # why it is suspended
 )
-"""Schedules and their cursors. A declared one has a `fingerprint`, a run-time one a `signature` and a `request`."""
+"""Schedules and their cursors.
+
+Schedules declared in code use `fingerprint`. Schedules created at run time use `signature` and `request`.
+"""
 
 scheduler = Table(
     "rowlock_scheduler",
@@ -373,7 +376,8 @@ INDEXES = (
         "active_key",
         "job, key",
         where="state IN ('pending', 'running') AND key IS NOT NULL",
-        # InnoDB locks the gaps around a reused key. In ascending order, one could be where new jobs without a key go.
+        # DESC, because InnoDB takes gap locks around a reused key. In ascending order, those locks could block inserts
+        # of jobs without a key.
         mysql="active_key DESC",
         unique=True,
     ),
@@ -392,7 +396,7 @@ INDEXES = (
         where="state NOT IN ('pending', 'running')",
         mysql="state, created_at, id",
     ),
-    # It has all the columns that grouping failures needs.
+    # For dead, blocked and cancelled jobs. It is a covering index for grouping failures.
     Index(
         job.name,
         "letters",

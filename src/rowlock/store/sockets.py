@@ -11,7 +11,7 @@ from typing import Any
 
 
 def remember(raw: Any) -> None:
-    """Note the socket of a new mysqlclient connection. Its `fileno()` can't be called while another thread uses it."""
+    """Cache the socket of a new mysqlclient connection, because `fileno()` can't be called during a query."""
     with suppress(OSError):  # on Windows, a socket isn't a file
         raw.rowlock_socket = raw.fileno(), os.fstat(raw.fileno())
 

@@ -140,7 +140,7 @@ class WriterThread:
     def _try(self, conn: Connection, task: _Task) -> tuple[Any, Exception | None]:
         try:
             return task.function(conn, self._db, *task.args, **task.kwargs), None
-        except Exception as error:  # noqa: BLE001 - the caller gets it
+        except Exception as error:  # noqa: BLE001 - re-raised in the caller
             return None, error
 
 

@@ -82,7 +82,7 @@ def _parsed(text: str, name: str) -> URL:
             f"database {name!r}: its URL can't be read as one; write sqlite:///file.db, postgresql://…, mysql://… or "
             f"mariadb://…, and percent-encode special characters in the password and the options, such as %40 for @"
         )
-    if empty := _EMPTY_TLS_OPTION.search(text):  # SQLAlchemy would drop it, and TLS would be optional
+    if empty := _EMPTY_TLS_OPTION.search(text):  # SQLAlchemy drops empty options, which could make TLS optional
         raise UnsupportedDatabase(
             f"database {name!r}: the option {empty[1]} of its URL has no value; write {empty[1]}=VALUE, or remove it"
         )

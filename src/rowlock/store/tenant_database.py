@@ -1,4 +1,4 @@
-"""One of the schemas in `database.<name>.schemas`, on the connections of its database."""
+"""A tenant schema: an entry of `database.<name>.schemas`, which shares its parent database's connections."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def tenant_name(database: str, schema: str) -> str:
-    """Return the name that a listed schema has among the application's databases."""
+    """Return a tenant schema's name in `app.databases`, such as "default.t7"."""
     return database + "." + schema  # an f-string would insert the name of a `(str, Enum)` member, not its value
 
 

@@ -51,7 +51,7 @@ class DialectContext(Protocol):
 
     @property
     def has_tenants(self) -> bool:
-        """Whether listed schemas use this database's connections."""
+        """Whether tenant schemas use this database's connections."""
         ...
 
     def note_pooler(self, *, detected: bool) -> None:
@@ -90,7 +90,7 @@ READY = ""
 LIMITED = "limited"
 """The `wait_key` of a job that has a lock or a limit, and isn't on a wait list."""
 UNPARK = f"wait_key = CASE wait_key WHEN '{READY}' THEN '{READY}' ELSE '{LIMITED}' END"
-"""The SET clause that takes a job off its wait list, which may be deleted before the job is pending again."""
+"""The SET clause that takes a job off its wait list. Otherwise a retry could be stuck on a deleted list."""
 
 
 class JobVersion(NamedTuple):
@@ -265,7 +265,7 @@ It doesn't use EXISTS, because a planner may then read all requests.
 
 
 IS_SUSPECT = "(t.attempt > 0 AND t.token IS NULL)"
-"""SQL for a pending job record `t` whose last attempt never ended: the rescuer has cleared its token."""
+"""SQL that is true if the last attempt of the pending job `t` crashed. `rescue` marks that by clearing the token."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -340,7 +340,7 @@ class SettleResult(StrEnum):
 
 
 class Notification(NamedTuple):
-    """The news that a queue has a new job."""
+    """A notification that a queue has a new job."""
 
     schema: str | None
     queue: str

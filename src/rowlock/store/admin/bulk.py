@@ -91,7 +91,7 @@ class Change(ABC):
 
     @abstractmethod
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:
-        """Change jobs that this transaction has locked. It can be called again after a conflict."""
+        """Change jobs that this transaction has locked. This method is called again if the transaction is retried."""
 
     def unknown(self, conn: Connection, ids: Sequence[int]) -> int:
         """Return how many of the changed jobs may never run, because no application declares them."""
@@ -158,10 +158,10 @@ def in_batches(
     limit: int | None,
     progress: ProgressCallback | None,
 ) -> Operation[BulkResult]:
-    """Change the jobs that `look` finds, 200 in a transaction, until none is left or `limit` are changed.
+    """Change the jobs that `look` finds, 200 per transaction, until none is left or `limit` are changed.
 
-    `change` gets some ids, and the id of the audit row if there is one already. It returns how many it changed, and the
-    id of the audit row.
+    `look` returns the page of ids after a cursor. `change` takes a batch of ids and the audit row's id (None until that
+    row exists). It returns the batch's result and the audit row's id.
     """
     changed: list[int] = []
     new_ids: list[int] = []
@@ -222,7 +222,7 @@ def _written(
 
 
 def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequence[int]) -> set[int]:
-    """Return the `ids` that match. Call it after locking the jobs, which may have changed since they were found."""
+    """Return the `ids` that still match the filter. Lock the jobs first, so that they can't change after this check."""
     wanted: list[Any] = conditions(conn, db, replace(filter, state=None))
     if filter.state is not None:
         wanted.append(text(db.dialect.is_still(filter.state)))
@@ -233,11 +233,11 @@ def still_matching(conn: Connection, db: SqlContext, filter: Filter, ids: Sequen
 
 
 def audit_context_of(filter: Filter) -> dict[str, object]:
-    """Return a filter as the audit table shows it."""
+    """Return the filter as the `detail` of an audit row."""
     ids = filter.ids if filter.ids and len(filter.ids) <= AUDITED_IDS else None
     given = asdict(replace(filter, ids=None)) | {"ids": ids and " ".join(map(str, ids))}
     given["state"] = given.pop("phase") or filter.state
-    given |= {name: "(not recorded)" for name in ("search", "lock") if given[name]}  # they can contain arguments
+    given |= {name: "(not recorded)" for name in ("search", "lock") if given[name]}  # may contain arguments
     return {name: value for name, value in given.items() if value is not None}
 
 

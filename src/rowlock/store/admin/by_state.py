@@ -1,7 +1,7 @@
-"""Page through the jobs of one state by id, without scanning those of other states.
+"""Page through the jobs of one state by id, without scanning all jobs of other states.
 
-The nearest ids are read by primary key, the rest from the state's index, sorted by id. So a page stays fast in a table
-full of ended records, and with a long backlog.
+The ids just past the cursor are scanned by primary key, which is fast if the state is common. If they don't fill the
+page, the rest is read from the state's index and sorted by id, which is fast if the state is rare.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 NEAR = 5_000
 """How many ids past the cursor are scanned by primary key before switching to the state's index."""
 _MAX_RANGES = 4
-"""`newest` stays with the primary key while matches are frequent enough to fill the page in this many such ranges."""
+"""`newest` switches to the state's index when a range of `NEAR` ids fills less than 1 / `_MAX_RANGES` of the page."""
 
 _id: ColumnElement[int] = column("id", BigInteger)
 _sorted = _id + literal_column("0")

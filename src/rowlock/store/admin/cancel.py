@@ -132,11 +132,11 @@ def cancel_or_request(
     waiting, running = waiting & matches, running & matches
     ending = {id_ for id_ in waiting if found.get(id_) == State.PENDING}
     if ending and _end(conn, db, sorted(ending)) < len(ending):
-        # A caller's connection in autocommit mode holds no lock from one statement to the next.
+        # In autocommit mode the row locks were released before the UPDATE, so some states may have changed.
         found = _states(conn, db, sorted(waiting))
         ending = {id_ for id_ in ending if found.get(id_) == State.CANCELLED}
     remember(conn, db, ending)
-    # A pending record that couldn't be locked counts as running: somebody else is changing it.
+    # Treat a pending job that another transaction has locked as running, because it may be getting claimed.
     to_request = running | {id_ for id_ in waiting if found.get(id_, State.RUNNING) == State.RUNNING}
     if to_request:
         db.dialect.note_cancels(conn, db, sorted(to_request), told.by)

@@ -1,8 +1,8 @@
 """Count the jobs of each queue and state.
 
-Pending, running, dead and blocked jobs are counted by an index. There may be millions of succeeded and cancelled
-ones. More than `EXACT` of one state are estimated from a sample of some thousand ids. The sample is taken in short runs
-of ids, because a read of one row brings its neighbours with it.
+Pending, running, dead and blocked jobs are counted exactly, using an index. There may be millions of succeeded and
+cancelled jobs, so counts above `EXACT` are estimated from a sample. The sample consists of short ranges of consecutive
+ids, because adjacent rows usually share a disk page.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(S
 
 
 def total(conn: Connection, db: SqlContext, state: State) -> tuple[int, bool]:
-    """Return the number of jobs in a state, and whether it is estimated. Without queues, an index is enough."""
+    """Return the number of jobs in a state across all queues, and whether that number is an estimate."""
     if state in {State.SUCCEEDED, State.CANCELLED} and not _few(conn, db, state):
         return sum(each.count for each in _estimated(conn, db, state)), True
     return conn.exec_driver_sql(f"SELECT COUNT(*) FROM {table_of(db, state)}").scalar_one(), False

@@ -41,7 +41,7 @@ class Failure:
 
 
 def failures(conn: Connection, db: SqlContext, *, retrying: bool = False) -> list[Failure]:
-    """Return the groups, latest failure first. All jobs are counted, so that a flood can't hide an older failure."""
+    """Return the failure groups, latest first. Nothing is sampled, so a frequent error can't hide a rare one."""
     sources = {" WHERE ".join(by_index(db, state)): "finished_at" for state in (State.DEAD, State.BLOCKED)}
     if retrying:
         sources[f"{table_of(db, State.PENDING)} AND attempt > 0 AND run_at > {db.dialect.scan_now(db)}"] = "claimed_at"

@@ -88,7 +88,7 @@ def _is_of(name: ColumnElement[str], limit: str) -> ColumnElement[bool]:
 
 
 def list_(conn: Connection, db: SqlContext) -> tuple[LimitInfo, ...]:
-    """Return the limits that workers know, by name."""
+    """Return the limits that workers have declared, sorted by name."""
     counts = Counter((each.limit or "").partition(":")[0] for each in in_work(conn, db))
     return tuple(
         LimitInfo(

@@ -98,7 +98,7 @@ class Filter:
     ids: tuple[int, ...] | None = None
     """The job ids to match, in ascending order. Only bulk changes use this field."""
     phase: Phase | None = None
-    """Narrows the state `pending`."""
+    """Matches only the pending jobs in this phase: due, retrying or scheduled."""
     since: timedelta | None = None
     lock: str | None = None
     worker: str | None = None
@@ -161,7 +161,7 @@ def list_(
         following = rows[limit - 1].id if len(rows) > limit else None
     else:
         rest = conditions(conn, db, replace(filter, state=None))
-        # Only the `due` index can tell retrying jobs from scheduled ones.
+        # Retrying jobs stay on the index `rowlock_job_due`, because `rowlock_job_version` lacks `attempt`.
         if filter.state is State.PENDING and filter.job is not None and filter.phase is not Phase.RETRYING:
             rest.append(literal_column(f"({BY_VERSION})"))  # lets the planner use the index by job name
         ids = newest(conn, db, filter.state, newer + rest, before=before, limit=limit + 1)
@@ -193,7 +193,7 @@ def payload_prefixes(conn: Connection, db: SqlContext, ids: Sequence[int]) -> di
 
 
 def listed(conn: Connection, db: SqlContext, ids: Sequence[int]) -> list[JobRecord]:
-    """Return the jobs that have these ids, as far as they still exist."""
+    """Return the jobs with these ids. Deleted jobs are omitted."""
     return _records(conn, _shown(conn, db, ids, []))
 
 

@@ -44,7 +44,10 @@ _BACK = (
     " finished_at = NULL, lease_expires_at = NULL, {more}, " + UNPARK + " WHERE id {ids} AND {still}"
 )
 _RUN_AT = "CASE WHEN state = 'cancelled' AND run_at > :now THEN run_at ELSE :now END"
-"""A job that was cancelled before it was due keeps its time. Set it before `state`: MySQL assigns in order."""
+"""The new `run_at`: now, except that a cancelled job keeps a future `run_at`.
+
+It must precede `state` in the SET clause, because MySQL evaluates assignments in order.
+"""
 
 
 class Requeued(NamedTuple):
@@ -86,7 +89,7 @@ class Requeue:
         self._made = Requeued([], {}, {})
 
     def run(self, conn: Connection, rows: Sequence[Row]) -> Requeued:
-        """Change the records that `rows` names. This transaction must have locked them."""
+        """Requeue these jobs. The current transaction must have locked them."""
         free = self._free(conn, rows)
         made = self._made
         if self._dry_run or not free or self._update(conn, free):

@@ -50,7 +50,8 @@ class Rerun(RunAgain):
 
     @override
     def among(self) -> list[ColumnElement[bool]]:
-        return [column("id") <= self._max_id]  # a copy can succeed before the change ends, and would be copied again
+        # Exclude this rerun's own copies. Otherwise a copy that succeeds quickly would be copied again.
+        return [column("id") <= self._max_id]
 
     @override
     def apply(self, conn: Connection, rows: Sequence[Row], held: Holders, *, dry_run: bool) -> Requeued:

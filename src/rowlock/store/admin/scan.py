@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 FILTER_WINDOW = 10_000
 """How many ids one statement reads for a filter without text search."""
 STATE_WINDOW = 1_000
-"""How many jobs of one state the first statement reads for such a filter. They can be spread over the whole table."""
+"""The initial window, in jobs, when scanning one state without text search. Scattered rows are slower to read."""
 FILTER_SAMPLE = 2_500
-"""How many jobs of each state are always read to count the matches of such a filter."""
+"""The initial sample size per state in `count_matches`, for a filter without text search."""
 SEARCH_WINDOW = 200
 """How many jobs the first statement of a text search reads. It is small, because payloads can be large."""
 MAX_SEARCH_WINDOW = 10_000

@@ -1,4 +1,4 @@
-"""Find due jobs that can't start although their queue is served: behind a lock, or with an unknown version."""
+"""Find due jobs whose queue has a worker, but that wait for a lock or have a version that no worker knows."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def held_locks(
     holders = fetch(conn, statement, {"before": db.dialect.to_db(now - at_least)})
     if not holders:
         return []
-    # A worker without a free slot doesn't poll, so its jobs aren't on a wait list yet.
+    # Also count jobs that aren't on a wait list yet. Only a claim parks them, and a full worker doesn't claim.
     unparked = sum((_due_by_lock(conn, db, queue, LIMITED, now) for queue in queues), Counter[str]())
     c, lists = schema.wait_list.c, dict[str, list[tuple[str, str]]]()
     for row in conn.execute(select(c.lock_name, c.queue, c.wait_key).where(c.lock_name.is_not(None))):

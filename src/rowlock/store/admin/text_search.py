@@ -47,7 +47,7 @@ def _matches(db: SqlContext, columns: tuple[str, ...], word: str) -> ColumnEleme
 
 
 def _spellings(word: str) -> list[str]:
-    """Return the word, and how it would appear in a JSON payload. Lists show arguments as `name=value`."""
+    """Return the word and its JSON-encoded forms. For example, `name=value` also matches `"name":"value"`."""
     spellings = {word, json.dumps(word, ensure_ascii=False)[1:-1]}
     name, _, value = word.partition("=")
     if name and value:

@@ -1,7 +1,8 @@
-"""The differences between databases, and nothing else: the hooks that the rest of the store calls.
+"""The interface that hides the differences between databases from the rest of the store.
 
-`Dialect` has the SQL fragments, and the statements of a worker. Hooks for other callers are in its four parts.
-A hook gets a `Connection` that is already in the right mode (see `Database.run`) and never commits.
+`Dialect` has the SQL fragments and the worker's statements. The other hooks are in its attributes `connector`,
+`enqueue`, `catalog` and `errors`. A hook gets a configured `Connection` (see `Database.run`), and never commits its
+caller's transaction.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class Dialect(ABC):
 
     @abstractmethod
     def now(self, db: DialectContext) -> str:
-        """Return SQL for the current time at evaluation, so after any lock wait."""
+        """Return SQL that reads the clock when it is evaluated, rather than at the start of the statement."""
 
     @abstractmethod
     def scan_now(self, db: DialectContext) -> str:
@@ -195,12 +196,12 @@ class Dialect(ABC):
         """
 
     def or_increment(self, table: str, key: str, *columns: str) -> str:
-        """Return the end of an INSERT that adds to these columns if there is a row with the same `key` already."""
+        """Return an upsert clause that increments these columns if a row with the same `key` exists."""
         changes = ", ".join(f"{column} = {table}.{column} + excluded.{column}" for column in columns)
         return f"ON CONFLICT ({key}) DO UPDATE SET {changes}"
 
     def or_update(self, key: str, *columns: str) -> str:
-        """Return the end of an INSERT that sets these columns if there is a row with the same `key` already."""
+        """Return an upsert clause that overwrites these columns if a row with the same `key` exists."""
         changes = ", ".join(f"{column} = excluded.{column}" for column in columns)
         return f"ON CONFLICT ({key}) DO UPDATE SET {changes}"
 
@@ -256,7 +257,7 @@ class Dialect(ABC):
         ), {"sample_id": sample_id}
 
     def insert_new(self, conn: Connection, statement: str, params: Mapping[str, Any]) -> bool:
-        """Insert one row, and return False if its key is taken. A caller's transaction can go on in both cases."""
+        """Insert one row. On a duplicate key, return False without aborting the transaction."""
         return conn.execute(text(f"{statement} ON CONFLICT DO NOTHING"), params).rowcount == 1
 
 

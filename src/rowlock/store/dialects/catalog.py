@@ -24,11 +24,14 @@ class CatalogHooks(ABC):
     has_schemas: ClassVar[bool] = True
 
     def test_schema(self, url: URL, schema: str | None) -> str | None:
-        """Return the schema that stands in for the configured one in the test database at `url`."""
+        """Return the schema to use instead of `schema` in the test database at `url`."""
         return schema if self.has_schemas else None
 
     def misplaced(self, conn: Connection, db: DialectContext, tables: Sequence[str], *, own: bool) -> str | None:
-        """Return why a cluster can't lock the rows of one of these tables, or None. They may be Rowlock's `own`."""
+        """Return an error message if a table's placement in a cluster breaks row locks, otherwise None.
+
+        `own` is True for Rowlock's tables, and False for the application's.
+        """
         return None
 
     @abstractmethod
@@ -55,5 +58,5 @@ class CatalogHooks(ABC):
         return None
 
     def lost_migration_race(self, error: BaseException) -> bool:
-        """Return whether the error can come from a migration on another primary, which the lock doesn't exclude."""
+        """Return whether a concurrent migration on another primary may have caused this error."""
         return False

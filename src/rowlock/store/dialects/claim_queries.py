@@ -151,4 +151,4 @@ WITH RECURSIVE version(id, job, fingerprint) AS (
       ORDER BY fingerprint LIMIT 1),
     (SELECT id FROM rowlock_job WHERE {BY_VERSION} AND job > v.job ORDER BY job, fingerprint LIMIT 1)))
 SELECT id, job, fingerprint FROM version""")
-"""Find one pending job of each version, by skipping through the index."""
+"""Find one pending job of each version, with a loose index scan."""

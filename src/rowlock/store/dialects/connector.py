@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
 
 LONGEST_HOLD_S = int((TIMEOUT_MAX + LEASE_MAX).total_seconds())
-"""The idle timeout of database sessions that stay open while a handler runs: the longest timeout and overrun."""
+"""The idle timeout of database sessions that stay open while a handler runs. It covers the longest possible attempt."""
 CONNECT_TIMEOUT_S = 10
 
 
@@ -68,7 +68,7 @@ class ConnectorHooks(ABC):
         """Configure a handler's session, with only the settings that settling its job needs."""
 
     def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:  # noqa: B027 - optional hook
-        """Prepare a transaction that may lock rows. It is Rowlock's `own`, or one that a handler can get."""
+        """Prepare a new transaction for locking rows. `own` is False if a handler may use the transaction."""
 
     def handler_lock_file(self, db: DialectContext) -> Path | None:
         """Return the lock file that serializes handlers' transactions on SQLite. None on other databases."""

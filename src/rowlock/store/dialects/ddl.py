@@ -15,8 +15,8 @@ from rowlock.store.utc_datetime import Instant
 class Index:
     """An index, named `<table>_<suffix>`. `columns` and `where` are SQL.
 
-    MySQL and MariaDB have no partial indexes. They index the columns `mysql` instead, and skip a partial index without
-    those. An index with nothing but `mysql` exists only there.
+    MySQL and MariaDB have no partial indexes, so `mysql` gives the columns to index there. They skip a partial index
+    that has no `mysql`. The other databases skip an index that has no `columns`.
     """
 
     table: str
@@ -67,7 +67,7 @@ class Ddl:
         return definition
 
     def shape(self, index: Index) -> tuple[str, str]:
-        """Return an index's columns and condition on this database. Without columns, it doesn't exist here."""
+        """Return an index's columns and WHERE condition. The columns are empty if this database skips the index."""
         return index.columns, index.where
 
     def index(self, index: Index) -> str:
@@ -124,7 +124,7 @@ class MySQLDdl(Ddl):
     readable_time = "> '1000-01-01'"
     quote = "`"
     max_key_length = 768
-    """InnoDB indexes 3,072 bytes, and a character takes up to four."""
+    """The max index key length in characters: InnoDB allows 3,072 bytes, and a character takes up to four."""
 
     def shape(self, index: Index) -> tuple[str, str]:
         return index.mysql or ("" if index.where else index.columns), ""

@@ -34,7 +34,7 @@ class EnqueueHooks(ABC):
     def find_recent(
         self, conn: Connection, db: DialectContext, jobs: Sequence[str], keys: Sequence[str], window_ms: int
     ) -> Found:
-        """Return the last succeeded record of each of these keys, if it is younger than the window."""
+        """Return each key's latest succeeded job, if it was created within the last `window_ms`."""
 
     def reads_snapshot(self, conn: Connection) -> bool:
         """Return whether the caller's transaction reads from a snapshot that hides later commits."""
@@ -49,7 +49,7 @@ class EnqueueHooks(ABC):
     checks_keys_on_own_connection: ClassVar[bool] = False
     """Whether to look up keys on Rowlock's own connection, because the caller's snapshot may hide committed jobs."""
 
-    def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - most need none
+    def reserve_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> None:  # noqa: B027 - optional hook
         """Wait with a timeout for other transactions that are enqueueing these keys.
 
         Raises `EnqueueBusy`. The transaction stays usable.

@@ -62,7 +62,8 @@ class MySQLSessionState(SessionState):
             conn.exec_driver_sql("SET time_zone = %s, sql_mode = %s, foreign_key_checks = %s", tuple(variables))
 
     def reset(self, conn: Connection) -> bool:
-        return self._read(conn) == self._initial  # a handler may have used the driver's own cursor
+        # Compare the settings, because SQL on a raw driver cursor bypasses the `irreversible` check.
+        return self._read(conn) == self._initial
 
 
 class PostgreSQLSessionState(SessionState):

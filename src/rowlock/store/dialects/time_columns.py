@@ -18,7 +18,7 @@ from sqlalchemy.types import TypeDecorator, UserDefinedType
 from rowlock.model.columns import underlying_type
 
 Key = tuple[Any, ...]
-"""A row's primary key, as its columns' types read it."""
+"""A row's primary key values, converted by the columns' SQLAlchemy types."""
 _Aware = sa.TIMESTAMP(timezone=True)
 
 
@@ -45,7 +45,7 @@ class TimeColumns:
         return sa.cast(sa.literal(at.astimezone(UTC).isoformat(" "), sa.String()), _Aware)
 
     def passed(self, column: Column[Any], now: ColumnElement[Any]) -> ColumnElement[bool]:
-        """Return the condition that the column's timestamp isn't after `now`, which is what `moment` returned."""
+        """Return the condition that the column's timestamp is at or before `now`. Build `now` with `moment`."""
         return column <= now
 
     def changed(self, column: Column[Any], to: Any) -> Any:
@@ -96,7 +96,7 @@ class TimeColumns:
         return sa.tuple_(*columns).in_(keys)
 
     def reclaim(self, conn: Connection, pages: int) -> tuple[int, bool]:
-        """Give free pages back to the file system. Return how many bytes, and whether there are more."""
+        """Release up to `pages` free pages to the file system. Return the bytes freed, and whether more remain."""
         return 0, False
 
 

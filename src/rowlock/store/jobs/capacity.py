@@ -161,7 +161,7 @@ class Capacity:
         return of_lock if self.left(None, limit) else of_lock | self._queues["limit", limit]
 
     def opens_at(self, limit: str | None) -> datetime | None:
-        """Return when an exhausted rate limit allows the next start. None if no start depends on the time."""
+        """Return when an exhausted rate limit allows the next start, `NEVER` for a limit set to 0, or else None."""
         if limit is None:
             return None
         numbers = self._numbers(limit)

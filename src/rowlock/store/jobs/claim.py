@@ -46,7 +46,7 @@ def settle_and_claim(
 ) -> ClaimResult:
     """Claim jobs and settle `successes` in one commit. The successes must have no result to store.
 
-    The claim runs first. So while it waits or is slow, another connection can still settle these jobs.
+    The claim runs first, so a slow claim doesn't lock the rows of `successes`. Another connection can settle them.
     """
     ensure_stored(conn, db, source.versions)
     update = success_update(db, successes) if successes else None

@@ -1,7 +1,7 @@
-"""Insert the records of one enqueue, and find those that exist already.
+"""Insert the jobs of one enqueue, and detect duplicates by key.
 
-For each key, look for a record without a lock. If there is none, insert one, and do nothing on a conflict. Repeat this
-until the key has a record. Each row has a random value, by which this call recognises its own rows.
+Each key is looked up with a non-locking read, and inserted if it is missing. If the insert conflicts, both steps are
+repeated. Each row has a random nonce, by which the enqueue recognises the rows that it inserted.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Insertion:
         self._begin()
         self._debounced = {each.key for each in requests if each.debounce_ms} if job.dedupe_ms else set[str | None]()
         self.windowed = bool(job.dedupe_ms and self._keyed)
-        """Whether succeeded records count as duplicates, too, for as long as `dedupe_for` says."""
+        """Whether `dedupe_for` applies, so that recently succeeded jobs also count as duplicates."""
 
     def _begin(self) -> None:
         """Reset the state, at the start or after a rollback."""
@@ -104,7 +104,7 @@ class Insertion:
 
     @property
     def has_keys(self) -> bool:
-        """Whether there are keys for which no record was found or made yet."""
+        """Whether any deduplication key is still neither found nor inserted."""
         return bool(self._keyed)
 
     # --- the three ways to write --------------------------------------------------------------------------
@@ -189,7 +189,7 @@ class Insertion:
         self._learn([job for job in active if job.id not in own])
 
     def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[KeyedJob]:
-        """Return the succeeded records that still count as duplicates. A debounced call is never one."""
+        """Return the succeeded jobs with these keys within the `dedupe_for` window. Debounced keys are exempt."""
         keys = [key for key in keys if key not in self._debounced]
         if not self.windowed or not keys:
             return ()
@@ -198,7 +198,7 @@ class Insertion:
     # --- writing ------------------------------------------------------------------------------------------
 
     def _write(self, conn: Connection, *, looked: bool = False) -> None:
-        """Find or make the records with keys, then insert those without."""
+        """Find or insert the jobs that have a deduplication key, then insert the other jobs."""
         while self._keyed:
             if not looked:
                 self._find_duplicates(conn)
@@ -216,7 +216,7 @@ class Insertion:
             self._ids |= dict(self._db.dialect.enqueue.insert(conn, self._db, chunk))
 
     def _with_expiry(self, row: Row, now: datetime) -> Row:
-        """Return the row with its expiry time. A scheduled job's counts from its occurrence, even if that is past."""
+        """Return the row with `expires_at`. For a schedule's run, expiry counts from its scheduled time."""
         if (request := self._expiring.get(row.nonce)) is None:
             return row
         return row._replace(expires_at=request.expires_at(row.run_at if row.exact and row.run_at else now))

@@ -1,4 +1,4 @@
-"""Rowlock's own job table, whose records are held by leases."""
+"""The `LeaseSource` through which a worker claims, renews and settles jobs in `rowlock_job`."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class JobLeases:
         return settle_and_claim(conn, db, self.source, limit, suspects, successes)
 
     def claim(self, conn: Connection, db: SqlContext, limit: int, skip: Skip) -> list[Claimed]:
-        """Claim at most `limit` due records, and at most `skip.suspects` whose last attempt never ended."""
+        """Claim at most `limit` due jobs, including at most `skip.suspects` whose last attempt crashed."""
         if not skip.limited:
             return claim(conn, db, self.source, limit, skip.suspects)
         db.resume_wait_list_polls(self.source.queue)

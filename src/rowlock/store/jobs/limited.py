@@ -65,7 +65,7 @@ def claim(conn: Connection, db: SqlContext, source: Source, limit: int, suspects
             return sorted(_Claim(conn, db, source, suspects).run(limit), key=claim_order)
     except DBAPIError as error:
         timeout = db.dialect.errors.is_lock_timeout(error)
-        if timeout:  # the holder has stalled; don't delay unlimited jobs on every claim
+        if timeout:  # the lock's holder has stalled, so don't wait for it again on every claim
             db.pause_limited_claims(SKIP_LOCK_S)
         if db.in_transaction(conn) or not (timeout or db.dialect.errors.is_conflict(error)):
             raise

@@ -33,7 +33,7 @@ def renew_one(conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
 
 
 def verify_holds(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:
-    """Return the ids of the (id, token) pairs that have lost their lease. One plain read for each batch."""
+    """Return the ids of the (id, token) pairs that have lost their lease. Takes no lock."""
     return {id_ for id_, _ in pairs} - standing(conn, db, pairs)
 
 

@@ -158,7 +158,7 @@ _WITH_ATTACHMENT = _SUCCEEDED._replace(has_attachment=True)
 
 @lru_cache(maxsize=256)
 def _assignments(dialect: Dialect, kind: _Kind) -> str:
-    """Return the SET clause. `{now}` is the clock after the lock, other names in braces are values of each record."""
+    """Return the SET clause. `{now}` is the time after locking the rows. Other placeholders are per-job values."""
     parts = [f"state = '{kind.state}'", "lease_expires_at = NULL"]
     if kind.state is State.SUCCEEDED:
         parts.append("error_category = NULL, error_class = NULL, error_summary = NULL")

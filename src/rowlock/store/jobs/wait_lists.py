@@ -1,12 +1,13 @@
-"""Wait lists: where jobs are parked while their lock or limit is full.
+"""Wait lists: where jobs are parked while their lock is held or their limit is full.
 
-A parked job has the list's key in `wait_key`, so it is in another range of the claim's index. Nobody reads that range
-until there is capacity, however long it is. Jobs behind a full limit share one list, whatever their locks. With
-a list for each lock, every poll would read as many lists as there are customers.
+A parked job has the list's key in `wait_key`, which puts it in a separate range of the index `rowlock_job_due`. Claims
+skip that range until there is capacity, so a long list doesn't slow them down. Jobs that wait for a full limit share
+one list, even if their locks differ. Otherwise, with a lock per customer, every poll would read a list per customer.
 
-Wait lists also keep queues from starving each other. The worker that frees a lock knows it first, and would always take
-it again. So a worker that waits for another queue, or for a rate, makes a reservation: it sets `waiting_since`, and
-keeps `opens_at` recent. Other queues leave one place for each reservation that is older than their own.
+Wait lists also keep queues from starving each other. The worker that releases a lock sees that first, and would always
+take the lock again. So a worker that is blocked by another queue or by a rate limit makes a reservation: it sets
+`waiting_since`, and keeps refreshing `opens_at`. Other queues leave capacity for one job per reservation that is older
+than their own.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def wait_list_of(queue: str, job: str, fingerprint: str, lock: str | None, limit
 class WaitLists:
     """The open wait lists of a queue that this worker can claim from. Change them only under the limit lock.
 
-    The places that other queues have reserved are taken from `capacity`.
+    A list is open once its `opens_at` has passed. Other queues' reservations are subtracted from `capacity`.
     """
 
     def __init__(self, conn: Connection, db: SqlContext, source: Source, capacity: Capacity) -> None:

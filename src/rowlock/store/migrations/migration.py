@@ -39,7 +39,7 @@ class Step(ABC):
 class Migration:
     """Steps that run once, in order. `name` has at most 50 characters.
 
-    Versions that don't know a `breaking` migration refuse the database. After any other, a deploy can be rolled back.
+    After a `breaking` migration, older Rowlock versions refuse the database. Otherwise a deploy can be rolled back.
     """
 
     name: str

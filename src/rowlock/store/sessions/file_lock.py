@@ -1,6 +1,6 @@
-"""A lock on a file that only one process of a machine can have at a time.
+"""An exclusive file lock between the processes of one machine.
 
-The system releases it when the process dies, for whatever reason.
+The operating system releases it when its process exits or crashes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class FileLock:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._note = Path(f"{path}.pid")  # on Windows, others can't read a locked file
+        self._note = Path(f"{path}.pid")  # a separate file, because Windows blocks reads of a locked file
         self._descriptor: int | None = None
 
     def take(self, note: str = "") -> bool:

@@ -1,4 +1,4 @@
-"""A worker's own pool of connections for its handlers' transactions, and for sessions that hold records."""
+"""A worker's connection pool for handlers' transactions, and for database sessions that hold claims as locks."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class Handlers:
 
 
 class _SharedHandlers(Handlers):
-    """The transactions of one schema, on the connections of another pool."""
+    """A tenant schema's view of another `Handlers` pool, whose connections it shares."""
 
     def __init__(self, db: Database, pool: Handlers) -> None:
         super().__init__(db, pool.size)

@@ -1,7 +1,7 @@
-"""The transaction that a handler works in. Its work and its settlement commit together, or not at all.
+"""The transaction that a handler works in. Its writes and its settlement commit together, or not at all.
 
-Everything here takes the sync `Connection`, which an async connection has inside. The thread or the task that runs the
-handler calls these functions one after the other.
+All methods use the sync `Connection`, which for an async handler is `AsyncConnection.sync_connection`. The handler's
+thread or task calls them sequentially.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class HandlerTransaction:
         """Whether a cancelled handler may have left a query in flight, which makes the connection unusable."""
         self._listener_removers: list[Callable[[], None]] = []
         self._initial: SessionState | None = None
-        """The state to restore. None if no handler has had the session since it was last reset."""
+        """The session settings to restore. None if no handler has used the connection since the last reset."""
         self._resettable = True
         self._session: Session | None = None
         self._asession: AsyncSession | None = None
@@ -173,7 +173,7 @@ class HandlerTransaction:
     def finish(self) -> None:
         """Flush the handler's session, and check that the transaction is still the one that `begin` began.
 
-        Raises `TransactionMisuse`, all errors of the handler's last writes, and the server's if it is gone.
+        Raises `TransactionMisuse`, any error from the flush, and database errors after an outage or a conflict.
         """
         session = self._handed_out()
         if session is not None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Citus(PostgreSQL):
-    """A database with the Citus extension. A schema can be distributed at any time, so all get these statements."""
+    """The dialect of any database with the Citus extension, since a local schema can be distributed at any time."""
 
     name: ClassVar[str] = "citus"
     label: ClassVar[str] = "Citus"

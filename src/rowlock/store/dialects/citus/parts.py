@@ -41,13 +41,13 @@ class CitusEnqueue(PostgreSQLEnqueue):
     lock_timeout_needs_transaction: ClassVar[bool] = True
 
     def _insert_and_notify(self, conn: Connection, statement: str, params: dict[str, Any]) -> list[Any]:
-        # The INSERT runs on a node, and workers listen on the coordinator.
+        # Send NOTIFY separately: the INSERT runs on a Citus node, but Rowlock's workers listen on the coordinator.
         if made := fetch(conn, cached_text(statement, "token", "id"), params):
             conn.execute(cached_text(sql.NOTIFY), params)
         return made
 
     def place(self, conn: Connection, db: DialectContext) -> object:
-        # This is Rowlock's first statement in a caller's transaction, and the following ones may lock rows.
+        # This is Rowlock's first statement in a caller's transaction, so block shard moves before any row is locked.
         conn.exec_driver_sql(sql.prevent_move(self.dialect.in_schema(db, "rowlock_job"), is_first=False))
         return super().place(conn, db)
 

@@ -1,4 +1,4 @@
-"""SQL builders for Citus. `contributing/sql.md` says which forms it refuses."""
+"""SQL builders for Citus. `contributing/sql.md` lists the SQL that Citus rejects."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from rowlock.store.dialects.postgresql.queries import set_clause
 from rowlock.store.types import IS_CANCELLED, UNPARK
 
 LOCKED_AT = "CAST(:locked_at AS timestamptz)"
-"""The time that the locking statement has read, as a parameter of the changing one."""
+"""The parameter that passes the time from the locking SELECT to the following UPDATE."""
 
 
 def plus_ms(instant: str, milliseconds: str) -> str:
@@ -72,9 +72,10 @@ DECLARE propagation text = current_setting('citus.propagate_set_commands', true)
   SET LOCAL timezone = 'UTC';
   PERFORM set_config('citus.propagate_set_commands', propagation, true);
 END;"""
-"""PL/pgSQL that passes the time zone of a handler's session on to the nodes, for columns without a time zone.
+"""PL/pgSQL that sets UTC on the Citus nodes in a handler's transaction, for columns without a time zone.
 
-It also sets `override_table_visibility` again. `pg_settings` doesn't list that, so the reset after a handler loses it.
+It also reapplies `override_table_visibility`. The session reset after each handler loses that setting, because
+`pg_settings` doesn't list it.
 """
 
 FIRST_SHARD = """
@@ -86,11 +87,13 @@ SELECT s.shardid, pg_has_role(c.relowner, 'USAGE') FROM pg_dist_partition own
 
 
 def prevent_move(job_table: str, *, is_first: bool, settings: str = "") -> str:
-    """Keep the schema of `job_table` on its node until the transaction ends.
+    """Return SQL that blocks moving the schema of `job_table` to another node until the transaction ends.
 
-    A move waits for transactions that have written, but not for FOR UPDATE: such a lock would stay behind on the old
-    node. So this takes the lock of a write. A move locks the shards by id. A transaction that `is_first` locks the
-    first shard (5 is ShareLock), and then can't deadlock with the move. Citus allows that only to its owner.
+    A shard move waits for writers, but not for FOR UPDATE, whose row locks would be lost. So this takes the same shard
+    lock as a write, with an UPDATE that matches no row.
+
+    At the start of a transaction (`is_first`), it locks the shard with the lowest id instead (mode 5 is ShareLock). A
+    move locks shards in id order, so the two can't deadlock. Only the shard's owner may take that lock.
     """
     return f"""
 DO $rowlock$ DECLARE jobs regclass = to_regclass('{job_table}'); shard bigint; is_owner boolean; BEGIN {settings}
@@ -108,6 +111,6 @@ SELECT t.name, coalesce(p.colocationid, 0) AS colocation, p.partmethod <> 'n' OR
   FROM unnest(CAST(:names AS text[])) WITH ORDINALITY AS t(name, n)
   LEFT JOIN pg_dist_partition p ON p.logicalrelid = to_regclass(t.name)
  WHERE to_regclass(t.name) IS NOT NULL ORDER BY t.n"""
-"""Find where tables are. Those on the coordinator have the colocation 0. Sharded and reference tables are spread."""
+"""Find each table's colocation group (0 on the coordinator), and whether it is sharded or a reference table."""
 
 NOTIFY = "SELECT count(pg_notify(:channel, name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name"

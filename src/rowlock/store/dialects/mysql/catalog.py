@@ -27,11 +27,11 @@ class MySQLCatalog(CatalogHooks):
     transactional_ddl: ClassVar[bool] = False
 
     def test_schema(self, url: URL, schema: str | None) -> str | None:
-        # The configured schema is outside the test database, and may have real jobs.
+        # A MySQL schema is a separate database, which may have real jobs. So use the test database instead.
         return None if schema is None else url.database
 
     def next_id(self, conn: Connection, db: DialectContext, table: str) -> int | None:
-        # MySQL caches information_schema's value for a day.
+        # Use SHOW CREATE TABLE, because MySQL caches AUTO_INCREMENT in information_schema for a day.
         found = re.search(r" AUTO_INCREMENT=(\d+)", conn.exec_driver_sql(f"SHOW CREATE TABLE {table}").one()[1])
         return int(found[1]) if found else 1
 
@@ -51,7 +51,7 @@ class MySQLCatalog(CatalogHooks):
             raise DatabaseUnavailable(
                 "another process has been migrating this database for over 60 s; check what is blocking it"
             )
-        # DDL from another node can abort a SHOW statement. Galera's own retry then sends a corrupt result.
+        # Disable Galera's automatic retry. It returns a corrupt result if another node's DDL aborted a SHOW.
         self._set_galera_retries(conn, db, "0")
 
     def _set_galera_retries(self, conn: Connection, db: DialectContext, value: str) -> None:

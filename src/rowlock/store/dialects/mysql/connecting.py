@@ -1,7 +1,7 @@
 """Opens the connections for a MySQL URL, with the same TLS rules on PyMySQL and asyncmy.
 
 The drivers disagree about a server that offers no TLS: PyMySQL before 1.2 silently goes on without it, and asyncmy
-always fails. So a subclass of each decides, after the server's greeting and before the password is sent.
+always fails. So both drivers are subclassed, to check the TLS mode before the password is sent.
 """
 
 from __future__ import annotations

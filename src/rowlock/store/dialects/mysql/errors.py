@@ -20,7 +20,7 @@ class MySQLErrors(ErrorsHooks):
         return server.code(error)
 
     def is_missing_table(self, error: BaseException) -> bool:
-        # If a statement raised this, the configured schema is missing.
+        # From a statement, "unknown database" means that Rowlock's schema is missing. On connect, the URL is wrong.
         if server.code(error) == server.MISSING_DATABASE:
             return isinstance(error, DBAPIError) and error.statement is not None
         return server.code(error) == server.MISSING_TABLE

@@ -195,7 +195,7 @@ def is_ascii(params: Mapping[str, Any]) -> bool:
 
 
 def as_bytes(statement: str, params: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    """Return the statement with its strings as bytes, for a session that would replace or cut off characters."""
+    """Convert non-ASCII string parameters to UTF-8 bytes, because a session without utf8mb4 would corrupt them."""
     other = {name: value for name, value in params.items() if isinstance(value, str) and not value.isascii()}
     marked = re.sub(r"%\((\w+)\)s", lambda m: f"CONVERT({m[0]} USING utf8mb4)" if m[1] in other else m[0], statement)
     return marked, {**params, **{name: value.encode() for name, value in other.items()}}

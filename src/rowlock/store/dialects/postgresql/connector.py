@@ -34,7 +34,7 @@ def _own_settings(wait_ms: int, overrides: Mapping[str, str], *, local: bool) ->
         "plan_cache_mode": "force_generic_plan",
         "enable_bitmapscan": "off",
         "enable_seqscan": "off",
-        "max_parallel_workers_per_gather": "0",  # starting them takes longer than counting 100,000 jobs
+        "max_parallel_workers_per_gather": "0",  # their startup costs more than counting 100,000 jobs
         "jit": "off",
         "lock_timeout": f"{wait_ms}ms",
         **overrides,
@@ -76,7 +76,7 @@ class PostgreSQLConnector(DialectPart, ConnectorHooks):
 
     drivers: ClassVar[tuple[str, ...]] = ("psycopg", "psycopg2", "asyncpg")
     session_overrides: ClassVar[Mapping[str, str]] = {}
-    """Settings that a server with an extension needs in all of Rowlock's sessions."""
+    """Extra settings for all of Rowlock's sessions. The Citus subclass uses this."""
 
     def recipe(self, db: DialectContext, *, is_async: bool) -> EngineRecipe | None:
         return connecting.recipe(db.url, is_async=is_async, pooler=db.pooler)

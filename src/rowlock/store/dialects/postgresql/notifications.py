@@ -10,7 +10,7 @@ from rowlock.store.dialects.base import digest
 from rowlock.store.types import DialectContext, Notification
 
 Channels = Mapping[str, str | None]
-"""The schema of each channel."""
+"""A map from notification channel to schema name."""
 
 
 class LibpqNotifications:
@@ -60,7 +60,7 @@ class AsyncpgNotifications:
         return self._connection.run_async(self._read)
 
     def close(self) -> None:
-        self._connection.driver_thread.abort()  # asyncpg's own close waits for the server, which may be silent
+        self._connection.driver_thread.abort()  # asyncpg's own close would hang on an unresponsive server
 
     async def _listen(self, raw: Any) -> int:
         for channel in self._channels:

@@ -31,19 +31,18 @@ Ending = Callable[[str, str], str]
 """A replacement for `_start`, which builds the end of a claim statement."""
 
 
-# The partial index `rowlock_job_due` serves only statements that repeat its condition, `state = 'pending'`, word for
-# word.
+# To use the partial index `rowlock_job_due`, a statement must contain its condition `state = 'pending'` literally.
 #
-# Where rows are named by id, the condition is `(state || '') = …`. It hides the indexes of all rows in that state from
-# the planner, which prefers them to the primary key at small numbers, and then reads every running record.
+# Lookups by id write `(state || '') = …` instead, which rules out the partial indexes. If the planner expects few rows
+# in that state, it would otherwise scan such an index instead of using the primary key.
 
 
 @lru_cache(maxsize=16)
 def claim(now: str, suspects: int | None, end: Ending | None = None) -> str:
-    """Claim due jobs in claim order, and at most `suspects` whose last attempt never ended (None: any number).
+    """Claim due jobs in claim order. `suspects` is the max number whose last attempt crashed, or None for no limit.
 
-    `level` is the first job of each priority, best first. It is evaluated only as far as the LIMIT needs, so no other
-    rows are read or locked. An ORDER BY around it would lock rows of every priority.
+    The CTE `level` yields the first job of each priority, most urgent first. It is evaluated lazily up to the LIMIT, so
+    no other rows are read or locked. An outer ORDER BY would lock rows of every priority.
     """
     ready, chosen = pending(f"'{READY}'"), "SELECT id FROM locked"
     if suspects:
@@ -142,7 +141,7 @@ def values_of(assignments: str, records: Records) -> tuple[dict[str, Any], tuple
 
 
 def set_clause(assignments: str, now: str, varying: tuple[str, ...]) -> str:
-    """Replace the names in braces by `now`, and by the parameters of `values_of`."""
+    """Fill in the placeholders of `assignments`: `{now}` with `now`, the others with the parameters of `values_of`."""
 
     def value(match: re.Match[str]) -> str:
         name = match[1]
@@ -345,9 +344,9 @@ def _hash(job: str, key: str) -> int:
 
 @lru_cache(maxsize=512)
 def cached_text(sql_text: str, *columns: str) -> Any:
-    """Return the statement for this SQL. Its parameters are parsed only once.
+    """Return a cached `text()` statement, so that its bind parameters are parsed only once.
 
-    With the returned `columns`, in order, SQLAlchemy describes the result once instead of at each execution.
+    Pass the result's `columns`, in order, to let SQLAlchemy also cache the result metadata.
     """
     if not columns:
         return text(sql_text)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class SQLite(Dialect):
-    """SQLite 3.35 and newer, in files."""
+    """SQLite 3.35 and newer. In-memory databases aren't supported."""
 
     name: ClassVar[str] = "sqlite"
     label: ClassVar[str] = "SQLite"

@@ -1,6 +1,6 @@
 """Read strings that aren't valid UTF-8. SQLite stores any bytes as text, and also a BLOB in a text column.
 
-Such a value may fail its own record, but not a statement that reads others, too.
+An invalid value must fail only its own job, not the whole query that reads it.
 """
 
 from __future__ import annotations

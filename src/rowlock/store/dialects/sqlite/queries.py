@@ -30,7 +30,7 @@ def places(count: int) -> int:
 def take(room: int) -> str:
     """Claim those of the jobs `id0`, `id1`, … that are still due. A job's token is the claim's nonce and its id.
 
-    Texts are returned as bytes, so that one that isn't valid UTF-8 fails only its own job.
+    Payload, key and headers are returned as bytes, so that invalid UTF-8 fails only its own job.
     """
     return f"""
 UPDATE rowlock_job AS t NOT INDEXED
@@ -45,7 +45,7 @@ RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BL
 
 @lru_cache(maxsize=64)
 def _owned(room: int) -> str:
-    """Return the condition that a row is held by its pair of id and token, with an unexpired lease."""
+    """Return the condition that a running job matches one of `room` (id, token) pairs and has an unexpired lease."""
     ids, pairs = ",".join("?" * room), ",".join(["(?,?)"] * room)
     return f"id IN ({ids}) AND (id, token) IN (VALUES {pairs}) AND state = 'running' AND lease_expires_at > ?"
 
@@ -101,7 +101,7 @@ VALUES (?, ?, ?, ?, ?, ?, 'pending', ?, 0, ?, ?, ?, ?, ?, ?{", ?, ?, ?" if limit
 
 @lru_cache(maxsize=512)
 def find_recent(keys: int) -> str:
-    """Find the last succeeded record of each key, with a probe for each."""
+    """Build a query for each key's latest succeeded job, with one index lookup per key."""
     return f"""
 SELECT wanted.column1 AS wanted_key, (SELECT id FROM rowlock_job INDEXED BY rowlock_job_done_key
                     WHERE job = ?{keys + 1} AND key = wanted.column1 AND state = 'succeeded' AND key IS NOT NULL
