@@ -107,7 +107,8 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
                 result = run(dry_run=True)
                 if result.count:
                     _confirm(verb, done, result.count)
-                    changed = run(ids=result.ids, progress=_progress(done, result.count))  # by now, more may match
+                    # Change only the confirmed ids, because more jobs may match the filter by now.
+                    changed = run(ids=result.ids, progress=_progress(done, result.count))
                     result = replace(changed, conflicts=changed.conflicts + result.conflicts)
             else:
                 result = run(dry_run=dry_run, progress=None if dry_run else _progress(done, None))

@@ -26,7 +26,7 @@ class TextFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - the standard library's name
         """Return the line without its traceback."""
         line, job = super().formatMessage(record), getattr(record, "rowlock_job", None)
-        if job is None or record.name == log.name:  # Rowlock's own lines begin with the job
+        if job is None or record.name == log.name:  # Rowlock's own messages already name the job
             return line
         fields = vars(record)
         return f"{line} [{job_label(fields['rowlock_job_id'], job, fields.get('rowlock_database'))}]"

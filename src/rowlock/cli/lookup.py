@@ -49,7 +49,7 @@ class ImportFailure(CommandError):  # noqa: N818 - it is no ImportError
 
 
 def application(argument: str | None) -> App:
-    """Import the application, also from the current directory. Raises CommandError, ImportFailure, RowlockError."""
+    """Import the application, with the current directory on `sys.path`. Raises CommandError or RowlockError."""
     reference = _chosen(argument)
     parsed = AppReference.parse(reference.text)
     if parsed is None:

@@ -13,7 +13,7 @@ GAP = "  "
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print rows under their headings: drawn on a terminal, plain aligned text elsewhere."""
+    """Print a table: formatted with Rich on a terminal, otherwise as plain aligned text."""
     rows = [[readable(cell) for cell in row] for row in rows]
     if sys.stdout.isatty():
         _drawn(columns, rows)

@@ -240,7 +240,7 @@ def note_unknown(loaded_app: App, job: str | None) -> None:
 
 
 def age(span: str | None, option: str = "--older-than") -> timedelta | None:
-    """Return the duration that an option asks for. Raises CommandError."""
+    """Parse an option's duration, such as "7d". Raises CommandError."""
     found = None if span is None else parsed(span)
     if found is None and span is not None:
         raise CommandError(f"{option} is {span[:60]!r}; write {SPANS}")

@@ -123,4 +123,4 @@ def common(
 
 
 command = typer.main.get_command(root)
-"""Calling `root` would build this tree again for each call."""
+"""The command tree, built once. Calling the Typer app `root` would rebuild it each time."""

@@ -1,7 +1,7 @@
 """The newsroom: the application that the demo's workers run.
 
-It is an ordinary program with a SQLAlchemy model, two jobs and an App. The demo wants some articles to fail or to be
-slow, and says so in their rows.
+It is an ordinary program with a SQLAlchemy model, two jobs and an App. An article's `trouble` column makes its job fail
+or run slowly.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Failure(Base):
 
 
 class Accident(Base):
-    """A record that a worker held when it was killed."""
+    """A job that was running when its worker was killed."""
 
     __tablename__ = "accident"
     record: Mapped[int] = mapped_column(primary_key=True)
@@ -138,7 +138,7 @@ def _accident_happened() -> bool:
 
 def _end_with_the_director() -> None:
     """Stop this worker when the demo's main process exits, which closes the worker's stdin."""
-    os.read(0, 1)  # not through sys.stdin, whose lock a thread must not hold when the interpreter ends
+    os.read(0, 1)  # avoid sys.stdin: a daemon thread that holds its lock aborts interpreter shutdown
     signal.raise_signal(signal.SIGTERM)  # on Windows, os.kill would skip the signal handler
 
 

@@ -1,4 +1,4 @@
-"""An article's page. It says which record and which attempt wrote it, and has a digest of its text."""
+"""An article's HTML page. Its metadata has the job and attempt that wrote it, and a digest of its text."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def rendered(markdown: str) -> str:
 
 
 def write(path: Path, title: str, body: str, *, record: int, attempt: int, note: str) -> None:
-    """Write a whole page or nothing. A second run replaces the page, so the job can be repeated."""
+    """Write a page atomically. A second run replaces the page, so the job is idempotent."""
     digest = hashlib.sha256(body.encode()).hexdigest()
     text = (
         f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{html.escape(title)}</title>\n'

@@ -82,7 +82,7 @@ class Play:
         return records[0], records[1]
 
     def _damage(self) -> int:
-        """Damage the payload of a record. Return its id."""
+        """Enqueue a job and corrupt its payload. Return its id."""
         record = newsroom.publish.using(key="garbled").enqueue(Publish(1)).id
         with self.engine.begin() as connection:
             damage = "UPDATE rowlock_job SET payload = substr(payload, 1, 7) WHERE id = :id"
@@ -91,9 +91,9 @@ class Play:
         return record
 
     def _kill_and_recover(self, slow: int) -> tuple[Worker, Worker, float]:
-        """Kill the worker that is in the middle of the slow record, and wait until the other one has taken it over.
+        """Kill the worker that is running the slow job, and wait until the other worker has claimed that job.
 
-        Return both workers, and the seconds in between.
+        Return the killed worker, the survivor, and the seconds from the kill to the new claim.
         """
 
         def is_begun() -> bool:

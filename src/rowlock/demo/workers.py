@@ -23,7 +23,7 @@ class Worker:
         self.log = home / f"worker-{name.lower()}.log"
         environment = {**os.environ, "ROWLOCK_DEMO_HOME": str(home), "ROWLOCK_DEMO_DIRECTED": "1"}
         with self.log.open("wb") as log:
-            # Ctrl-C must not reach the workers: the demo ends them in order.
+            # Start a new session, so that Ctrl-C doesn't reach the workers. The demo stops them itself.
             self._process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
                 [sys.executable, "-m", "rowlock", "run", APP],
                 env=environment,

@@ -192,7 +192,8 @@ class DjangoApp(App):
         silence_duplicate_logs()
         entries: Any = connections.settings
         for entry in entries.values():
-            entry["CONN_HEALTH_CHECKS"] = True  # otherwise each slot fails one task after a database restart
+            # Without this, each thread's stale connection would fail one task after a database restart.
+            entry["CONN_HEALTH_CHECKS"] = True
         self.database.vendor.configure_for_worker(entries[self.database.alias])
 
     def _django_connections(self, ctx: Context) -> Any:
@@ -205,7 +206,10 @@ class DjangoApp(App):
             yield
 
     def drain_if_test(self) -> bool:
-        """Run the due jobs if no worker can, unless a drain is running. Return False if a worker can."""
+        """In tests and on in-memory SQLite, run the due jobs and return True. Otherwise return False.
+
+        A call during a drain runs nothing.
+        """
         if not isinstance(db := self.database, SharedDatabase):
             return False
         if db.frozen_at is None:
@@ -252,7 +256,7 @@ def _on_setting_changed(*, setting: str, **_kwargs: object) -> None:
         get_config.cache_clear()
         registry.discover.cache_clear()
     if setting == "TASKS" and _app is not None:
-        with suppress(RowlockError, TypeError):  # the system checks and the next enqueue report it
+        with suppress(RowlockError, TypeError):  # the system checks and the next enqueue report the error
             get_app()
 
 

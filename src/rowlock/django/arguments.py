@@ -12,7 +12,7 @@ from rowlock.django.compat import normalize_json
 
 
 def to_json_value(value: Any) -> Any:
-    """Return the value as a worker will read it: tuples become lists, and keys strings. Raises TypeError."""
+    """Return the value after a JSON round trip: tuples become lists, and keys become strings. Raises TypeError."""
     return json.loads(json.dumps(normalize_json(value)))
 
 
@@ -36,7 +36,10 @@ def parameters_of(task: Any) -> list[Parameter]:
 def as_enqueued(
     parameters: Sequence[Parameter], args: Sequence[Any], kwargs: Mapping[str, Any], positional: int | None
 ) -> tuple[list[Any], dict[str, Any]]:
-    """Return `args` and `kwargs` of a call that had only `positional` positional arguments. None keeps all."""
+    """Restore the caller's split of `args` and `kwargs`.
+
+    Arguments after the first `positional` move to `kwargs`. If `positional` is None, nothing moves.
+    """
     named = parameters[positional : len(args)]
     if positional is None or any(each.kind is not Parameter.POSITIONAL_OR_KEYWORD for each in named):
         return list(args), dict(kwargs)

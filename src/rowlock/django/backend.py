@@ -39,7 +39,7 @@ class Backend(BaseTaskBackend):
         """Store a call of the task on Django's connection, so that it commits and rolls back with `atomic()`.
 
         Returns:
-            Its `TaskResult`. If an active job has the same key, that job's.
+            The `TaskResult` of the new job, or of an existing active job with the same key.
 
         Raises:
             TypeError: The arguments aren't JSON or don't fit the function, or an option is invalid.
@@ -97,7 +97,7 @@ class Backend(BaseTaskBackend):
         return task_job
 
 
-@lru_cache(maxsize=4_096)  # once for each task and queue
+@lru_cache(maxsize=4_096)  # cached, to warn only once per task and queue
 def _warn_if_unserved(name: str, queue: str) -> None:
     app = get_app()
     if not registry.is_discoverable(registry.tasks[name]):

@@ -43,7 +43,7 @@ class BackendConfig(NamedTuple):
 
 
 class Config(NamedTuple):
-    """All entries of `TASKS` that use Rowlock. They share one application, and so most `options`."""
+    """All entries of `TASKS` that use Rowlock. They share one application, so their `options` are merged."""
 
     backends: Mapping[str, BackendConfig]
     options: Mapping[str, Any]

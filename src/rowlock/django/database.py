@@ -117,7 +117,7 @@ class DjangoDatabase(Database):
             ) from error
 
     def install(self) -> None:
-        """Create or upgrade the tables on Django's connection, so that they have the same owner as all others."""
+        """Create or upgrade the tables on Django's connection, so that they have the same owner as Django's tables."""
         self.vendor.before_migration(self.wrapper)
         with django_errors(self.wrapper), qualifying(conn := self.borrow(), self):
             migrations.migrate(conn, self)
@@ -157,7 +157,7 @@ class DjangoDatabase(Database):
         try:
             block.enter_context(self._atomic())
             conn = self.borrow()
-        except django.db.Error as error:  # the worker recognizes outages by SQLAlchemy's classes
+        except django.db.Error as error:  # wrap it, because the worker detects outages by SQLAlchemy's errors
             cause: Any = error.__cause__ or error
             raise DBAPIError.instance("BEGIN", None, cause, wrapper.Database.Error) from error
         self.vendor.before_task(wrapper.connection)

@@ -17,7 +17,7 @@ from rowlock.store.targets import Target
 
 
 class Vendor:
-    """The behaviour that the database servers share."""
+    """The base class for backend-specific behaviour. Its defaults suit the database servers."""
 
     def url(self, wrapper: Any) -> URL:
         """Return the database's address, with the driver that Django uses."""
@@ -43,7 +43,7 @@ class Vendor:
         )
 
     def target(self, wrapper: Any) -> Target:
-        """Return the source of Rowlock's own connections."""
+        """Return the URL or engine from which Rowlock opens its own connections."""
         return self.engine(wrapper)
 
     def connect(self, wrapper: Any) -> Any:
@@ -118,8 +118,8 @@ class PostgreSQL(Vendor):
         if hasattr(cursor, "adapters"):  # psycopg 3
             from psycopg import adapters, pq
 
-            # Django's loader replaces the UTC offset with its own time zone. That is harmless if both are UTC, and
-            # overriding one loader copies them all.
+            # Django's timestamptz loader overwrites the UTC offset with Django's time zone, so restore psycopg's
+            # loader. Skip this if both zones are UTC, because `register_loader` copies the whole loader map.
             key = adapters.types["timestamptz"].oid, pq.Format.TEXT
             zone = getattr(cursor.adapters.get_loader(*key), "timezone", None)
             if zone is not UTC or raw.info.parameter_status("TimeZone") != "UTC":

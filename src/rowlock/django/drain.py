@@ -44,7 +44,7 @@ class Drain(TestApp):
     def run(self, limit: int = MAX_LIMIT, job: Job[Any, Any] | None = None, *, schedules: bool = True) -> int:
         """Run due jobs and their `on_commit` callbacks until none is left. Return the number of attempts."""
         self._may_drain(limit)
-        # Without `advance`, a schedule would only fire in a test that happens to run at its time.
+        # Run schedules only after `advance`. Otherwise a test's result would depend on the time of day.
         schedules = schedules and self._db.first_advanced_at is not None
         attempts = 0
         with self._db.frozen():
@@ -52,7 +52,7 @@ class Drain(TestApp):
                 with _commit_callbacks():
                     more = async_to_sync(self.adrain)(limit - attempts, job=job, schedules=schedules)
                 attempts += more
-                if not more:  # otherwise a callback or a signal receiver may have enqueued further jobs
+                if not more:  # after any attempt, drain again: callbacks and signal receivers may enqueue jobs
                     break
         return attempts
 
@@ -67,7 +67,7 @@ class Drain(TestApp):
 
     @override
     def _keep_failures(self) -> None:
-        """Leave the failures for `errors`."""
+        """Do nothing, so that the `errors` property can still read the failures."""
 
 
 class _TestThread(Threads):

@@ -24,7 +24,7 @@ def sync_connections() -> Generator[None]:
 
 @asynccontextmanager
 async def async_connections() -> AsyncGenerator[None]:
-    """Give the block its own thread for the ORM. Otherwise all async tasks would wait for the same one."""
+    """Give the block its own thread for ORM calls. By default, all async tasks would share a single thread."""
     async with ThreadSensitiveContext():
         try:
             yield
@@ -57,7 +57,7 @@ def atomic_guard() -> Generator[None]:
 
 def _close_old_connections() -> None:
     for wrapper in connections.all(initialized_only=True):
-        if not wrapper.in_atomic_block:  # a transactional task's connection is handled outside of its transaction
+        if not wrapper.in_atomic_block:  # a transactional task's connection is checked before and after atomic()
             wrapper.queries_log.clear()
             with suppress(django.db.Error):
                 wrapper.close_if_unusable_or_obsolete()

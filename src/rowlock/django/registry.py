@@ -37,8 +37,8 @@ def register(task: Any) -> None:
 def discover() -> dict[str, str]:
     """Import the `tasks` module of each app, and the modules of `IMPORTS`.
 
-    Return the third-party modules that were skipped, each with its import error. Many apps ship a `tasks` module for
-    an optional Celery, or for an older one. Raises ImportError and `InvalidTask`.
+    Return the third-party modules that were skipped, each with its import error. Many apps ship a `tasks` module that
+    needs Celery, which may be missing or a different version. Raises ImportError and `InvalidTask`.
     """
     skipped: dict[str, str] = {}
     for name, is_optional in _roots():
@@ -76,6 +76,7 @@ def _import_with_submodules(name: str) -> None:
     children = [child for child in children if not child.startswith(("test_", "tests", "conftest", "__"))]
     for module in (root, *(import_module(f"{name}.{child}") for child in children)):
         for value in list(vars(module).values()):
-            # A task of another backend can come here by `using(backend=…)`. `isinstance` would evaluate lazy objects.
+            # Include other backends' tasks, because `using(backend=…)` can send them to Rowlock. Avoid `isinstance`,
+            # which would evaluate lazy objects.
             if issubclass(type(value), Task):
                 tasks.setdefault(value.module_path, value)

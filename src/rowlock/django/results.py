@@ -31,7 +31,7 @@ _CLASS_OF_OUTCOME = {"timed_out": TimeoutError, failed_attempts.LOST: LeaseLost}
 
 
 class StoredError(TaskError):
-    """A `TaskError` that doesn't import the module that a row names."""
+    """A `TaskError` that never imports the exception's module, because its name comes from the database."""
 
     __slots__ = ()
 
@@ -74,7 +74,7 @@ def load(conn: Connection, db: Database, id: int, find: Callable[[str], TaskJob 
         worker_ids=[workers.get(number) or "" for number in range(1, min(record.attempt, MAX_ATTEMPTS) + 1)],
     )
     if record.state is State.SUCCEEDED:
-        stored = results.stored(conn, db, id)  # None has no row
+        stored = results.stored(conn, db, id)  # a result of None isn't stored
         if (
             stored is None
             and record.finished_at
@@ -104,7 +104,7 @@ def _arguments(task_job: TaskJob, payload: bytes) -> tuple[Any, Any]:
 
 def _error(attempt: failed_attempts.FailedAttempt) -> StoredError:
     path = attempt.error_class or class_path(_CLASS_OF_OUTCOME.get(attempt.outcome, JobFailed))
-    if path == class_path(ResultError):  # Django's name for a return value that isn't JSON
+    if path == class_path(ResultError):  # Django reports a non-JSON return value as TypeError
         path = "TypeError"
     summary = f"{path} at {attempt.error_location}" if attempt.error_location else f"{path} ({attempt.outcome})"
     return StoredError(

@@ -53,7 +53,7 @@ class TaskRunner:
     def __init__(self, app: Host) -> None:
         self._app = app
         self._running: dict[tuple[int | None, int | None], Any] = {}
-        """The `TaskResult` of each unsettled attempt, by job id and attempt. With it, a success needs no query."""
+        """The `TaskResult` of each unsettled attempt, by job id and attempt. This saves a query on success."""
         self._finished: dict[asyncio.AbstractEventLoop, asyncio.Queue[tuple[Event, Any]]] = {}
 
     def handler(self, task_job: TaskJob) -> Callable[..., Any]:
@@ -100,7 +100,7 @@ class TaskRunner:
                 last_attempted_at=now,
                 worker_ids=[process_name.name()],
             )
-        if self._finished:  # a handler process gets no events
+        if self._finished:  # empty in a handler subprocess, where `on_event` would never remove the entry
             self._running[ctx.id, ctx.attempt] = result
         _send(signals.task_started, result)
         return result

@@ -1,4 +1,4 @@
-"""The database in Django's tests and in memory, where everything runs on Django's connection.
+"""The database for Django's tests and in-memory SQLite, where everything runs on Django's connection.
 
 Rowlock opens no connection then. So it sees a test's uncommitted rows, can't reach the real database, and doesn't keep
 the test database from being dropped.
@@ -34,7 +34,7 @@ _CLOCK = "test_clock"
 """The row of `rowlock_meta` with the clock's offset. As a row, it is rolled back or flushed with its test."""
 
 request_loop: ContextVar[asyncio.AbstractEventLoop | None] = ContextVar("rowlock_request_loop", default=None)
-"""The event loop through which the dashboard's threads reach the thread of the request."""
+"""The event loop that the dashboard's threads use to run queries on the Django request's thread."""
 
 
 class SharedDatabase(DjangoDatabase):

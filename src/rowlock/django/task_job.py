@@ -44,7 +44,7 @@ class CallInfo(msgspec.Struct, omit_defaults=True):
 
     @classmethod
     def read(cls, headers: Mapping[str, str]) -> CallInfo:
-        """Return the header's content. Jobs of a schedule have none."""
+        """Decode the job's "django" header. Return defaults if it is invalid, or missing as in scheduled jobs."""
         try:
             return msgspec.json.decode(headers.get(HEADER, "{}"), type=cls)
         except msgspec.MsgspecError:
@@ -128,7 +128,7 @@ class TaskJob:
         task = self.task
         if any(getattr(task, name) != value for name, value in changes.items()):
             task = replace(task)
-            for name, value in changes.items():  # bypass validation, because the queue may have left QUEUES since
+            for name, value in changes.items():  # skip validation, as the queue may have been removed from QUEUES
                 object.__setattr__(task, name, value)
         return new_result(task, id, *as_enqueued(self._signature, args, kwargs, info.positional), **fields)
 
@@ -152,17 +152,17 @@ def new_result(task: Any, id: int, args: list[Any], kwargs: dict[str, Any], **fi
 
 
 def django_time(moment: datetime | None) -> datetime | None:
-    """Return an aware time in the form of `timezone.now()`."""
+    """Convert an aware time to match `timezone.now()`: naive local time if `USE_TZ` is off, otherwise unchanged."""
     return moment if moment is None or settings.USE_TZ else timezone.make_naive(moment, timezone.get_default_timezone())
 
 
 def _plain(moment: datetime | None) -> Any:
-    """Return a time that msgspec can encode. It refuses subclasses of `datetime`, such as freezegun's."""
+    """Return the time as an ISO string, because msgspec rejects `datetime` subclasses such as freezegun's."""
     return moment and moment.astimezone(UTC).isoformat()
 
 
 def _options_of(task: Any) -> dict[str, Any]:
-    """Return the task's options. Those by name in `OPTIONS` win over `@task(…)`, and that over the defaults."""
+    """Return the task's options. `OPTIONS["TASKS"]` overrides `@task(…)`, which overrides the defaults."""
     config = get_config()
     defaults = config.backends.get(task.backend, config).options
     by_name = config.options.get("TASKS", {}).get(task.module_path, {})

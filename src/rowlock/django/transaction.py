@@ -49,12 +49,12 @@ class AtomicTransaction(HandlerTransaction):
     @override
     def aborted_by_outage(self, error: BaseException) -> bool:
         driver_error: Any = self._wrapper.Database.Error
-        # Django reconnects after a failed commit, so the last error may only say that it couldn't.
+        # Check the whole exception chain, because Django's reconnect error can hide a failed commit's error.
         return any(self._is_outage(each) for each in causes(error) if isinstance(each, driver_error))
 
     def _is_outage(self, cause: Any) -> bool:
         wrapped, errors = DBAPIError.instance(None, None, cause, self._wrapper.Database.Error), self.db.dialect.errors
-        # An error without a code comes from the client. A statement timeout has one, and is the task's own failure.
+        # Treat errors without a server code as disconnects. A statement timeout has a code, so it fails the task.
         is_disconnect = self.sync.dialect.is_disconnect(cause, None, None) or errors.code(wrapped) is None
         return errors.is_failing(wrapped) or (is_disconnect and is_outage(self.db, wrapped) and not self._is_open())
 

@@ -87,7 +87,7 @@ def _login_url() -> str:
 
 
 def _has_own_route(path: str) -> bool:
-    """Return whether a URL pattern names this path. A catch-all pattern, such as Wagtail's, only captures it."""
+    """Return whether this path has its own URL pattern. Catch-all patterns, such as Wagtail's, don't count."""
     match: Any = is_valid_path(path)
     return bool(match) and not match.args and not match.captured_kwargs
 

@@ -175,7 +175,7 @@ class TestApp:
         return engine
 
     def url(self, name: str | None = None) -> URL:
-        """Return the URL of the test's database `name`, to make another kind of engine than `engine()`.
+        """Return the URL of the test's database `name`, for example to create an async engine.
 
         `name` is optional for the only or the default database. An unknown one raises `KitValueError`.
         """
@@ -210,8 +210,8 @@ class TestApp:
     def drain(self, limit: int = MAX_LIMIT, *, job: Job[Any, Any] | None = None, schedules: bool = True) -> int:
         """Run due jobs until none is due, at most `limit` (1..10,000). Return how many attempts were made.
 
-        This includes what handlers enqueue meanwhile, and the jobs of schedules that are due. If a handler fails,
-        this call doesn't, but the end of the test does, unless the test reads `failures`. As in a worker, handlers
+        This includes what handlers enqueue meanwhile, and the jobs of schedules that are due. A handler's exception
+        isn't raised here. It fails the test at the end, unless the test reads `failures`. As in a worker, handlers
         don't see the context variables of the test.
 
         Args:
@@ -280,7 +280,7 @@ class TestApp:
     def check_failures(self, error: BaseException | None = None) -> None:
         """Raise an AssertionError if a handler failed and the test didn't read `failures`. Called on exit.
 
-        If the test fails with `error`, add a note to that instead: the failed handler may be the reason.
+        If the test has already raised `error`, add a note to `error` instead, as the handler may be the cause.
         """
         __tracebackhide__ = True
         new = [] if self._allow_failures else self._failures[self._looked_at :]
@@ -313,7 +313,7 @@ class TestApp:
 
         Args:
             job: The declared job.
-            where: Values of arguments by name, or of fields of the first one.
+            where: Values of arguments by name, or of fields of the first argument.
             key: Only jobs with this key.
             queue: Only jobs in this queue.
             state: Only jobs in this state. By default every state counts, also jobs that have already run.
@@ -345,7 +345,7 @@ class TestApp:
 
         Args:
             job: The declared job.
-            where: Values of arguments by name, or of fields of the first one.
+            where: Values of arguments by name, or of fields of the first argument.
             key: Only jobs with this key.
             queue: Only jobs in this queue.
             state: Only jobs in this state. By default every state counts, also jobs that have already run.

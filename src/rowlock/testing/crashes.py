@@ -1,7 +1,7 @@
 """Simulate a process crash at a chosen point of a handler.
 
-A dead handler raises `Crash` at its next step, and can't do anything in the database any more. Its job then runs
-again, as after the death of a real process.
+From the crash point on, each of the handler's statements and commits raises `Crash`. Its job then runs again, as after
+the death of a real process.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Crashes:
         """Where the handler died."""
 
     def handler(self) -> Callable[..., Any]:
-        """Return the handler. An async one is wrapped, because middleware can't see its awaits."""
+        """Return the handler. Wrap an async handler to add a crash point after each await, which middleware can't."""
         return self._run_async if inspect.iscoroutinefunction(self._handler) else self._handler
 
     async def _run_async(self, /, *args: Any, **kwargs: Any) -> Any:

@@ -93,7 +93,7 @@ class CaseDatabase(Database):
 
     @property
     def _pools_async_blocks(self) -> bool:
-        return False  # the event loop can outlive the `TestApp`
+        return False  # don't pool async connections, because the event loop can outlive the `TestApp`
 
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         with translated(self):
@@ -146,11 +146,11 @@ class ConnectionDatabase(Database):
 
     @property
     def writes_alone(self) -> bool:
-        """Always True, because a lease renewal would be rolled back together with the handler's savepoint."""
+        """Always True, as on SQLite. A lease renewal during a handler would be rolled back with its savepoint."""
         return True
 
     def limit_lock(self, conn: Connection) -> AbstractContextManager[None]:
-        """Skip the limit lock. Other tests would hold it until they end, and can't see these jobs anyway."""
+        """Skip the limit lock. A test would hold it until its end, and parallel tests can't see each other's jobs."""
         return self.transaction(conn)
 
     def take_limit_lock(self, conn: Connection) -> None:

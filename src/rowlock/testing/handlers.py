@@ -95,7 +95,7 @@ def context(
 
 @contextmanager
 def fault(point: str, exc: BaseException, times: int = 1) -> Generator[None]:
-    """Make Rowlock raise `exc` the next time that it passes `point`, or the next `times`. This works in a worker, too.
+    """Raise `exc` the next `times` times that Rowlock reaches the fault point `point`. This works in a worker, too.
 
     The points are claiming, claimed, cursor-advanced, settling, rescuer, announcer, scheduler, sweeper, batches,
     renewer and listener. After the block, nothing is raised any more. Raises ValueError for another point.

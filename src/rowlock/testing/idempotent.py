@@ -22,7 +22,7 @@ from rowlock.testing.snapshot import snapshot
 
 MAX_SHOWN = 10
 ROUNDS = 100
-"""Max delays of one job before `assert_idempotent` concludes that the job never finishes."""
+"""Max times that a job is rescheduled before `assert_idempotent` concludes that it never finishes."""
 
 
 def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], object]) -> None:
@@ -55,7 +55,7 @@ def assert_idempotent(job: Job[Any, Any], input: object, observe: Callable[[], o
             for restore in restores:
                 restore()
             for db in t.databases.values():
-                db.version_sets.clear()  # the restore has deleted these rows, and a claim needs them
+                db.version_sets.clear()  # clear the cache, so that the next claim stores the deleted rows again
             crashes = Crashes(job, at)
             found = _run(t, job, id_, crashes, observe)
             if found != expected:

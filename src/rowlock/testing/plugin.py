@@ -33,7 +33,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    """Fail the test for unchecked handler failures. In fixture teardown, pytest would report a pass and an error."""
+    """Fail the test for unchecked handler failures. Raising in fixture teardown would report a pass plus an error."""
     __tracebackhide__ = True
     cases = [each for each in getattr(item, "funcargs", dict[str, Any]()).values() if isinstance(each, TestApp)]
     try:

@@ -103,7 +103,7 @@ def names_of(app: App) -> tuple[str, ...]:
 
 
 def settings_of(app: App) -> Settings:
-    """Return the default settings, but keep the application's own for validating and storing jobs."""
+    """Return the default settings, except for the application's queues, schemas, and job validation and storage."""
     own = app.settings.job
     job = JobSettings(
         queues=dict.fromkeys(own.queues, 1),
@@ -154,7 +154,7 @@ def make_current(case: OpenCase) -> None:
 
 
 def worker_context() -> Context:
-    """Return a context that knows only the open cases. A real worker doesn't see the test's context variables."""
+    """Return a `contextvars.Context` with only the open test cases, as a real worker sees no other test variables."""
     context = Context()
     context.run(_entered.set, _entered.get())
     return context

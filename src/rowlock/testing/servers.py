@@ -26,7 +26,7 @@ VARIABLES = {
     "mariadb": "ROWLOCK_TEST_MARIADB_URL",
     "mysql": "ROWLOCK_TEST_MYSQL_URL",
 }
-SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql.sock")  # noqa: S108 - where servers put it
+SOCKETS = ("/run/mysqld/mysqld.sock", "/var/run/mysqld/mysqld.sock", "/tmp/mysql.sock")  # noqa: S108 - default socket paths
 TIMEOUT_S = 3
 
 

@@ -81,7 +81,9 @@ class RunningAttempts:
                     _time_out(attempt)
 
     def _renew(self, running: _Running, target: datetime) -> list[Attempt]:
-        """Renew the attempt's leases that are due at the new time. Return the records whose lease is lost.
+        """Renew the attempt's leases that need renewal by `target`.
+
+        Return the attempt's parts that lost their lease.
 
         One renewal simulates all renewals in the skipped time. Unlike in a worker, renewal continues past the grace
         period (`overrun`), because no other worker uses the test's records.

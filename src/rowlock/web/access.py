@@ -24,7 +24,7 @@ class Access:
 
 
 Authorize: TypeAlias = Callable[[Any], Access | Awaitable[Access | None] | None]
-"""Authorize a request (`starlette.requests.Request`). Anything but an `Access` refuses it.
+"""A callback that authorizes a `starlette.requests.Request`. Any result other than an `Access` denies access.
 
-A plain function runs on a thread.
+A sync callback runs in a thread pool.
 """

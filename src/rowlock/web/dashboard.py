@@ -127,7 +127,8 @@ class _Dashboard:
             middleware=[Middleware(_SafeHeaders), Middleware(_ErrorPages, render=self._failed)],
             exception_handlers={HTTPException: self._failed},
         )
-        application.router.redirect_slashes = False  # it redirects to the Host header, which a proxy may have changed
+        # Starlette builds these redirects from the Host header, which a proxy may have changed.
+        application.router.redirect_slashes = False
         return application
 
     def _endpoint(self, show: Show, do: Show | None) -> Callable[[Request], Awaitable[Response]]:
@@ -138,7 +139,7 @@ class _Dashboard:
             access = await self._access(request)
             if access is None:
                 return self._refuse(request)
-            # Only the full name, so that a schema has no second URL that `authorize` doesn't know.
+            # Accept only the database's full name. A short schema name could bypass the URL checks in `authorize`.
             if (name := request.path_params.get("database")) and name not in self._views.app.databases:
                 raise HTTPException(404, f"There is no database {name!r}.")
             if request.method != "POST" or do is None:

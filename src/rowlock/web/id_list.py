@@ -19,7 +19,7 @@ def pack(ids: Iterable[int]) -> str:
 
 
 def unpack(packed: str) -> list[int]:
-    """Return the ids in ascending order, or answer 400."""
+    """Decode the ids, in ascending order. Raises HTTPException (400) if the list is corrupt."""
     damaged = HTTPException(400, "The form's list of jobs is damaged. Open the preview again.")
     reader = zlib.decompressobj()
     try:

@@ -131,7 +131,7 @@ class Page:
 
     @property
     def here(self) -> str:
-        """The URL of this page, which refreshes itself."""
+        """The URL of this page, for its automatic refresh."""
         return str(self._request.url.path) + (f"?{self._request.url.query}" if self._request.url.query else "")
 
     @property
@@ -142,7 +142,7 @@ class Page:
 
     @property
     def source(self) -> tuple[str, str]:
-        """The name of the listed schema, or of the database on its server, and what kind it is."""
+        """The schema or database name to display, and the database product, such as "PostgreSQL"."""
         return self.db.tenant or PurePath(self.db.url.database or "memory").stem, self.db.dialect.label
 
     @property
@@ -152,7 +152,7 @@ class Page:
 
     @property
     def failed(self) -> int:
-        """The number of dead and blocked jobs and rows, for the menu. A view that knows it passes it as `badge`."""
+        """The number of dead and blocked jobs and rows, for the menu. Views pass `badge` to avoid these queries."""
         rows = sum(each.dead for each in self.db.run(table_queues, self.views.app, FAILED))
         return rows + sum(count for count, _ in map(self.total, FAILED))
 

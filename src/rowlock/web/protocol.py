@@ -15,11 +15,14 @@ TIMEOUT_S = 20.0
 """How long a client may take to send its whole request, and again to read the response."""
 MAX_CONNECTIONS = 256
 BACKLOG = 128
-"""The event loop accepts this many connections at a time. Both limits keep the process below 1,024 open files."""
+"""Max connections accepted at a time. With `MAX_CONNECTIONS`, this keeps the process below 1,024 open files."""
 
 
 class DeadlineProtocol(H11Protocol):
-    """An HTTP connection with a deadline. If there are too many, the oldest that waits for its client is dropped."""
+    """An HTTP connection with a deadline.
+
+    Above `MAX_CONNECTIONS`, the oldest connection that is waiting for its client is dropped.
+    """
 
     _timers: ClassVar[dict[DeadlineProtocol, asyncio.TimerHandle]] = {}
     """The open connections of this process, the oldest first."""

@@ -17,7 +17,10 @@ WAIT_S = 1.0
 
 
 class StatusCache:
-    """A diagnosis that is refreshed on demand, on a thread. An unreachable database or many schemas make it slow."""
+    """A cache of all databases' problems.
+
+    It is refreshed on demand in a thread, because the diagnosis is slow with many schemas or an unreachable database.
+    """
 
     def __init__(self, app: AppView) -> None:
         self._app = app

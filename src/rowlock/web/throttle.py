@@ -55,7 +55,7 @@ def address_limits(request: Request) -> dict[str, int]:
 
 
 def _network(host: str) -> str:
-    """Return an IPv4 address, or the /48 of an IPv6 address, because one subscriber can own that many."""
+    """Return an IPv4 address, or the /48 of an IPv6 address, because one client can own a whole /48."""
     if host.count(":") == 1 or "]:" in host:  # some proxies add the client's port
         host = host.rpartition(":")[0]
     try:

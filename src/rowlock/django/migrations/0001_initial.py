@@ -8,7 +8,7 @@ from rowlock.django.tables import install
 
 
 class Migration(migrations.Migration):
-    """Reversing this keeps the tables, because they may have unfinished jobs."""
+    """The initial migration. Reversing it keeps the tables, because they may have unfinished jobs."""
 
     initial = True
     atomic = False  # Rowlock takes its own lock and transaction

@@ -37,8 +37,8 @@ WHO = "app.batch"
 class NewBatch(AbstractContextManager[Batch], AbstractAsyncContextManager[Batch]):
     """A batch that begins with a `with` or an `async with` block.
 
-    `joined` returns the connection whose transaction the block joins with a savepoint. If that is None, the block has a
-    transaction of its own.
+    If `joined` returns a connection, the block is a savepoint in that connection's transaction. If it returns None, the
+    block opens its own transaction.
     """
 
     def __init__(

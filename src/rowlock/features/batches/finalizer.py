@@ -1,4 +1,4 @@
-"""Ends batches whose records have all ended."""
+"""Ends batches whose jobs have all ended."""
 
 from __future__ import annotations
 

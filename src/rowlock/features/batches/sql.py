@@ -106,7 +106,7 @@ def begin(conn: Connection, db: SqlContext, job: str, callback: str) -> int:
 def before_savepoint(conn: Connection, db: SqlContext) -> None:
     """Make the driver begin the caller's transaction.
 
-    sqlite3 begins it only at the first write. A savepoint before that would commit when it is released.
+    sqlite3 sends BEGIN only before the first write. Without BEGIN, releasing a savepoint would commit.
     """
     if db.dialect.one_writer:
         conn.exec_driver_sql("UPDATE rowlock_batch SET id = id WHERE 0 = 1")
@@ -301,7 +301,7 @@ def get(conn: Connection, db: SqlContext, id: int) -> BatchStatus:
 
 
 class Summary(NamedTuple):
-    """A batch's row. The counts of an open batch are `partial` if it has too many jobs to count for a list."""
+    """One entry in a list of batches. `partial` means that only the first jobs of a large open batch were counted."""
 
     id: int
     job: str

@@ -17,7 +17,7 @@ class Status(StrEnum):
     NEW = "new"
     """A call that isn't merged yet. It has a `job_id` only if it has created that job."""
     COMMIT = "commit"
-    """A marker. Its id gives the call with the same token its place in the order of commits."""
+    """A marker inserted just before COMMIT. Its id gives the commit order of the call with the same token."""
     APPLIED = "applied"
     """This call's arguments were copied to the pending job `job_id`. The job becomes due at `check_at`."""
     SUCCESSOR = "successor"
@@ -37,7 +37,7 @@ class DebouncedCall(msgspec.Struct):
     dedupe_ms: int = 0
 
     def due_at(self, first_enqueued_at: datetime) -> datetime:
-        """Return when the job is due, if this is the last of the calls that began at `first_enqueued_at`."""
+        """Return the job's due time: `debounce` after this call, at most `debounce_max` after the first call."""
         due_at = self.enqueued_at + timedelta(milliseconds=self.request.debounce_ms or 0)
         if self.request.debounce_max_ms is None:
             return due_at

@@ -21,7 +21,7 @@ from rowlock.store.db import SqlContext
 from rowlock.store.qualify import qualifying
 
 MAX_MARKERS = 10_000
-"""Max markers per commit. This bounds the memory of a connection that only ever commits through its driver."""
+"""Max markers per commit. This bounds memory if commits bypass SQLAlchemy, so that markers are never flushed."""
 
 _markers: WeakKeyDictionary[Connection, dict[SqlContext, deque[dict[str, Any]]]] = WeakKeyDictionary()
 

@@ -25,7 +25,7 @@ UNUSED_POLL_FACTOR = 4
 class Debouncer(Service):
     """A service that polls every `job.poll_ms`, and when the next debounced job is due."""
 
-    max_idle_pause_s = 10.0  # jobs wait for this service
+    max_idle_pause_s = 10.0  # keep this short, because it delays debounced jobs
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("debouncer"))
@@ -63,14 +63,14 @@ class Debouncer(Service):
             context.resources.events.enqueued(context.app._meter, call.name, self.db.name, [call.request], [enqueued])
         context.wake(merge.queues)
         merged = set(merge.merged)
-        # An insert can lose a race for its key and time out. So each has a transaction, and fails no other key.
+        # Insert each new job in its own transaction, so that a lock timeout on one key doesn't fail the others.
         for key_hash in merge.promotable:
             merged |= await self._merge([key_hash], promote=True)
         return merged
 
 
 def _poll(conn: Connection, db: SqlContext, offset: int) -> tuple[list[Any], list[float]]:
-    """Return a page's rows that are due, and the seconds until each of its others is."""
+    """Read one page. Return the due rows, and the seconds until each remaining row is due."""
     if not (rows := sql.next_rows(conn, db, offset)):
         return [], []
     now = database_now(conn, db)
@@ -79,7 +79,7 @@ def _poll(conn: Connection, db: SqlContext, offset: int) -> tuple[list[Any], lis
 
 
 def _merge(conn: Connection, db: SqlContext, key_hashes: Collection[str], *, promote: bool) -> Merge | None:
-    """Merge in one transaction. Return None if it has lost a race, and must be repeated later."""
+    """Merge in one transaction. Return None after a lock timeout or a deadlock, so that a later poll retries."""
     try:
         with db.transaction(conn):
             return Merge(conn, db, database_now(conn, db), release=True, promote=promote).run(key_hashes)

@@ -57,7 +57,7 @@ class AppendCalls:
             mark_at_commit(conn, db, rows)
 
     def _merge(self, conn: Connection, calls: dict[int, DebouncedCall], now: datetime) -> None:
-        """Update the pending jobs that these calls have met."""
+        """Merge these calls into the pending jobs that already had their keys. `calls` is keyed by job id."""
         if not self._db.dialect.one_writer:
             # Leave jobs past their `debounce_max` to a worker. Workers skip locked rows, so a steady stream of
             # enqueues could keep such a job from starting.

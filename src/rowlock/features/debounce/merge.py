@@ -1,7 +1,7 @@
 """Merge the stored calls of a key into its job, or into that job's successor.
 
-A key is merged only by a transaction that has locked all of the key's rows that it can see. A row is deleted only
-together with the write of its arguments to a job, or in favour of a later call.
+A transaction merges a key only after locking all of the key's visible rows. A call's row is deleted only once a job has
+the call's arguments, or a later call replaces it.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from rowlock.store.types import LIMITED, READY, KeyedJob
 
 
 class _Burst(NamedTuple):
-    """The locked rows of one job name and key, with the row and the call that win."""
+    """The locked rows of one job name and key. `last` is the row of the latest call, and `call` is its content."""
 
     rows: Sequence[Any]
     last: Any
@@ -33,15 +33,15 @@ class _Burst(NamedTuple):
 
     @property
     def first_at(self) -> datetime:
-        """The time of the first call that no job has yet."""
+        """The time of the earliest call that hasn't been applied to a job yet."""
         waiting = (row for row in self.rows if row.status != Status.COMMIT and applied_to(row) is None)
         return min(row.created_at for row in (self.last, *waiting))
 
 
 class Merge:
-    """One merge, in an open transaction that reads committed rows.
+    """One merge, in an open READ COMMITTED transaction.
 
-    With `release`, claims can see due jobs afterwards. With `promote`, a call whose key has no active job becomes one.
+    `release` makes due jobs claimable. `promote` enqueues a new job for each call whose key has no active job.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class Merge:
         self.merged: set[int] = set()
         """The ids of the rows that were handled. Rows are skipped while they or their job are locked."""
         self.promotable: set[str] = set()
-        """Without `promote`, the key hashes that need it."""
+        """The hashes of the keys that need a new job, but got none because `promote` is off."""
         self.promoted: list[tuple[DebouncedCall, Enqueued]] = []
         self.queues: set[str] = set()
         """The queues of the released jobs."""
@@ -65,7 +65,7 @@ class Merge:
         active = self._find_active(bursts)
         pending = [job.id for job in active.values() if job.state == State.PENDING]
         locked = sql.jobs_of(self._conn, self._db, pending, lock=True)
-        # A call that has committed meanwhile may have created the job. Older arguments must not replace its own.
+        # A call committed since the first read may have created the job. Don't overwrite its newer arguments.
         current = sql.rows_of(self._conn, key_hashes) if locked else []
         newer = {row.job_id for row in current if row.id not in self._seen}
         for burst in bursts:
@@ -106,7 +106,7 @@ class Merge:
             if (is_held and applied == job.id) or (applied is None and _can_take(job, burst.call)):
                 self._apply(burst, job)
                 return
-            if is_held:  # no row may be left to release the job later; it still waits for its `run_at`
+            if is_held:  # Release the job now, as no debounce row may remain to do so later. Its `run_at` still applies
                 sql.update_job(self._conn, job.id, {"wait_key": _wait_key(job.lock_name, job.limit_name)})
         if applied is not None:  # that job has ended, or an operator has made it due
             self._discard(burst.rows)
@@ -132,7 +132,7 @@ class Merge:
         self._write(burst, job.id, held, first_at, burst.call.due_at(first_at))
 
     def _write(self, burst: _Burst, job_id: int, held: str, first_at: datetime, due_at: datetime) -> None:
-        """Give a locked job the last call. Release the job if it is due, and else hold it."""
+        """Copy the latest call to a locked job. Make the job claimable if it is due, otherwise hide it from claims."""
         request = burst.call.request
         values: dict[str, object] = {"created_at": first_at, "run_at": due_at, "wait_key": held}
         if applied_to(burst.last) is None:
@@ -157,7 +157,7 @@ class Merge:
 
 
 def merge_all(conn: Connection, db: SqlContext) -> None:
-    """Give waiting jobs the calls that callers' transactions have left to a worker."""
+    """Merge all new calls into their pending jobs now, instead of waiting for a worker to do so."""
     if not db.dialect.one_writer and (key_hashes := sql.new_keys(conn)):
         with db.transaction(conn):
             Merge(conn, db, database_now(conn, db)).run(key_hashes)
@@ -172,12 +172,12 @@ def last_call(rows: Sequence[Any]) -> Any:
     """Return the row of the call that was committed last, or None if there are only markers."""
     commits = {row.token: row.id for row in rows if row.status == Status.COMMIT}
     calls = (row for row in rows if row.status != Status.COMMIT)
-    # A new call wasn't committed yet when the others were merged, even if its id is lower.
+    # NEW calls sort last whatever their ids, because they committed after the other calls were merged.
     return max(calls, key=lambda row: (row.status == Status.NEW, commits.get(row.token, row.id)), default=None)
 
 
 def _by_job_and_key(rows: Sequence[Any]) -> Iterable[list[int]]:
-    """Group the rows' ids. A call under a job's earlier name belongs with those that have this name as an alias."""
+    """Group the rows' ids by job and key. Calls under a renamed job's old and new names share a group."""
     names: dict[str, list[str]] = {stored: json.loads(stored) for stored in {row.job_names for row in rows}}
     current = {name: each[0] for each in sorted(names.values(), key=len) for name in each}
     groups: dict[tuple[str, str], list[int]] = {}
@@ -187,7 +187,7 @@ def _by_job_and_key(rows: Sequence[Any]) -> Iterable[list[int]]:
 
 
 def _can_take(job: Any, call: DebouncedCall) -> bool:
-    """Return whether the call may replace that of this pending job. Otherwise it becomes the successor."""
+    """Return whether the call may overwrite this pending job. Otherwise the call becomes the job's successor."""
     if job.claimed_at is not None or job.cancelled or batch_id(headers_of(job.headers)) is not None:
         return False
     # Claims choose a job by these columns before they lock it, so the columns can't change once a claim can see them.

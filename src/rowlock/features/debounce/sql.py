@@ -20,7 +20,7 @@ T = TypeVar("T", int, str)
 
 PAGE = 200
 HELD = "debounce"
-"""The `wait_key` of a job that no claim has seen yet. Such a job always has a row in `rowlock_debounce`."""
+"""The `wait_key` that hides a job from claims since its insert. Such a job always has a row in `rowlock_debounce`."""
 HELD_AGAIN = "debounce_again"
 """Like `HELD`, for a job that claims could see before it was postponed."""
 
@@ -122,7 +122,7 @@ def hold_jobs(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
 
 
 def jobs_of(conn: Connection, db: SqlContext, ids: Collection[int], *, lock: bool = False) -> dict[int, Any]:
-    """Return those of the jobs that are pending. With `lock`, lock them, and leave out those that are locked."""
+    """Return the pending jobs among `ids`. With `lock`, use FOR UPDATE SKIP LOCKED."""
     dialect, found = db.dialect, dict[int, Any]()
     for part in _chunks(ids):
         statement = f"""

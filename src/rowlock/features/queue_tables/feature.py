@@ -69,7 +69,7 @@ class QueueTablesFeature(ConsumerFeature):
 
 
 def subscriptions_of(app: AppView) -> Sequence[Subscription[Any]]:
-    """Return the application's subscriptions, which aren't part of the engine's view of it."""
+    """Return the application's subscriptions. This needs a cast, because `AppView` doesn't declare them."""
     return cast("Any", app).subscriptions
 
 

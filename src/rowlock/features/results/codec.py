@@ -32,7 +32,7 @@ class KeptResult:
         self._keep_ms = whole_ms(keep)
 
     def outcome_of(self, value: Any, max_bytes: int) -> Any:
-        """Return what the handler returned as an outcome. Raises `ResultError` if it can't be stored."""
+        """Wrap the handler's return value in an outcome. Raises `ResultError` if the value can't be stored."""
         if is_outcome(value):
             return value
         try:

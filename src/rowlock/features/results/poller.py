@@ -61,8 +61,8 @@ class ResultPoller:
     def waiting(self, id: int, timeout_s: float, answer: Callable[[Found, bool], Any]) -> Generator[Future[Any]]:
         """Poll a job during the block. Yield a future with what `answer` returns or raises.
 
-        `answer` gets each read, and whether to explain an unfinished job. Polling goes on until the timeout as long as
-        it raises NotFinished, and while the database is unavailable.
+        Each poll calls `answer(found, explain)`, where `explain` asks for a diagnosis of an unfinished job. NotFinished
+        and DatabaseUnavailable are retried until the timeout.
         """
         waiter = _Waiter(id, answer, monotonic() + timeout_s, Future(), FIRST_PAUSE_S)
         with self._lock:

@@ -24,7 +24,7 @@ def read_result_type(handler: Callable[..., Any], *, job: str, names: Mapping[st
     results = [member for member in members if not is_outcome_type(member)]
     if all(member is None or member is type(None) for member in results):
         return None
-    return Union[tuple(results)]  # noqa: UP007  # the members are known only now
+    return Union[tuple(results)]  # noqa: UP007  # the members are only known at run time
 
 
 def returns_value(job: Job[Any, Any]) -> bool:

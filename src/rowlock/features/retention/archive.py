@@ -1,7 +1,7 @@
 """Move rows into an archive: lock, copy, delete, commit. Rows that can't be copied aren't deleted.
 
 If the archive is in another database, the source's rows stay locked until the copy is committed, and are then deleted.
-After a crash in between, a row is in both. The next sweep finds the copy, writes it again and deletes the row.
+After a crash in between, a row is in both tables. The next sweep finds the copy, writes it again and deletes the row.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class TargetFailed(Exception):  # noqa: N818 - named after the event
-    """The archive's database refused the copy. Nothing was deleted. The cause says why."""
+    """The archive's database rejected the copy, so nothing was deleted. `__cause__` is the database error."""
 
 
 class Moved(NamedTuple):

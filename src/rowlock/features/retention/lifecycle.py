@@ -85,8 +85,9 @@ class Archive:
     """Rows are copied to the table `to` before they are deleted.
 
     `to` is a table or model with the same columns. Rows move at the age `after`, or else at the retention's `max_age`.
-    The copies are deleted at the age `keep`, or else never. `database` names the database of `to`, if it is another
-    one. Ages are seconds, a timedelta or a string such as "90d", up to 100 years. Raises `DeclarationError`.
+    The copies are deleted at the age `keep`, or else never. `database` names the database of `to`, if it differs from
+    the source table's. Ages are seconds, a timedelta or a string such as "90d", up to 100 years. Raises
+    `DeclarationError`.
     """
 
     __slots__ = ("after", "database", "keep", "to")

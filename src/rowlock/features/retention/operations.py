@@ -23,7 +23,7 @@ class RetentionView:
         """Return each declared table with its class, how long its rows are kept, and when the next sweep is due.
 
         Args:
-            dry_run: Also count the rows that a sweep would delete now, and find when the oldest of the others is due.
+            dry_run: Also count the rows that a sweep would delete now, and find when the next row will expire.
             database: The name of a configured database, by default all, or the schema of `app.in_schema`.
         """
         found: list[RetentionPlan] = []

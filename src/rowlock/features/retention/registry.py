@@ -47,7 +47,7 @@ _ENGINE_TABLES: Mapping[str, Lifecycle] = {
     "rowlock_row_start": Lifecycle("transient", ttl=Ttl("started_at", "30d")),  # rows that were never retried
     "rowlock_worker": Lifecycle("transient", ttl=Ttl("seen_at", "1d")),
     "rowlock_history": Lifecycle("transient", ttl=Ttl("at", "7d")),
-    "rowlock_attempt": _RECORD,  # deleted with its record
+    "rowlock_attempt": _RECORD,  # deleted with its job
     "rowlock_limit": _RECORD,
     "rowlock_rate": _RECORD,  # expired rows are deleted by later rate-limited claims
     "rowlock_wait_list": _RECORD,  # a worker deletes the row when the wait list is empty
@@ -159,7 +159,7 @@ class Lifecycles:
                 f"{what}: no database {shown(database)} is configured; there is {', '.join(map(repr, there)) or 'none'}"
             )
 
-    # --- what runs ----------------------------------------------------------------------------------------
+    # --- effective policies -------------------------------------------------------------------------------
 
     def subjects(
         self, db: SqlContext, overrides: Mapping[str, str], consumed: Sequence[ConsumedTable]

@@ -71,7 +71,7 @@ def find_due(
 
 
 def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:
-    """Return those rows that are still due, with all columns, oldest first."""
+    """Return the rows with these keys that are still expired, with all columns, oldest first."""
     assert subject.time is not None
     due = _due(db, subject, branch, database_now(conn, db))
     statement = sa.select(subject.table).where(*subject.these(db, keys, due)).order_by(subject.time, *subject.keys)
@@ -79,7 +79,7 @@ def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, 
 
 
 def key_of(subject: SweptTable, row: Any) -> Key:
-    """Return the key of a row of `rows_of`."""
+    """Return the primary key of a row that `rows_of` returned."""
     return tuple(row._mapping[column] for column in subject.keys)  # noqa: SLF001 - public, in spite of its name
 
 

@@ -1,4 +1,4 @@
-"""One sweep of one database: a page of each table in turn, until nothing is due or the time is up."""
+"""One retention sweep of a database. It deletes pages round-robin across tables, until it is done or out of time."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Scan:
         self.ended = True
 
     def count_failure(self, error: BaseException) -> None:
-        """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive ones."""
+        """Count a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         self.refused += not isinstance(error, IntegrityError)
         if self.refused > MAX_REFUSED:
             raise TableFailed from error

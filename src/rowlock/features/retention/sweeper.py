@@ -84,7 +84,8 @@ class Sweeper(Service):
         if turn is None:
             return None
         longest_s = app.settings.job.sweep_ms / 1000
-        self.health.worked(longest_s + RECLAIM_S + TIMEOUT_S)  # so a user's guard that hangs shows in the health report
+        # Set a deadline, so that a hanging retention guard shows up in the health report.
+        self.health.worked(longest_s + RECLAIM_S + TIMEOUT_S)
         begun = monotonic()
         lifecycles, overrides = lifecycles_of(app), app.settings.retention.overrides
         subjects = lifecycles.subjects(db, overrides, consumed_tables(app))

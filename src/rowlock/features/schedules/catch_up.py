@@ -15,7 +15,7 @@ MAX_RUNS = 256
 
 
 class Plan(NamedTuple):
-    """The times to enqueue, the cursor's new position, the next time after it, and the runs that catch-up skips."""
+    """The result of planning: the times to enqueue, the new cursor, the next run's time, and the missed run count."""
 
     times: Sequence[datetime]
     cursor: datetime

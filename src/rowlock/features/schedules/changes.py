@@ -21,11 +21,11 @@ from rowlock.store.database import Database
 from rowlock.store.db import database_now
 
 MAX_BACKLOG = 10_080
-"""The maximum number of overdue runs that survive a change of times: a week of minutes."""
+"""Max overdue runs that are kept when a schedule's times change: one week at one run per minute."""
 
 
 def not_found(db: Database, name: str, hint: str = "") -> NotFound:
-    """Return the error for a name without a row."""
+    """Return the `NotFound` error for an unknown schedule name."""
     return NotFound(f"database {db.name!r} has no schedule {name!r}{hint or '; `rowlock schedules list` shows them'}")
 
 
@@ -119,7 +119,7 @@ def register(
     follow: bool = False,
     start: datetime | None = None,
 ) -> list[Definition]:
-    """Bring the rows of declared schedules up to date, in short transactions. Return those that remain changed."""
+    """Sync the declared schedules to their rows. Return the schedules whose stored times still differ."""
     stored = sql.read(conn, db, (name for each in declared for name in each.names))
     changed: list[Definition] = []
     for each in declared:
@@ -136,7 +136,7 @@ def register(
 
 
 def _take_over(conn: Connection, db: Database, definition: Definition, expected_rows: int) -> bool:
-    """Store changed times, unless a live worker declares the stored ones. Return whether they are stored now."""
+    """Store the new times, unless a live worker still declares the old times. Return True on success."""
     with db.transaction(conn):
         rows = sql.lock(conn, definition.names, skip_locked=True)
         old = {heartbeats.version(row.name, row.fingerprint) for row in rows if is_changed(definition, [row])}

@@ -34,9 +34,9 @@ class Cron:
     and `FRI#L` or `5L` its last Friday. The macros are `@hourly`, `@daily`, `@weekly`, `@monthly` and `@yearly`.
 
     Times are in UTC, or in `timezone`, for example "Europe/Berlin". On the day when its clock goes forward, a time that
-    is skipped runs at the first minute after the gap. When the clock goes back, a time that occurs twice runs at the
-    first. If the minute or the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs once
-    in each hour that passes.
+    is skipped runs at the first minute after the gap. When the clock goes back, a time that occurs twice runs only the
+    first time. If the minute or the hour begins with `*`, the schedule follows elapsed time instead: an hourly job runs
+    once in each hour that passes.
 
     Two crons are equal if they have the same zone and their fields match the same values. Raises `CronError` if the
     expression is invalid or never occurs, or the time zone is unknown.
@@ -108,7 +108,7 @@ class Cron:
         """Return the first scheduled time after `after`, or with `n` the first `n` (1..10,000) as a list.
 
         `after` must be aware, and the result is in UTC. Raises `CronError` for a naive datetime, and if no minute is
-        left before the year 10000. A list is shorter then.
+        left before the year 10000. With `n`, the list is shortened instead.
         """
         found = self.between(_utc(after, "after"))
         if n is not None:
@@ -207,7 +207,7 @@ class Cron:
                 day += _DAY if forwards else -_DAY
             elif (day.year, day.month) == (last.year, last.month):
                 return
-            elif forwards:  # skip the rest of a month that doesn't match, so that years pass quickly
+            elif forwards:  # skip the rest of a month that doesn't match, instead of testing each day
                 day = (day.replace(day=28) + 4 * _DAY).replace(day=1)
             else:
                 day = day.replace(day=1) - _DAY
@@ -262,5 +262,5 @@ def _utc(value: object, what: str) -> datetime:
         )
     try:
         return value.astimezone(UTC)
-    except OverflowError:  # before the first or after the last day that UTC has
+    except OverflowError:  # the time in UTC would be outside the years 1 to 9999
         raise CronError(f"Cron: {what} is {shown(value)}, outside the years 1 to 9999 in UTC") from None

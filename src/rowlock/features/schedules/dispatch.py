@@ -35,7 +35,7 @@ BATCH_SIZE = 1_000
 MAX_JOBS = 2_000
 """A transaction takes no further schedule once it has this many jobs."""
 GRACE = timedelta(seconds=30)
-"""How long a worker leaves a due schedule that it can't run to other workers, before it suspends the schedule."""
+"""The grace period before a worker suspends a due schedule that it can't run. Another worker may run it meanwhile."""
 
 _EnqueuedByJob = dict[Job[Any, Any], tuple[list[EnqueueRequest], list[Enqueued]]]
 
@@ -97,7 +97,7 @@ class Dispatcher:
         with db.transaction(conn):
             now = database_now(conn, db)
             rows = sql.lock(conn, [only], skip_locked=True) if only else sql.lock_due(conn, db, now, after, BATCH_SIZE)
-            if rows:  # if this process stalled before the lock, newer runs are due
+            if rows:  # read the clock again, because more runs are due if locking was slow
                 now = database_now(conn, db)
             payload_schemas.load(conn, db, {row.signature for row in rows})
             due, unresolved, last = self._plan(conn, db, [row for row in rows if row.name not in exclude], now)
@@ -143,7 +143,7 @@ class Dispatcher:
         return list(due.values()), unresolved, None
 
     def _with_aliases(self, conn: Connection, db: Database, row: Row) -> list[Row]:
-        """Lock all rows of a declared schedule. Return none if one is locked by somebody else, or has other times."""
+        """Lock a declared schedule's row and alias rows. Return [] if any is locked elsewhere, or its times differ."""
         definition = self._resolver.by_name[row.name]
         if len(definition.names) == 1:
             return [row]
@@ -156,7 +156,8 @@ class Dispatcher:
         for each in due:
             by_job[each.call.job].append(each)
         advances: list[Advance] = []
-        for job in sorted(by_job, key=lambda job: job.name):  # the order of all enqueues, so that keys can't deadlock
+        # Insert in job name order, as every enqueue does, to avoid deadlocks on keys.
+        for job in sorted(by_job, key=lambda job: job.name):
             group = by_job[job]
             requests = [replace(self._with_hooks(each.call), run_at=at) for each in group for at in each.plan.times]
             enqueued = _insert(conn, db, group, requests)
@@ -170,7 +171,7 @@ class Dispatcher:
     def _suspend(
         self, conn: Connection, unresolved: Sequence[tuple[Row, Fault]], now: datetime
     ) -> list[tuple[Row, Fault]]:
-        """Take overdue schedules that no worker runs out of the index, so that they cost nothing. Return them."""
+        """Suspend and return overdue schedules that no worker can run. Clearing `next_at` hides them from polls."""
         started_at = self._started_at = self._started_at or now
         overdue = [(row, why) for row, why in unresolved if now - max(row.next_at or now, started_at) > GRACE]
         if not overdue:
@@ -198,7 +199,7 @@ def _cached_plan(schedule: Schedule, row: Row, now: datetime, plans: dict[tuple[
     if key not in plans:
         plans[key] = plan(schedule, row.cursor_at, now)
     shared = plans[key]
-    # That doesn't hold if a time zone's rules have changed since `next_at` was computed.
+    # The shared plan can start too early if time zone rules have changed since `next_at` was computed.
     return shared if not shared.times or shared.times[0] > row.cursor_at else plan(schedule, row.cursor_at, now)
 
 

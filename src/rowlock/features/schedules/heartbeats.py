@@ -1,6 +1,6 @@
 """Track which versions of declared schedules have a live worker, for `schedule_changes="follow"`.
 
-Heartbeats only decide when a change takes over. The lock on the schedule's row is what prevents duplicate runs.
+Heartbeats only decide when changed times take effect. The lock on the schedule's row is what prevents duplicate runs.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _table = schema.scheduler
 
 
 def version(name: str, fingerprint: str) -> str:
-    """Return a short identifier of a schedule with certain times."""
+    """Return a short hash of a schedule's name and times."""
     return digest(name, fingerprint).hex()[:16]
 
 
@@ -33,7 +33,7 @@ def write(conn: Connection, db: SqlContext, scheduler: str, declared: Iterable[D
         versions = " ".join(version(name, each.schedule.fingerprint) for each in declared for name in each.names)
         insert = "INSERT INTO rowlock_scheduler (id, versions, seen_at) VALUES (:id, :versions, :now)"
         db.dialect.insert_new(conn, insert, {"id": scheduler, "versions": versions, "now": db.dialect.to_db(now)})
-        conn.execute(_table.delete().where(_table.c.seen_at < now - timedelta(hours=1)))  # killed workers
+        conn.execute(_table.delete().where(_table.c.seen_at < now - timedelta(hours=1)))  # left by killed workers
 
 
 def delete(conn: Connection, _db: SqlContext, scheduler: str) -> None:

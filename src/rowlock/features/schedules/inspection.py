@@ -186,7 +186,7 @@ def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
         fault = suspended or resolver.check_version(*version)
         if not fault or (row := sql.example(conn, suspended, version)) is None:
             continue
-        # The job may belong to another program. That program's workers would keep the schedule on time.
+        # If another program's live workers know the job, report the schedule only once it is overdue.
         if suspended or version not in announced or now - (row.next_at or now) > OVERDUE:
             count = sql.count(conn, suspended, version)
             summary = f"can't run, because {reason(fault, row.job)}"

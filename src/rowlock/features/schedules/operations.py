@@ -192,7 +192,7 @@ class Schedules:
             **options: `by` and `database`, see `ActionOptions`.
 
         Raises:
-            NotFound: No cursor has this name.
+            NotFound: No declared schedule is stored under this name.
             InvalidState: The application still has the schedule.
         """
         run(*self._forget(name, **options), connection, who="schedules.forget")
@@ -406,7 +406,7 @@ def _put(db: Database, definition: Definition) -> Operation[bool]:
 
 
 def _atomically(db: Database, work: Callable[[Connection], T]) -> Operation[T]:
-    """Run `work` in the caller's transaction. An autocommit connection holds no locks, so use Rowlock's own then."""
+    """Run `work` in the caller's transaction, or in a new transaction if the caller's connection uses autocommit."""
 
     def joined(conn: Connection) -> list[T]:
         return [work(conn)] if db.in_transaction(conn) or not db.dialect.enqueue.is_autocommit(conn) else []

@@ -42,7 +42,7 @@ class ScheduleOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """Cron expressions and intervals, with checked `ScheduleOptions`. A time that several of them share is one run."""
+    """A schedule's cron expressions, intervals and validated options. Triggers that fire together cause one run."""
 
     triggers: tuple[Trigger, ...]
     catch_up: str | None = None

@@ -42,7 +42,7 @@ class Scheduler(Service):
     An idle pass reads one index entry, however many schedules there are.
     """
 
-    max_idle_pause_s = 10.0  # jobs wait for this service
+    max_idle_pause_s = 10.0  # keep this short, because it delays scheduled jobs
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("scheduler"))
@@ -75,7 +75,7 @@ class Scheduler(Service):
         if next_at > now:
             self._position = None
             return min((next_at - now).total_seconds() + _JUST_AFTER_S, self._poll_s)
-        # Jitter keeps a worker that can't run a schedule from always locking it just before the one that can.
+        # Without jitter, a worker that can't run a schedule could always lock it just before a worker that can.
         return 0.0 if await self._dispatch(now) else random.uniform(BUSY_PAUSE_S / 2, BUSY_PAUSE_S)  # noqa: S311 - jitter
 
     async def catch_up(self) -> None:
@@ -87,7 +87,7 @@ class Scheduler(Service):
             await self.leave()
 
     async def leave(self) -> None:
-        """Delete the heartbeat, so that changed schedules can take over at once."""
+        """Delete this scheduler's heartbeat, so that other workers can apply changed schedules immediately."""
         if self._resolver.declared:
             self._heartbeat_at = None
             await self.db.arun(heartbeats.delete, self._id)
@@ -100,7 +100,7 @@ class Scheduler(Service):
         self._refreshed_at = now
 
     def _runnable_again(self, conn: Connection, db: Database) -> list[tuple[str, JobVersion]]:
-        """Return the groups of suspended schedules that this worker can run. Invalid ones get one try at its start."""
+        """Return the groups of suspended schedules that this worker can run. INVALID is retried only at startup."""
         groups = sql.versions(conn, suspended=True)
         payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
         names = {name for job in self._context.jobs for name in job.names}
@@ -137,7 +137,7 @@ class Scheduler(Service):
         try:
             result = await self.query(self.db.arun(dispatch, self._position, exclude=self._failed_at))
         except InsertError as failure:
-            for name in failure.names:  # find the schedule that fails, so that it stops no other
+            for name in failure.names:  # retry one by one, so that a failing schedule doesn't block the others
                 await self._dispatch_one(name)
             return True
         self._report(result)
@@ -149,7 +149,7 @@ class Scheduler(Service):
             self._report(await self.query(self.db.arun(self._dispatcher.dispatch, only=name)))
         except InsertError as failure:
             now, _ = await self.query(self.db.aread(sql.poll))
-            # Restart all delays. Otherwise several slow failures could take turns, and leave no time for the rest.
+            # Restart every retry delay. Otherwise slow failures could alternate, and starve the working schedules.
             self._failed_at = dict.fromkeys([*self._failed_at, name], now)
             cause = describe_error(failure.__cause__ or failure)
             log.warning("schedule %r: its job can't be enqueued (%s); retrying in %d s", name, cause, RETRY.seconds)
@@ -164,7 +164,7 @@ class Scheduler(Service):
         for row, problem in result.unresolved:
             if problem is Fault.UNDECLARED:
                 if (own := self._resolver.by_name.get(row.name)) and own not in self._changed:
-                    self._refreshed_at = None  # another version has taken over
+                    self._refreshed_at = None  # the stored times have changed, so refresh in the next pass
             elif (row.job, problem) not in self._warned:
                 self._warned.add((row.job, problem))
                 log.warning("schedule %r is due, but can't run here: %s", row.name, reason(problem, row.job))

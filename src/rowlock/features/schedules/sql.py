@@ -1,7 +1,8 @@
 """Read, lock and write the rows of `rowlock_schedule`.
 
-A row has a schedule's definition and its cursor. Every write locks the row first. A renamed job
-has a row for each of its names. They change together, because programs with both names may run at the same time.
+A row has a schedule's definition and its cursor: the time up to which runs were enqueued or skipped. Every write locks
+the row first. A renamed job has a row for each of its names. They change together, because programs with both names may
+run at the same time.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class Row(msgspec.Struct, gc=False):
 
     @property
     def declared(self) -> bool:
-        """Whether the schedule comes from code. Its call is then in the code, too."""
+        """Whether the schedule is declared in code. If so, the row doesn't store the job's arguments."""
         return bool(self.fingerprint)
 
     @property
@@ -75,7 +76,7 @@ class Row(msgspec.Struct, gc=False):
         return [datetime.fromisoformat(each) for each in self.backlog.split()]
 
     def recent_with(self, job_ids: Sequence[int]) -> str:
-        """Return `recent_ids` after these further runs."""
+        """Return `recent_ids` with these job ids prepended, newest first."""
         return " ".join(list(dict.fromkeys([*map(str, reversed(job_ids)), *self.recent_ids.split()]))[:RECENT_RUNS])
 
 
@@ -106,7 +107,7 @@ def id_of(name: str) -> str:
 
 
 def furthest(rows: Iterable[Row]) -> Row:
-    """Return the row of a renamed job whose cursor has got furthest. Of equal ones, return that with the newest run."""
+    """Return the row with the latest cursor among a schedule's alias rows. The newest run breaks ties."""
     return max(rows, key=lambda row: (row.cursor_at, row.last_id or 0))
 
 
@@ -138,7 +139,7 @@ def page(conn: Connection, search: str | None, after: str | None, limit: int | N
     if after is not None:
         statement = statement.where(c.name > after)
     if search:
-        # The second form ignores case, but some databases fold only ASCII letters.
+        # Ignore case only for an ASCII search, because some databases can't case-fold other letters.
         exact = (each.contains(search, autoescape=True) for each in (c.name, c.job))
         folded = (cast(each, String).icontains(search, autoescape=True) for each in (c.name, c.job))
         statement = statement.where(or_(*(folded if search.isascii() else exact)))
@@ -157,7 +158,10 @@ def poll(conn: Connection, db: SqlContext) -> tuple[datetime, datetime | None]:
 
 
 def overdue(conn: Connection, before: datetime, declared: Collection[str]) -> tuple[int, Row] | None:
-    """Return how many schedules were due before this time, and the oldest. Of declared ones, only these count."""
+    """Return the number of schedules due before `before`, and the oldest of them, or None.
+
+    A schedule from code is counted only if its name is in `declared`.
+    """
     where = (c.next_at < before, or_(c.fingerprint == "", c.id.in_([id_of(name) for name in declared])))
     oldest = _rows(conn, _SELECT.where(*where).order_by(c.next_at).limit(1))
     return (conn.execute(select(func.count()).where(*where)).scalar_one(), oldest[0]) if oldest else None
@@ -190,7 +194,7 @@ def announced(conn: Connection, now: datetime) -> set[JobVersion]:
 
 
 def job_states(conn: Connection, db: SqlContext, job_ids: Iterable[int | None]) -> dict[int | None, State]:
-    """Return the states of those of the jobs that still exist."""
+    """Return each job's state by id. Deleted jobs are omitted."""
     query = f"SELECT id, state FROM rowlock_job {db.dialect.index_hints.by_id} WHERE id "
     chunks = _chunks([each for each in job_ids if each is not None])
     return {row.id: State(row.state) for ids in chunks for row in fetch(conn, text(query + db.dialect.in_ids(ids)))}

@@ -85,7 +85,7 @@ def preview(page: Page) -> Response:
 
 
 def _change_previewed(page: Page, action: str, previewed: list[int]) -> Response:
-    """Change the next previewed jobs. If more remain, show the progress, with a form that continues."""
+    """Apply the action to the next chunk of previewed jobs. If more remain, show a progress form that continues."""
     filter, ids, rest = job_filter(page), previewed[:MAX_CHANGED], previewed[MAX_CHANGED:]
     done: BulkResult = _method(page, action)(ids=ids, by=page.by, database=page.database, **filter)
     changed = (whole_number(page.asked("changed")) or 0) + done.count

@@ -23,13 +23,13 @@ from rowlock.web.redaction import visible_record
 from rowlock.web.words import number, short_arguments
 
 SEARCH_S = 2.0
-"""The time limit of a text search, and of "Keep searching". Counting for the tabs gets half as much again."""
+"""The time limit of a text search, and of "Keep searching". The tab counts get an additional 50% of it."""
 FILTER_S = 0.02
 """The time limit of other filters, whose pages refresh themselves."""
 
 
 class JobRow(NamedTuple):
-    """A job in a list, as far as the user may see it."""
+    """A row of the job list, redacted according to the user's permissions."""
 
     record: JobRecord
     state: State | Phase
@@ -56,7 +56,7 @@ def jobs(page: Page) -> Response:
     timeout_s = FILTER_S if live else SEARCH_S
     found = page.db.run(scan, wanted, limit=PAGE, after=after, timeout_s=timeout_s)
     rows = job_rows(page, found.items)
-    # The search may not get as far as the job that has this id.
+    # Also look the search term up as a job id, because the scan may stop before it reaches that job.
     id = id_of(filter.get("search") or "")
     return page.draw(
         "jobs.html",

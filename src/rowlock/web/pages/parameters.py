@@ -40,7 +40,7 @@ def job_filter(page: Page) -> JobFilter:
 
 
 def whole_number(text: str | None) -> int | None:
-    """Parse an optional parameter as a whole number, or answer 400."""
+    """Parse an optional parameter as a non-negative integer. Raises HTTPException (400) if it is invalid."""
     if text is None or (text.isascii() and text.isdigit() and len(text) < 20 and int(text) < 2**63):
         return None if text is None else int(text)
     raise HTTPException(400, f"{text[:20]!r} isn't a whole number, or is too large.")

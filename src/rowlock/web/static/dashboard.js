@@ -1,4 +1,4 @@
-// Pages work without this file. It keeps the refresh out of the way, and saves clicks.
+// Pages work without this file. It pauses the automatic refresh during input, and adds form shortcuts.
 "use strict";
 
 const chosen = () => document.querySelectorAll('#chosen input[name="id"]:checked').length > 0;
@@ -31,7 +31,7 @@ if (performance.getEntriesByType("navigation")[0]?.type === "navigate") {
   setTimeout(() => document.querySelector("#continue form")?.submit(), 100);
 }
 
-// Empty filters stay out of the address.
+// Omit empty filters from the URL.
 document.addEventListener("submit", (event) => {
   if (event.target.id !== "filters") return;
   for (const each of event.target.elements) if (each.name && !each.value) each.disabled = true;

@@ -26,14 +26,14 @@ class Command(BaseCommand):
         parser.add_argument("args", nargs=argparse.REMAINDER, help="A command of Rowlock, with its options.")
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run from the command line. Django's parser would take `--help` and `--version` for itself."""
+        """Run from the command line, bypassing Django's parser, which would intercept `--help` and `--version`."""
         parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--settings")  # Django has applied these two already
         parser.add_argument("--pythonpath")
         parser.add_argument("--skip-checks", action="store_true")
         parser.add_argument("--traceback", action="store_true")
         options, arguments = parser.parse_known_args(argv[2:])
-        # With --reload, the supervisor has to survive a broken module.
+        # Skip the checks with --reload, so that an import error doesn't stop the supervisor.
         if not options.skip_checks and "--reload" not in arguments:
             try:
                 self.check(tags=self.requires_system_checks)

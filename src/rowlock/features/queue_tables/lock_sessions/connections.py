@@ -67,7 +67,7 @@ class LockConnections:
         self._ending: set[asyncio.Task[object]] = set()
 
     def on_outage(self, callback: Callable[[Session], None]) -> None:
-        """Call `callback` whenever a connection was lost together with the database."""
+        """Call `callback` whenever a connection is lost during a database outage."""
         self._on_outage = callback
 
     def on_written(self, callback: Callable[[], None]) -> None:

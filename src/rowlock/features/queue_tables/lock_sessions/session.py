@@ -40,7 +40,7 @@ class Session:
         self.isolated = False
         """Whether this connection reserved the worker's only slot for a row suspected of causing a crash."""
         self.since = monotonic()
-        """When the connection was checked out, and so last known to work."""
+        """The monotonic time of the checkout, when the connection was last known to work."""
 
     def hold(self, records: Sequence[Claimed]) -> None:
         """Register the locked records. None has an outcome yet."""

@@ -121,7 +121,7 @@ def _text(value: object) -> str:
             return str.__str__(value)
         case bytes() | bytearray() | memoryview():
             return value.hex()
-        case Decimal() if value.is_finite():  # 1.5 and 1.50 are one number
+        case Decimal() if value.is_finite():  # 1.5 and 1.50 must give the same key
             digits = f"{value:f}"
             return (digits.rstrip("0").rstrip(".") if "." in digits else digits) if value else "0"
         case datetime() if value.tzinfo is not None:  # drivers return the session's time zone

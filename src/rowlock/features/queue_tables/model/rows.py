@@ -52,7 +52,7 @@ def one_of(annotation: Any, *, many: bool, where: str) -> Any:
 def codec_of(annotation: Any, table: QueueTable, *, where: str, names: Mapping[str, Any]) -> Codec:
     """Return the codec for rows of `table` and a handler that takes this type.
 
-    `where` begins each message and names the parameter. `names` are those that annotations may use. Raises
+    `where` begins each message and names the parameter. `names` is the namespace for resolving annotations. Raises
     `DeclarationError`.
     """
     mapped = isinstance(annotation, type) and is_mapped(annotation)

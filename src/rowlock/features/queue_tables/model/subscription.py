@@ -81,7 +81,7 @@ class Subscription(Generic[H]):
     def __repr__(self) -> str:
         return f"<Subscription {self.name!r} ({PurePath(self.file).name}:{self.line})>"
 
-    if not TYPE_CHECKING:  # absent from the static type, so that a type checker refuses the call, too
+    if not TYPE_CHECKING:  # hidden from type checkers, so that they also reject the call
 
         def __call__(self, *_args: object, **_kwargs: object) -> None:
             """Raise `DirectCall`, because a subscription can't be called like a function."""
@@ -121,7 +121,8 @@ class Subscription(Generic[H]):
     def read(self, raw: object) -> Any:
         """Return one row's input, from the stored payload or from the row as a dict of its columns.
 
-        It is None if the handler takes no input. Raises `CorruptPayload`, for which `on_decode_error` decides.
+        Return None if the handler takes no input. Raises `CorruptPayload`, which the worker handles according to
+        `on_decode_error`.
         """
         return None if self._codec is None else self._codec.decode(raw)
 

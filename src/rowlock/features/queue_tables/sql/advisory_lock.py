@@ -1,6 +1,6 @@
 """Queue tables whose rows are held by advisory locks of a database session.
 
-Everything here runs on the connection that holds the locks. They outlast its transactions, until `release_keys`.
+Everything here runs on the connection that holds the locks. The locks stay held across commits, until `release_keys`.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class AdvisoryLockedRows(LockedTable):
         return claimed_of(conn, queue, rows[0], secrets.token_hex(16), now, keys[0])
 
     def _count(self, conn: Connection, db: SqlContext, id_: Any) -> bool:
-        """Count the attempt. If the row can't be written to, skip it for a while and return False."""
+        """Increment the row's `attempt`. If the update is rejected, skip the row for a while and return False."""
         changes = settle.claim_changes(self.queue)
         try:
             if changes:

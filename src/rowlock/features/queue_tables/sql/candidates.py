@@ -67,7 +67,7 @@ def lock_due(
     *,
     admits: Callable[[Candidate], bool] | None = None,
 ) -> list[Any]:
-    """Lock at most `limit` due rows until the transaction ends, best first. Skip rows that others have locked.
+    """Lock at most `limit` due rows until the transaction ends, in claim order. Skip rows locked by others.
 
     If rows have mutual exclusion keys, only candidates for which `admits` returns True are locked.
     """
@@ -83,7 +83,7 @@ def lock_due(
 
 
 def _is_in_key_order(queue: TableQueue) -> bool:
-    """Whether a claim follows the primary key alone. Without a sort, it locks no more rows than it returns."""
+    """Whether a claim only scans the primary key. Such a scan needs no sort, so it locks only the rows it returns."""
     others = ("group", "priority", "run_at", "processed_at", "status", "lease")
     return queue.id.primary_key and all(queue.column(role) is None for role in others)
 
@@ -261,7 +261,7 @@ def _literal(limit: int) -> ColumnElement[int]:
 
 
 def read(conn: Connection, queue: TableQueue, statement: sa.Select[Any]) -> list[Any]:
-    """Return the rows of a statement that selects `queue.columns`. A row that can't be read becomes `Unreadable`."""
+    """Return the rows of a statement that selects `queue.columns`. An undecodable row becomes `Unreadable`."""
     if (rows := _readable(conn, statement)) is not None:
         return rows
     ids = list(conn.scalars(statement.with_only_columns(queue.id)))
@@ -306,7 +306,7 @@ def claimed_of(conn: Connection, queue: TableQueue, row: Any, token: str, now: A
     """Return the row as a claimed record. Its job and its queue have the subscription's name."""
     payload: Any = UNREADABLE
     if not isinstance(row, Unreadable):
-        with suppress(Exception):  # a user's own column type can't read the value, so this row fails alone
+        with suppress(Exception):  # if a custom column type can't decode the value, only this row fails
             payload = queue.payload_of(conn, row)
     values = (None,) * len(queue.mutex_keys) if isinstance(row, Unreadable) else queue.values_of(row)
     queue.note(token, row.rl_id, values)

@@ -23,7 +23,7 @@ from rowlock.store.db import SqlContext, savepoint
 def count_rows(
     subscription: Subscription[Any], conn: Connection, db: SqlContext, states: Collection[State]
 ) -> list[Count] | None:
-    """Return the numbers of pending, running and dead rows, or None if the table is missing or forbidden."""
+    """Return the numbers of pending, running and dead rows, or None if the table is missing or access is denied."""
     queue, found = TableQueue(db, subscription, Timing(0, 0)), list[Count]()
     try:
         with savepoint(conn, db) if db.in_transaction(conn) else nullcontext():
@@ -58,7 +58,7 @@ def _future(db: SqlContext, column: sa.Column[Any] | None) -> ColumnElement[bool
 
 
 def _running(db: SqlContext, queue: TableQueue) -> ColumnElement[bool]:
-    """Return the condition for running rows. A row that is only locked looks due to other sessions."""
+    """Return the condition for running rows. A row held only by a lock can't be detected, and counts as pending."""
     lease, status, words = queue.column("lease"), queue.column("status"), queue.description.status
     if lease is None and status is not None and words is not None and words.running != words.waiting:
         return status == words.running
@@ -84,7 +84,7 @@ def _dead(conn: Connection, queue: TableQueue) -> int:
             statement = statement.where(sa.column(group.name, group.type) == subscription.group)
     elif letters is not None and group is not None:
         statement = statement.where(group == letters.group)
-        if queue.description.done is not None:  # another subscription may have processed them
+        if queue.description.done is not None:  # another subscription may have processed the dead letters
             statement = statement.where(~queue.description.done)
     elif status is not None and words is not None and words.dead != words.done:
         statement = statement.where(*queue.mine, status == words.dead)

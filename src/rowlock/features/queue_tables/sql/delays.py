@@ -25,7 +25,7 @@ class MemoryDelays:
     """The delayed rows of one table, and when each becomes due.
 
     `has_run_at` means that the table can store delays. `for_ever` means that retries are unlimited. With a test clock,
-    such a row is retried only after the clock moves, or in the next drain.
+    a row with unlimited retries is retried only after the clock moves, or in the next drain.
     """
 
     def __init__(self, name: str, clock: Clock, poll_s: float, *, has_run_at: bool, for_ever: bool) -> None:

@@ -55,7 +55,7 @@ class DueIndex:
         self._table = key.table
         self._open, self._whole, self._equal = open, order, equal
         self._order: tuple[ColumnElement[Any], ...] | None = None
-        """The columns of an index that finds due rows. Empty if there is none, and None until it is first needed."""
+        """The columns of the index for finding due rows. Empty without such an index, and None before the lookup."""
         self._index: str | None = None
         self._levels: tuple[Any, ...] = ()
         """The priorities seen in the last poll. Discovering a new priority costs another query."""
@@ -119,7 +119,8 @@ class DueIndex:
     def for_claim(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span]:
         """Return the index ranges to claim from.
 
-        Use one full range, unless that was slow or a poll just found ranges.
+        Reuse the ranges of a very recent poll. After a slow claim, probe each priority. Otherwise return one
+        unrestricted range.
         """
         (at, found), self._seen = self._seen, (float("-inf"), [])
         if found and monotonic() - at < FRESH_S:

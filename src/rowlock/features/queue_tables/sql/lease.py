@@ -202,7 +202,7 @@ class LeasedRows:
         own = self._deadlines.get(token)
         if own is None or lease not in own.deadlines:
             return False
-        # If a row is released and claimed again at once, its deadline can be the same. Its attempt is higher then.
+        # A row that is released and immediately reclaimed can get the same deadline, so also compare `attempt`.
         return own.attempt is None or attempt == own.attempt
 
     def _next(self, row: Any) -> int | None:

@@ -73,7 +73,7 @@ class LockSession(HandlerTransaction):
         self.broken = True
 
     def pop_session_id(self) -> Any:
-        """Return and forget the server's id of the session. None if the server has ended it already."""
+        """Return and clear the server's session id. Return None if the server has closed the connection."""
         number, self.number = self.number, None
         return None if self.is_cut else number
 

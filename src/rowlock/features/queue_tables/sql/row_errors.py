@@ -58,7 +58,8 @@ def ended(
 ) -> tuple[set[Any], set[Any]]:
     """Return the ids that `write` settled, and those that the table refused.
 
-    All are written at once. If one is refused, each is written by itself, so that it doesn't undo the others.
+    Try all settlements together first. If the table rejects that, write them one by one, so that only the bad rows
+    fail.
     """
     if conn.info.get(JOINED) == WHOLE:  # the settlements must commit atomically with the handler's writes
         return write(settlements), set()

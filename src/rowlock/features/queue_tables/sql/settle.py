@@ -1,4 +1,4 @@
-"""Write the attempts' outcomes in a user's table. The caller has locked the rows, or holds them."""
+"""Write the attempts' outcomes to a user's table. The caller must hold a lock on each row."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Queue tables on SQLite with advisory locks: the one process that serves the file holds them in memory."""
+"""Advisory locks for queue tables on SQLite. They are kept in memory, so only one process may consume these tables."""
 
 from __future__ import annotations
 

@@ -84,7 +84,7 @@ def refuse_missing(conn: Connection, db: SqlContext, queue: TableQueue, table: T
 
 
 def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
-    """Raise `StartRefused` if the dead letter lacks a column, because whole rows move there."""
+    """Raise `StartRefused` if the dead-letter table lacks a column of the queue table, as rows are copied whole."""
     there = {
         column["name"] for column in sa.inspect(conn).get_columns(target.name, schema=conn.schema_for_object(target))
     }

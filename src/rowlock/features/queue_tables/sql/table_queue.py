@@ -208,7 +208,7 @@ class TableQueue:
 
     @cached_property
     def clock(self) -> ColumnElement[Any]:
-        """The database's clock, for statements that wait for no lock. NULL if another clock is used."""
+        """The SQL for the current time, for statements that never wait for a lock. NULL on SQLite or a test clock."""
         own = self._db.clock.bound is None and not self._db.dialect.one_writer
         return sa.literal_column(self._db.dialect.callers_now(self._db)) if own else sa.null()
 

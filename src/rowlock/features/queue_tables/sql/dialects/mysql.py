@@ -33,8 +33,8 @@ class MySQLTables(TableDialect):
 
     def _sessions(self) -> str:
         """Return a query for "id host:port" of each session. The id alone isn't unique across server restarts."""
-        # MySQL warns that this table is deprecated, also at SHOW PROCESSLIST, and asyncmy would log that every second.
-        # Its successor is empty where performance_schema is off, as it is on many hosted servers.
+        # MySQL warns that this table is deprecated, even for SHOW PROCESSLIST, and asyncmy would log the warning every
+        # second. The replacement is in performance_schema, which many hosted servers disable.
         quiet = "/*+ SET_VAR(max_error_count = 0) */" if self._optimizer_hints else ""
         return f"SELECT {quiet} CONCAT(id, ' ', host) FROM information_schema.processlist"
 
