@@ -158,3 +158,22 @@ def test_a_conflict_is_not_reported_as_misuse_of_the_transaction(
             wait_for("the failure", lambda: here.execute("SELECT state FROM rowlock_job") == "dead")
     assert "OperationalError" in caplog.text
     assert "TransactionMisuse" not in caplog.text
+
+
+def test_a_transaction_that_is_too_large_spends_its_attempt(nodes: Nodes) -> None:  # contract: V2
+    node, runs = nodes[0], list[int]()
+    node.execute("CREATE TABLE stock (id int PRIMARY KEY)")
+    with app_on(node) as app, ExitStack() as cleanup:
+
+        @app.job(transactional=True)
+        def works(ctx: Context) -> None:
+            runs.append(ctx.attempt)
+            ctx.connection.exec_driver_sql("INSERT INTO stock SELECT seq FROM seq_1_to_200")
+
+        app.migrate()
+        works.enqueue()
+        node.execute("SET GLOBAL wsrep_max_ws_rows = 100")
+        cleanup.callback(node.execute, "SET GLOBAL wsrep_max_ws_rows = DEFAULT")
+        with app.worker_thread():
+            wait_for("the failure", lambda: len(runs) > 1 or node.execute("SELECT state FROM rowlock_job") == "dead")
+    assert runs == [1]

@@ -95,9 +95,8 @@ def connect_failed(db: SqlContext, error: Exception) -> LoginRefused | DatabaseU
         look_at = _LOGIN
     if _is_from_driver(db, error):
         # A Galera node that is losing its quorum answers even a session's first reads with a lock timeout.
-        if not (isinstance(error, OSError) or _is_contention(db, error)) and db.dialect.errors.is_statement_fault(
-            error
-        ):
+        is_temporary = isinstance(error, OSError) or _is_contention(db, error)
+        if not is_temporary and db.dialect.errors.is_statement_fault(error):
             look_at = look_at or _LOGIN
     else:
         # The application's creator or listener raised the error, perhaps because a token service is down. Hide the

@@ -26,7 +26,8 @@ class MySQLErrors(ErrorsHooks):
         return server.code(error) == server.MISSING_TABLE
 
     def is_failing(self, error: BaseException) -> bool:
-        return server.code(error) in server.OUTAGES
+        # A transaction that is too large must spend its attempt, or its job would run forever.
+        return server.code(error) in server.OUTAGES - server.REPLICATION_FAILED
 
     def is_read_only(self, error: BaseException) -> bool:
         return server.code(error) in server.READ_ONLY
