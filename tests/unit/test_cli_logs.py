@@ -72,6 +72,12 @@ def test_a_programs_own_configuration_stays(monkeypatch: pytest.MonkeyPatch, cap
     assert "--log-format json has no effect" in caplog.text
 
 
+def test_an_interruption_is_not_blamed_on_a_shutdown(caplog: pytest.LogCaptureFixture) -> None:  # contract: V2
+    caplog.set_level(logging.INFO, "rowlock")
+    AttemptLog()(Event("settled", 8, "pay", "default", 1, "interrupted", 3.0, "pending"))  # as after a fail-over
+    assert caplog.messages == ["job 8 ('pay'): attempt 1 was interrupted after 3.000 s; the job is pending"]
+
+
 def test_above_fifty_attempts_a_second_logs_are_summarized(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

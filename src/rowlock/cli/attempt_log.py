@@ -26,7 +26,7 @@ _ENDS = {
     "timed_out": "timed out",
     "blocked": "was blocked",
     "cancelled": "was cancelled",
-    "interrupted": "was cut off by the shutdown",
+    "interrupted": "was interrupted",
     "exhausted": "was the last, and never ended",
 }
 
