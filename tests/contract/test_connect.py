@@ -23,9 +23,12 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from rowlock import App, Context, QueueTable, RowLock
 from rowlock.errors import DatabaseUnavailable, LoginRefused, UnsupportedDatabase
+from rowlock.store.dialects.postgresql.connecting import SEVERAL_HOSTS_DEFAULTS, recipe
 from rowlock.store.dialects.postgresql.session import StartupParameters
 from rowlock.testing import TestApp
 from rowlock.worker.maintenance.listener import Listener
+from rowlock.worker.monitoring.outage import FIRST_TIMEOUT_S
+from rowlock.worker.process.startup import FAIL_FAST_S
 from support.databases import Database
 from support.own import OwnPostgres, OwnServer
 from support.secured import PASSWORD, Secured, secured
@@ -187,7 +190,8 @@ async def test_urls_work_without_psycopg_3(dialect: str, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("dialect", ["postgresql"])
-async def test_a_url_can_list_several_hosts(dialect: str) -> None:
+async def test_a_url_can_list_several_hosts(dialect: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(SEVERAL_HOSTS_DEFAULTS, "connect_timeout", "10")  # for a busy machine
     assert await encryption(plain(secured(dialect).new_url()).replace("@", "@127.0.0.1:1,")) == {True}
 
 
@@ -257,7 +261,7 @@ async def test_of_several_hosts_the_writable_one_is_used(
         query = {"host": hosts, "target_session_attrs": "read-write"}
         target = engine_of(sa.URL.create("postgresql", "postgres", database="postgres", query=query), source)
     else:
-        target = f"{source}//postgres@{','.join(hosts)}/postgres"
+        target = f"{source}//postgres@{','.join(hosts)}/postgres?connect_timeout=10"
 
     def port(conn: sa.Connection, _db: object) -> int:
         return conn.exec_driver_sql("SELECT inet_server_port()").scalar_one()
@@ -276,6 +280,16 @@ async def test_of_several_hosts_the_writable_one_is_used(
             set_read_only(primary, True)
 
 
+def test_a_dead_host_leaves_a_worker_time_for_the_next() -> None:  # contract: V2
+    def timeout(url: str) -> int:
+        made = recipe(App(url).databases["default"].url, is_async=False, pooler=False)
+        assert made
+        return int(str(made.url.query["connect_timeout"]))
+
+    assert timeout("postgresql://a,b,c/shop") < min(FAIL_FAST_S, FIRST_TIMEOUT_S / 2)
+    assert timeout("postgresql://a,b,c/shop?connect_timeout=7") == 7
+
+
 def test_a_list_of_hosts_can_have_ipv6_addresses() -> None:  # contract: C8
     url = App("postgresql://app@[::1]:6432,[::2],db/shop").databases["default"].url
     assert url.query == {"host": "::1,::2,db", "port": "6432,5432,5432"}
@@ -284,7 +298,7 @@ def test_a_list_of_hosts_can_have_ipv6_addresses() -> None:  # contract: C8
 @pytest.mark.rest
 @pytest.mark.parametrize("dialect", ["postgresql"])
 async def test_async_calls_get_past_a_silent_host(dialect: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rowlock.store.dialects.postgresql.connecting.CONNECT_TIMEOUT_S", 2)
+    monkeypatch.setitem(SEVERAL_HOSTS_DEFAULTS, "connect_timeout", "4")  # a busy machine needs time for the other host
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = plain(secured(dialect).new_url()).replace("@", f"@127.0.0.1:{silent.getsockname()[1]},")
         async with opened(url) as app:

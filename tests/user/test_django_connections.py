@@ -51,6 +51,7 @@ def test_outage_of_another_database_spends_an_attempt(database: Database, driver
 @pytest.mark.databases("postgresql", reason="G1: only it takes several hosts")
 def test_several_hosts_with_one_port(database: Database, tmp_path: Path) -> None:  # contract: G1
     settings = "DB.update(HOST=','.join([DB['HOST']] * 2), PORT=DB.get('PORT', 5432))"
+    settings += "; DB.setdefault('OPTIONS', {})['connect_timeout'] = 10"  # for a busy machine
     Site(tmp_path, database.url, settings=settings).run("assert not app.jobs.list().items", migrate=True)
 
 

@@ -23,6 +23,12 @@ SSL_MODES = {"true": "require", "1": "require", "false": "disable", "0": "disabl
 """A map from other clients' `ssl` values to libpq's `sslmode` values."""
 LIBPQ_VARIABLES = ("PGSSL", "PGCHANNELBINDING", "PGREQUIRE", "PGGSS", "PGSERVICE", "PGOPTIONS", "PGHOSTADDR")
 """Prefixes of environment variables that asyncpg ignores, or reads differently."""
+SEVERAL_HOSTS_DEFAULTS = {
+    # Otherwise libpq takes the first host that answers, even a standby.
+    "target_session_attrs": "read-write",
+    # Seconds for each host. A dead one must not use up the timeout of a worker's query or start.
+    "connect_timeout": "2",
+}
 
 
 def recipe(url: URL, *, is_async: bool, pooler: bool) -> EngineRecipe | None:
@@ -34,9 +40,8 @@ def recipe(url: URL, *, is_async: bool, pooler: bool) -> EngineRecipe | None:
         )
     if is_async and (driver == "psycopg2" or sys.platform == "win32"):  # psycopg refuses Windows' default loop
         return None
-    query = {"connect_timeout": str(CONNECT_TIMEOUT_S), **url.query}
-    if len(listed(url, "host")) > 1:  # by default, libpq takes the first host that answers, even a standby
-        query.setdefault("target_session_attrs", "read-write")
+    defaults = SEVERAL_HOSTS_DEFAULTS if len(listed(url, "host")) > 1 else {"connect_timeout": str(CONNECT_TIMEOUT_S)}
+    query = {**defaults, **url.query}
     return EngineRecipe(url.set(drivername=f"postgresql+{driver}", query=query), {})
 
 
