@@ -189,12 +189,12 @@ class Settings(_Sections, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, runtime=msgspec.structs.replace(self.runtime, schemas=tuple(schemas)))
 
     def tenants(self, database: str) -> tuple[str, ...]:
-        """Return the database's tenant schemas: its `schemas` setting, without duplicates and the main `schema`."""
+        """Return the tenant schemas of `database`: its `schemas` setting, without duplicates and the main `schema`."""
         entry = self.database.get(database) or DatabaseSettings()
         return tuple(each for each in dict.fromkeys(entry.schemas or ()) if each != entry.schema)
 
     def serves(self, tenant: str | None) -> bool:
-        """Return whether workers serve this tenant schema. None means the main schema, which is always served."""
+        """Return whether workers serve the schema `tenant`. None means the main schema, which is always served."""
         return tenant is None or self.runtime.schemas is None or tenant in self.runtime.schemas
 
     def workers_for(self, queue: str) -> int:
