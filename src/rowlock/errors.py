@@ -85,7 +85,7 @@ class SchemaTooNew(DatabaseError):
 
 
 class DatabaseUnavailable(DatabaseError):
-    """The database can't be reached, or refused the connection. The message never has a password."""
+    """The database can't be reached, is read-only, or is out of a resource. The message never has a password."""
 
 
 class LoginRefused(DatabaseError):

@@ -13,11 +13,12 @@ from sqlalchemy.exc import OperationalError
 
 from rowlock import App, Context
 from rowlock.errors import DatabaseUnavailable, UnsupportedDatabase
-from rowlock.store.driver_errors import where
+from rowlock.store.driver_errors import unavailable, where
 from rowlock.worker.monitoring.events import Events, Hooks
 from rowlock.worker.monitoring.health import Health
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 from support.databases import Database
+from support.failures import database_error
 from support.live import Live
 from support.proxy import Proxy
 from support.waiting import wait_until_async
@@ -196,3 +197,12 @@ def test_messages_name_all_hosts_and_the_error(database: Database) -> None:
     ):
         db.run(lambda conn, _: conn.exec_driver_sql("BEGIN READ ONLY; CREATE TABLE t ()"))
     db.close()
+
+
+# contract: K2
+@pytest.mark.parametrize("url", ["postgresql://db/shop", "mysql://db/shop", "mariadb://db/shop", "sqlite:///shop.db"])
+def test_a_full_disk_is_not_reported_as_an_unreachable_server(url: str) -> None:
+    message = str(unavailable(App(url).databases["default"], database_error("disk full")))
+    assert "is out of disk space" in message
+    assert "password" not in message
+    assert "S3CR3T" not in message

@@ -143,11 +143,16 @@ def not_migrated(db: SqlContext) -> NotMigrated:
 
 
 def unavailable(db: SqlContext, error: BaseException, reason: str = "") -> DatabaseUnavailable:
-    """Return the error for a database that can't be reached. The text of `error` is left out."""
+    """Return the error for a database that can't be used now. The text of `error` is left out."""
     if db.dialect.errors.is_read_only(error):
         return DatabaseUnavailable(
             f"database {db.name!r} ({where(db)}) is read-only ({_cause(error)}): it's a standby, or a server that "
             f"is being replaced; if this lasts, check the host in its URL"
+        )
+    if resource := db.dialect.errors.shortages.get(db.dialect.errors.code(error)):
+        return DatabaseUnavailable(
+            f"database {db.name!r} ({where(db)}) is out of {resource} ({_cause(error, reason)}); "
+            f"free some, or raise the limit"
         )
     return DatabaseUnavailable(
         f"database {db.name!r} ({where(db)}) can't be reached, or closed the connection ({_cause(error, reason)}); "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
@@ -14,6 +15,8 @@ class ErrorsHooks(ABC):
 
     conflicts: ClassVar[frozenset[int | str]]
     lock_timeouts: ClassVar[frozenset[int | str]]
+    shortages: ClassVar[Mapping[int | str | None, str]]
+    """The resource that the database has run out of, by error code."""
 
     @abstractmethod
     def code(self, error: BaseException) -> int | str | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar
 
 from sqlalchemy.exc import DBAPIError
@@ -15,6 +16,13 @@ class MySQLErrors(ErrorsHooks):
 
     conflicts: ClassVar[frozenset[int | str]] = server.CONFLICTS
     lock_timeouts: ClassVar[frozenset[int | str]] = server.LOCK_TIMEOUTS
+    shortages: ClassVar[Mapping[int | str | None, str]] = {
+        1021: "disk space",
+        1114: "disk space",
+        1041: "memory",
+        1040: "connections",
+        1203: "connections",
+    }
 
     def code(self, error: BaseException) -> int | None:
         return server.code(error)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import ClassVar
 
 from rowlock.store.dialects.errors import ErrorsHooks
@@ -22,6 +23,11 @@ class PostgreSQLErrors(ErrorsHooks):
 
     conflicts: ClassVar[frozenset[int | str]] = frozenset({"40001", "40P01"})
     lock_timeouts: ClassVar[frozenset[int | str]] = frozenset({"55P03"})
+    shortages: ClassVar[Mapping[int | str | None, str]] = {
+        "53100": "disk space",
+        "53200": "memory",
+        "53300": "connections",
+    }
 
     def code(self, error: BaseException) -> str | None:
         original = driver_error(error)

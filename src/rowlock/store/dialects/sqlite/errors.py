@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, ClassVar
 
 from rowlock.store.dialects.errors import ErrorsHooks
@@ -19,6 +20,7 @@ class SQLiteErrors(ErrorsHooks):
 
     conflicts: ClassVar[frozenset[int | str]] = frozenset({"SQLITE_BUSY_SNAPSHOT"})
     lock_timeouts: ClassVar[frozenset[int | str]] = frozenset({"SQLITE_BUSY", "SQLITE_LOCKED"})
+    shortages: ClassVar[Mapping[int | str | None, str]] = {"SQLITE_FULL": "disk space"}
 
     def code(self, error: BaseException) -> str:
         return getattr(driver_error(error), "sqlite_errorname", "")
