@@ -27,6 +27,7 @@ ENQUEUE = ("tests/contract/test_enqueue.py", "tests/races/test_enqueue_races.py"
 LIMITS = ("tests/contract/test_locks.py", "tests/races/test_limit_races.py")
 BATCH = ("tests/contract/test_batches.py",)
 DEBOUNCE = ("tests/contract/test_debounce.py",)
+SCHEDULES = ("tests/contract/test_run_time_schedules.py", "tests/races/test_schedule_races.py")
 CANCEL = ("tests/contract/test_cancel_store.py", "tests/races/test_cancel_races.py")
 
 
@@ -381,6 +382,36 @@ MUTANTS: list[Mutant] = [
                 "if ids := [id for id in ids if id in locked]:",
             ),
         ),
+    ),
+    Mutant(
+        "schedule: a pass doesn't lock the due rows",
+        ("postgresql", "mariadb"),
+        ("tests/races/test_schedule_races.py",),
+        (
+            Change(
+                f"{FEATURES}/schedules/sql.py",
+                "_rows(conn, statement.with_for_update(skip_locked=True))",
+                "_rows(conn, statement)",
+            ),
+        ),
+    ),
+    Mutant(
+        "schedule: new times start before the edit",
+        ("sqlite",),
+        SCHEDULES,
+        (Change(f"{FEATURES}/schedules/changes.py", "backlog = max(now, row.cursor_at),", "backlog = row.cursor_at,"),),
+    ),
+    Mutant(
+        "schedule: a change takes over while old workers are alive",
+        ("sqlite",),
+        SCHEDULES,
+        (Change(f"{FEATURES}/schedules/changes.py", " or old & heartbeats.", " or set() & heartbeats."),),
+    ),
+    Mutant(
+        "schedule: a worker enqueues times that aren't the stored ones",
+        ("sqlite",),
+        SCHEDULES,
+        (Change(f"{FEATURES}/schedules/resolver.py", " or is_changed(own, [row])", ""),),
     ),
     Mutant(
         "expiry: a claim takes an expired job",
