@@ -78,6 +78,12 @@ def test_an_interruption_is_not_blamed_on_a_shutdown(caplog: pytest.LogCaptureFi
     assert caplog.messages == ["job 8 ('pay'): attempt 1 was interrupted after 3.000 s; the job is pending"]
 
 
+def test_an_expiry_is_not_logged_as_an_attempt(caplog: pytest.LogCaptureFixture) -> None:  # contract: E11
+    caplog.set_level(logging.INFO, "rowlock")
+    AttemptLog()(Event("settled", 8, "pay", "default", 0, "expired", None, "cancelled"))
+    assert caplog.messages == ["job 8 ('pay'): expired before its next attempt; the job is cancelled"]
+
+
 def test_above_fifty_attempts_a_second_logs_are_summarized(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -54,11 +54,11 @@ class AttemptLog:
             return
         took = "" if event.seconds is None else f" after {event.seconds:.3f} s"
         now_is = "" if event.state == "succeeded" else f"; the job is {event.state}"
+        ended = f"attempt {event.attempt} {_ENDS.get(event.outcome or '', event.outcome)}"
         log.info(
-            "%s: attempt %s %s%s%s",
+            "%s: %s%s%s",
             job_label(event.id, event.job, event.database),
-            event.attempt,
-            _ENDS.get(event.outcome or "", event.outcome),
+            "expired before its next attempt" if event.outcome == "expired" else ended,
             took,
             now_is,
             extra={
