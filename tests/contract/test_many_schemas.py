@@ -275,6 +275,8 @@ def test_commands_and_the_dashboard_cover_the_schemas(
         assert list(migrated.json) == ["default", "default.a", "default.b"]
         record.using(schema="b", queue="of-b").enqueue()
         assert ["of-b" in cli("jobs", "list", "--json", "--schema", name).out for name in "ab"] == [False, True]
+        assert cli("schedules", "put", "nightly", "record", "@daily", "--schema", "b").code == 0
+        assert [each.database for each in app.schedules.list()] == ["default.b"]
     visitor = Visitor(app.dashboard(authorize=by_name))
     monkeypatch.setattr("rowlock.web.status_cache.WAIT_S", 600)  # the diagnosis must not outlive the test
     assert "/in/default.b/" in visitor.get("/").text

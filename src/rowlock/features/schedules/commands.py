@@ -123,6 +123,7 @@ def put(
     timezone: Zone = "UTC",
     catch_up: CatchUp = None,
     overlap: Overlap = None,
+    database: DatabaseOption = None,
     json: Json = False,
 ) -> None:
     """Create or replace a run-time schedule.
@@ -132,6 +133,7 @@ def put(
       rowlock schedules put digest:42 mail.digest "0 8 * * *" --arguments '{"user": 42}' --timezone Europe/Berlin
       rowlock schedules put poll feeds.poll 10s newsroom.main:app --overlap skip
     """
+    from rowlock.databases import pick
     from rowlock.errors import CorruptPayload
     from rowlock.model.job import Call
 
@@ -143,7 +145,10 @@ def put(
             encoded = target._parameters.encode(target._parameters.decode(arguments), loaded_app._payload_max)
         except CorruptPayload as error:
             raise CommandError(f"--arguments don't fit job {job!r}: {error}") from None
-        call = Call(target, target._request(encoded), {})
+        db = pick(loaded_app.databases, database or target.database)
+        if db.declared_name != target.database:
+            raise CommandError(f"job {job!r} is in database {target.database!r}, not {db.name!r}; correct --database")
+        call = Call(target, target._request(encoded), {"schema": db.tenant})
         created = loaded_app.schedules.put(name, call, _trigger(expr, timezone), **options)
     output.answer(f"{name}: {'created' if created else 'replaced'}", {"name": name, "created": created}, json=json)
 
