@@ -227,6 +227,8 @@ def test_sunday_is_0() -> None:
         ("0 9 * jan-Mar,APRIL,JUL MON-FRI", "0 9 * 1-4,7 1-5"),
         ("0 9 * * 7", "0 9 * * Sunday"),
         ("0 9 * * sat-sun", "0 9 * * 0,6"),
+        ("0 9 * * 7-2", "0 9 * * SUN-TUE"),
+        ("0 9 * * 7-7", "0 9 * * SUN"),
         ("0 9 1 * 1-7", "0 9 1 * *"),
         ("0 9 * * FRI#L,7#2", "0 9 * * SUN#2,5L"),
         ("@DAILY", "0 0 * * *"),
@@ -476,6 +478,14 @@ def test_both_daylight_saving_transitions(text: str, march: list[str], october: 
     assert local(cron, "2027-10-29 22:00", len(october)) == october
 
 
+def test_a_gap_that_ends_at_midnight_repeats_no_time() -> None:
+    # contract: T1. In Nuuk, 23:00 to 24:00 is skipped on 27 March 2027.
+    after, until = at("2027-03-27 12:00"), at("2027-03-28 12:00")
+    for text in ("0 23 * * *", "0 0,23 * * *"):
+        cron = Cron(text, timezone="America/Nuuk")
+        assert (list(cron.between(after, until)), cron.count(after, until)) == ([at("2027-03-28 01:00")], 1)
+
+
 ZONES = [
     "Europe/Berlin",
     "America/New_York",
@@ -556,6 +566,8 @@ def test_a_zone_is_part_of_the_fingerprint() -> None:
         ("/etc/passwd", "unknown"),
         ("../UTC", "unknown"),
         ("\0", "unknown"),
+        pytest.param("a/" * 1_000 + "a", "unknown", id="deep"),
+        ("localtime", "differs between machines"),
         (None, "not a string"),
         (5, "not a string"),
     ],

@@ -6,6 +6,7 @@ import difflib
 import hashlib
 from calendar import monthrange
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from itertools import islice, product
 from typing import overload
@@ -22,6 +23,7 @@ _HOUR = timedelta(hours=1)
 _DAY = timedelta(days=1)
 _FORMAT = b"rowlock-cron-1\n"
 _LEAP_YEAR = 2024
+_ZONE_MAX = 64
 
 
 class Cron:
@@ -166,7 +168,9 @@ class Cron:
             return  # converting this day's times to UTC could overflow
         if self._changes_clock(day):
             walls = (datetime.combine(day, time(hour, minute)) for hour, minute in product(self._hours, self._minutes))
-            yield from sorted({at for wall in walls for at in self._instants(wall)})
+            instants = {at for wall in walls for at in self._instants(wall)}
+            # A gap that ends at midnight moves its times to the next day, which may have the same time.
+            yield from sorted(at for at in instants if self._day(at) <= day or not self.matches(at))
             return
         midnight = datetime.combine(day, time(), self._zone or UTC).astimezone(UTC)
         for hour in self._hours:
@@ -241,10 +245,12 @@ class Cron:
 def _zone_info(name: object) -> ZoneInfo:
     if not isinstance(name, str):
         raise CronError(f'Cron: timezone is {shown(name)}, not a string; give a name, for example "Europe/Berlin"')
-    try:
-        return ZoneInfo(name)
-    except (OSError, ValueError, KeyError):  # the name is malformed, unknown, or a region such as "Europe"
-        known = available_timezones()
+    if name == "localtime":
+        raise CronError(f'Cron: the time zone {name!r} differs between machines; give a name such as "Europe/Berlin"')
+    if len(name) <= _ZONE_MAX:  # `zoneinfo` imports a package for each part of the name, recursively
+        with suppress(OSError, ValueError, KeyError):  # the name is malformed, unknown, or a region such as "Europe"
+            return ZoneInfo(name)
+    known = available_timezones() - {"localtime"}
     near = difflib.get_close_matches(name, known, n=1)
     hint = f"did you mean {near[0]}?" if near else 'give a name such as "Europe/Berlin"'
     if not known:

@@ -100,7 +100,10 @@ def _split(text: str) -> list[str]:
         raise CronError(f"cron {quoted} has spaces inside a list; remove the spaces around its commas")
     if len(parts) != len(FIELDS):
         names = ", ".join(field.name for field in FIELDS)
-        raise CronError(f"cron {quoted} has {len(parts)} fields, not five; write {names}, for example 0 9 * * 1-5")
+        seconds = '; for seconds, use Every("10s")' if len(parts) > len(FIELDS) else ""
+        raise CronError(
+            f"cron {quoted} has {len(parts)} fields, not five; write {names}, for example 0 9 * * 1-5{seconds}"
+        )
     return parts
 
 
@@ -144,6 +147,8 @@ class _Item(NamedTuple):
             raise self._refusal("a step follows only * or a range", f"write {first}-{field.high}/{match['step']}")
         if field is _WEEKDAY and last == 0 < first:  # as in SAT-SUN
             last = 7
+        elif field is _WEEKDAY and last < first == 7:  # as in 7-2
+            first = 0
         if last < first:
             rest = f"{field.low}-{last}" if last > field.low else f"{last}"
             raise self._refusal("a range goes upwards", f"write {first}-{field.high},{rest}")
