@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Cron, Dead, Every, RowlockError
 from rowlock.errors import DeclarationError, InvalidState
-from rowlock.features.schedules import dispatch, heartbeats, inspection, sql
+from rowlock.features.schedules import catch_up, dispatch, heartbeats, inspection, sql
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import JobVersion
@@ -161,6 +161,8 @@ def test_bad_input_is_refused_where_it_is_given(shop: Shop) -> None:
         (("s", job, "61 * * * *"), {}, "minute"),
         (("s", job, None), {}, "Every"),
         (("s", job, "@daily"), {"timezone": "UTC"}, "give it to Cron"),
+        (("s", job, "@daily"), {"expires": 5}, r"job.using\(expires=…\).prepare"),
+        (("s", job, "*/10 * * * * *"), {}, "for seconds, use Every"),
     ]:
         for create in (shop.put, shop.app.schedule):
             with pytest.raises(RowlockError, match=says):
@@ -420,3 +422,15 @@ def test_expiry_counts_from_the_scheduled_time(shop: Shop) -> None:
     assert [row.error_category for row in shop.rows() if row.state != "succeeded"] == ["expired"] * 5
     with pytest.raises(RowlockError, match="give a duration"):
         shop.put("fixed", job.using(expires=START), "@daily")
+
+
+@pytest.mark.databases("sqlite", reason="T6: the choice of runs doesn't depend on the database")
+@pytest.mark.parametrize("minutes", [3, catch_up.MAX_RUNS + 3])
+def test_an_expired_run_does_not_take_the_place_of_a_later_one(shop: Shop, minutes: int) -> None:
+    # contract: T6 E11
+    job = shop.job("expiring", expires="30s")
+    shop.put("key", job.using(key="k").prepare("key"), "* * * * *")
+    shop.put("skip", job.prepare("skip"), "* * * * *", overlap="skip")
+    assert shop.after(60 * minutes + 10) == [("key", 60 * minutes), ("skip", 60 * minutes)]
+    assert shop.after(160) == []
+    assert [row.error_category for row in shop.rows()] == [None, None, "expired", "expired"]

@@ -291,7 +291,7 @@ def test_catch_up_policies_after_downtime(
     assert office.cursor().cursor_at.replace(second=0) == at("10 12:30")
     assert office.case.drain() == 0
     lines = [record.getMessage() for record in caplog.records if "missed" in record.getMessage()]
-    sentence = f"schedule 'tick': skipped {left_out} runs, because catch_up leaves missed runs out"
+    sentence = f"schedule 'tick': skipped {left_out} runs, because catch_up or expires leaves missed runs out"
     assert lines == ([sentence] if left_out else [])
 
 

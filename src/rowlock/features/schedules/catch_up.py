@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from rowlock.features.schedules.cron import MINUTE
 from rowlock.features.schedules.schedule import Schedule, Trigger
+from rowlock.model.enqueue_options import EnqueueRequest
 
 MAX_RUNS = 256
 """The maximum number of runs of one schedule in one transaction."""
@@ -42,6 +43,16 @@ def with_backlog(schedule: Schedule, backlog: Sequence[datetime], planned: Plan)
     else:
         kept = [time for time in times[-1:] if schedule.catch_up != "none" or planned.cursor - time < MINUTE]
     return planned._replace(times=kept, missed=planned.missed + len(times) - len(kept))
+
+
+def without_expired(planned: Plan, request: EnqueueRequest, now: datetime) -> Plan:
+    """Skip expired runs, for a schedule with one job at a time. Such a run would take the place of a later one.
+
+    The newest due run always stays, so that it is cancelled and counted like any expired job.
+    """
+    newest = planned.times[-1:] if planned.next_at is None or planned.next_at > now else ()
+    kept = [time for time in planned.times if time in newest or (end := request.expires_at(time)) is None or end > now]
+    return planned._replace(times=kept, missed=planned.missed + len(planned.times) - len(kept))
 
 
 def _due(schedule: Schedule, trigger: Trigger, cursor: datetime, now: datetime, limit: int) -> list[datetime]:

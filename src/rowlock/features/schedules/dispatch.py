@@ -19,7 +19,7 @@ from sqlalchemy.exc import DBAPIError
 
 from rowlock.errors import EnqueueBusy, EnqueueValueError
 from rowlock.features.schedules import heartbeats, sql
-from rowlock.features.schedules.catch_up import Plan, plan, with_backlog
+from rowlock.features.schedules.catch_up import Plan, plan, with_backlog, without_expired
 from rowlock.features.schedules.resolver import Resolver, is_changed
 from rowlock.features.schedules.schedule import Schedule
 from rowlock.features.schedules.sql import Advance, Fault, Position, Row
@@ -54,7 +54,7 @@ class Dispatched:
 
     jobs: _EnqueuedByJob = field(default_factory=_EnqueuedByJob)
     missed: dict[str, int] = field(default_factory=dict[str, int])
-    """The number of runs that `catch_up` skipped, by schedule."""
+    """The number of runs that `catch_up` or `expires` skipped, by schedule."""
     overlapped: dict[str, int] = field(default_factory=dict[str, int])
     """The number of runs that `overlap` skipped, by schedule."""
     unresolved: list[tuple[Row, Fault]] = field(default_factory=list[tuple[Row, Fault]])
@@ -137,7 +137,10 @@ class Dispatcher:
                 row, ids = sql.furthest(group), [each.id for each in group]
                 paused = any(each.paused_at for each in group)
             planned = Plan([], row.cursor_at, None, 0) if paused else _cached_plan(schedule, row, now, plans)
-            due[row.id] = _Due(row, ids, call, planned, schedule.overlap == "skip")
+            skips_overlap = schedule.overlap == "skip"
+            if skips_overlap or call.request.key is not None:
+                planned = without_expired(planned, call.request, now)
+            due[row.id] = _Due(row, ids, call, planned, skips_overlap)
             if (jobs := jobs + len(planned.times)) >= MAX_JOBS:
                 return list(due.values()), unresolved, locked
         return list(due.values()), unresolved, None

@@ -106,8 +106,7 @@ def decode_schedule(text: str) -> Schedule | None:
 def schedule_of(when: Any, options: Mapping[str, Any], *, where: str) -> Schedule:
     """Check a schedule's times and options. `where` is the message prefix. Raises `DeclarationError`."""
     if unknown := options.keys() - OPTIONS:
-        hint = "give it to Cron(…, timezone=…)" if min(unknown) == "timezone" else f"there are {', '.join(OPTIONS)}"
-        raise DeclarationError(f"{where}: there is no option {min(unknown)}; {hint}")
+        raise DeclarationError(f"{where}: there is no option {min(unknown)}; {_option_hint(min(unknown))}")
     given = {option: value for option, value in options.items() if value is not None}
     for option, choices in _CHOICES.items():
         if (value := given.get(option, choices[0])) not in choices:
@@ -140,6 +139,14 @@ def read_schedule(options: Mapping[str, object], *, job: str) -> Schedule | None
             f'schedule="0 9 * * 1-5", or leave {first} out'
         )
     return None
+
+
+def _option_hint(option: str) -> str:
+    if option == "timezone":
+        return "give it to Cron(…, timezone=…)"
+    if option in ("expires", "headers", "key", "lock", "priority", "queue", "timeout"):
+        return f"give it to the call: job.using({option}=…).prepare(…)"
+    return f"there are {', '.join(OPTIONS)}"
 
 
 def _trigger(value: object, where: str) -> Trigger:

@@ -159,7 +159,7 @@ class Scheduler(Service):
         for job, (requests, enqueued) in result.jobs.items():
             context.resources.events.enqueued(context.app._meter, job.name, self.db.name, requests, enqueued)
             context.wake({request.queue for request in requests})
-        _log_skipped(logging.WARNING, result.missed, "catch_up leaves missed runs out")
+        _log_skipped(logging.WARNING, result.missed, "catch_up or expires leaves missed runs out")
         _log_skipped(logging.INFO, result.overlapped, "the previous run hasn't ended")
         for row, problem in result.unresolved:
             if problem is Fault.UNDECLARED:
