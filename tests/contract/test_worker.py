@@ -495,7 +495,7 @@ async def test_leases_are_renewed_for_as_long_as_handlers_run(
         await wait_until_async(lambda: len(live.told("settled")) == 3)
     assert not live.told("lost")
     assert {(row.state, row.attempt) for row in live.rows()} == {("succeeded", 1)}
-    warned = [line.getMessage() for line in caplog.records if "leases of 'long'" in line.getMessage()]
+    warned = [line.getMessage() for line in caplog.records if "than the timeout ('long')" in line.getMessage()]
     assert len(warned) == (database.dialect == "sqlite")
 
 

@@ -136,10 +136,11 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
             log.warning("%s", warning)
     if short:  # on SQLite, a long transaction can prevent the renewal of a lease
         log.warning(
-            "database %r is one SQLite file, and its writers take turns; the leases of %s are shorter than their "
-            "timeouts, so a write transaction that is open for longer than such a lease makes the job run again",
+            "database %r has %s whose lease is shorter than the timeout (%s). SQLite has one writer at a time, so a "
+            "write transaction that outlasts the lease makes such a job run again; give a longer lease, or none",
             db.name,
-            ", ".join(map(repr, short)),
+            counted(len(short), "job"),
+            ", ".join(map(repr, short[:MAX_NAMED])),
         )
     if paused_queues:  # a forgotten pause makes the worker look broken
         log.warning(
