@@ -169,7 +169,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
 
     @property
     def settings(self) -> Settings:
-        """The settings, complete with defaults."""
+        """The settings, including defaults."""
         return self._parts.settings
 
     @property
@@ -485,7 +485,7 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
             return joined
         same = own.db.declared_name == job.database
         if detached:
-            if same and own.keeps_writers_out:
+            if same and own.blocks_other_writers:
                 raise EnqueueValueError(
                     f"job {job.name!r}: detached=True can't work in a transactional handler on SQLite, where only one "
                     f"transaction writes at a time: it would wait for the handler's own. Leave detached out; then the "

@@ -138,7 +138,7 @@ def sync_connection(given: Any, *, who: str) -> Connection:
     try:
         return _open(given.connection(), who)
     except UnboundExecutionError:
-        raise _unbound(type(given).__name__, who) from None
+        raise _no_engine_error(type(given).__name__, who) from None
     except InvalidRequestError as error:
         raise inactive_transaction_error(error, who) from error
 
@@ -163,7 +163,7 @@ async def async_connection(given: Any, *, who: str) -> AsyncConnection:
     try:
         return await given.connection()
     except UnboundExecutionError:
-        raise _unbound(type(given).__name__, who) from None
+        raise _no_engine_error(type(given).__name__, who) from None
     except InvalidRequestError as error:
         raise inactive_transaction_error(error, who) from error
 
@@ -192,7 +192,7 @@ def _open(connection: Connection, who: str) -> Connection:
     return connection
 
 
-def _unbound(kind: str, who: str) -> ConnectionTypeError:
+def _no_engine_error(kind: str, who: str) -> ConnectionTypeError:
     return ConnectionTypeError(
         f"{who}: the {kind} has no engine for tables that it doesn't map; "
         f"pass a connection of the right database: session.connection(bind_arguments=…)"

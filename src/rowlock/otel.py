@@ -54,7 +54,7 @@ def instrument(
     _measure(app, metrics.get_meter("rowlock", meter_provider=meter_provider))
 
 
-def _about(job: str, operation: str) -> dict[str, str]:
+def _span_attributes(job: str, operation: str) -> dict[str, str]:
     return {
         "messaging.system": "rowlock",
         "messaging.operation.name": operation,
@@ -74,7 +74,7 @@ class _Spans:
 
     def create(self, job: str, headers: dict[str, str]) -> None:
         with self._tracer.start_as_current_span(
-            f"create {job}", kind=SpanKind.PRODUCER, attributes=_about(job, "create")
+            f"create {job}", kind=SpanKind.PRODUCER, attributes=_span_attributes(job, "create")
         ):
             propagate.inject(headers)
 
@@ -104,7 +104,7 @@ class _Spans:
             context=creator if self._one_trace else nothing,
             kind=SpanKind.CONSUMER,
             links=[Link(link)] if link.is_valid and not self._one_trace else None,
-            attributes=_about(ctx.job, "process")
+            attributes=_span_attributes(ctx.job, "process")
             | {"messaging.message.id": str(ctx.id), "rowlock.queue": ctx.queue, "rowlock.attempt": ctx.attempt},
         )
         self._open[_attempt_of(ctx)] = span, None

@@ -37,7 +37,7 @@ def test_a_move_waits_for_a_transaction_that_has_only_locked_rows(
         with db.transaction(own) if owner == "rowlock" else callers.begin_nested():
             conn = own if owner == "rowlock" else callers
             if owner == "caller":
-                db.dialect.enqueue.place(conn, db)
+                db.dialect.enqueue.tables_id(conn, db)
             conn.exec_driver_sql("SELECT id FROM rowlock_job FOR UPDATE")
             moved = pool.submit(citus.move, database.parsed, citus.SCHEMA)
             wait_until(lambda: moved.done() or citus.run(database.parsed, WAITS_FOR_SHARD))

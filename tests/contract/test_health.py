@@ -320,7 +320,7 @@ async def test_idle_and_saturated_loops_are_healthy(make: Callable[..., Live], m
     """Neither an idle settler nor a claimer whose slots are taken for hours is late."""
     monkeypatch.setattr("rowlock.worker.claim.producer.IDLE_HEARTBEAT_S", 0.05)
     monkeypatch.setattr("rowlock.worker.settler.IDLE_HEARTBEAT_S", 0.05)
-    monkeypatch.setattr("rowlock.worker.monitoring.outage.ServiceHealth.rests.__defaults__", (0.05,))
+    monkeypatch.setattr("rowlock.worker.monitoring.outage.ServiceHealth.record_idle.__defaults__", (0.05,))
     live, go = make(workers=1), asyncio.Event()
 
     @live.jobs.job(max_attempts=1, timeout=30, name="waits")

@@ -50,7 +50,7 @@ from rowlock.store.database import Database as Store
 from rowlock.store.jobs.cancel_requests import apply_cancels
 from rowlock.store.jobs.claim import claim
 from rowlock.store.jobs.enqueue import enqueue
-from rowlock.store.jobs.renew import renew, renew_one, standing
+from rowlock.store.jobs.renew import renew, renew_one, valid_leases
 from rowlock.store.jobs.settle import settle, settle_one
 from rowlock.store.types import JobVersion, LeaseRef, Source, VersionSet
 from support.databases import Database
@@ -361,7 +361,7 @@ class Machine(RuleBasedStateMachine):
         # By turns of each record the first holder, who has mostly lost it, and the last one.
         order = self.holders if self.turn % 2 else reversed(self.holders)
         holders = {holder.id: holder for holder in order}.values()
-        stands = self.jobs.db.run(standing, [(holder.id, holder.token) for holder in holders])
+        stands = self.jobs.db.run(valid_leases, [(holder.id, holder.token) for holder in holders])
         assert stands == {h.id for h in holders if self.model.owns(h.id, h.token)}
 
     def teardown(self) -> None:

@@ -244,7 +244,7 @@ async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], e
 
     app = pooled_app(jobs)
     async with app.worker():
-        [listener] = [each for each in workers(app)[0].pipelines[0]._pollers if isinstance(each, Listener)]
+        [listener] = [each for each in workers(app)[0].database_workers[0]._pollers if isinstance(each, Listener)]
         await wait_until_async(lambda: listener._pause is not None)
         assert listener._signals is None
         works.enqueue()

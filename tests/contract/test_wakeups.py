@@ -101,8 +101,8 @@ class Program:
         """A worker that has looked, and wouldn't look again by itself before the test is over."""
         async with self.app.worker():
             [worker] = workers(self.app)
-            [pipeline] = worker.pipelines
-            services = [*pipeline._pollers, *pipeline.producers]
+            [db_worker] = worker.database_workers
+            services = [*db_worker._pollers, *db_worker.producers]
             await wait_until_async(lambda: all(service._pause is not None for service in services))
             yield
         await self.app.aclose()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.worker.handler_processes.guard import _below
+from rowlock.worker.handler_processes.guard import _descendants
 from support.kill import is_gone
 from support.waiting import wait_until
 
@@ -81,4 +81,4 @@ def work() -> None:
     command = [*container.split(), sys.executable, "-m", "rowlock", "run", f"{kit.name}:app", "--max-jobs=9"]
     outer = kit._add(command, None, fork=False)
     kit.wait_for("orphaned")
-    wait_until(lambda: len(_below(outer.pid)) == 2, what=kit.story)  # the supervisor and its worker
+    wait_until(lambda: len(_descendants(outer.pid)) == 2, what=kit.story)  # the supervisor and its worker

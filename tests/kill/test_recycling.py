@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 import sqlalchemy as sa
 
-from rowlock.worker.handler_processes.guard import _below
+from rowlock.worker.handler_processes.guard import _descendants
 from rowlock.worker.process.signals import DUPLICATE_SIGNAL_S
 from support.kill import Worker, is_gone
 from support.story import Table
@@ -39,7 +39,7 @@ def test_retired_processes_finish_long_jobs_and_dont_pile_up(kill_kit: Any, engi
     supervisor = kit.start("--max-jobs=1")
     wait_until(lambda: supervisor.stderr.count("replaced: it has started 1 job (--max-jobs 1)") == 3, 60, kit.story)
     time.sleep(1)  # longer than shutdown_ms
-    assert set(_below(supervisor.pid)) == {effect.pid for effect in kit.effects()}
+    assert set(_descendants(supervisor.pid)) == {effect.pid for effect in kit.effects()}
     assert Table(engine).states() == {"running": 3, "pending": 1}
     kit.release("job 1")
     kit.wait_for("job 4")
@@ -113,11 +113,11 @@ if os.path.exists("hang"):
     kit = kill_kit(LONG, after=hang)
     supervisor = patched_supervisor(kit, "supervisor.START_S = 1").ready()
     (kit.folder / "hang").touch()
-    os.kill(_below(supervisor.pid)[0], signal.SIGKILL)
+    os.kill(_descendants(supervisor.pid)[0], signal.SIGKILL)
     [hung] = kit.wait_for("hangs")
     wait_until(lambda: is_gone(hung.pid), 60, kit.story)
     assert f"worker process {hung.pid} is replaced: it isn't ready" in supervisor.stderr
-    wait_until(lambda: _below(supervisor.pid) not in ([], [hung.pid]))
+    wait_until(lambda: _descendants(supervisor.pid) not in ([], [hung.pid]))
 
 
 # contract: K1, K2
@@ -153,7 +153,7 @@ def convert() -> None:
     wait_until(lambda: "converting" in supervisor.stderr)
     supervisor.term()
     time.sleep(3 * DUPLICATE_SIGNAL_S)  # so the worker gets two separate signals
-    for pid in _below(supervisor.pid):
+    for pid in _descendants(supervisor.pid):
         os.kill(pid, signal.SIGTERM)
     kit.release("middle")
     assert supervisor.wait() == 0

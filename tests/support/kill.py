@@ -28,7 +28,7 @@ from typing import Any
 
 import pytest
 
-from rowlock.worker.handler_processes.guard import kill_with_all
+from rowlock.worker.handler_processes.guard import kill_tree
 from support import effects, ready
 from support.databases import Database
 from support.effects import Effect, release
@@ -144,7 +144,7 @@ class Worker:
     def reap(self) -> None:
         if self.running:
             self.pause()  # or a supervisor could replace its workers meanwhile
-            kill_with_all(self.pid)
+            kill_tree(self.pid)
             self.process.wait(BOUND)
 
     def _story(self) -> str:

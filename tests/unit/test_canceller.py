@@ -34,7 +34,7 @@ async def test_running_jobs_are_checked_once_per_poll(monkeypatch: pytest.Monkey
             raise EnoughError
 
     guard = ServiceHealth(Outage(db, Events(Hooks())), Health().beat("canceller"))
-    monkeypatch.setattr(Canceller, "_rest", sleeps)
+    monkeypatch.setattr(Canceller, "_sleep", sleeps)
     with pytest.raises(EnoughError):
         await Canceller(db, guard, held, poll_s=0.25).run()
     assert slept == [0.25] * 4

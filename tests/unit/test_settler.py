@@ -151,10 +151,10 @@ async def test_a_locked_row_delays_only_its_own_settlement() -> None:
 async def test_a_settlement_waiting_for_a_lock_is_dropped_when_its_hold_is_lost() -> None:
     """contract: L3"""
 
-    async def for_ever(*_: Any, **__: Any) -> SettleResult:
+    async def unlimited_retries(*_: Any, **__: Any) -> SettleResult:
         return await asyncio.Future()
 
-    async with settling(settle=all_of(SettleResult.BUSY), settle_one=for_ever) as (harness, settler):
+    async with settling(settle=all_of(SettleResult.BUSY), settle_one=unlimited_retries) as (harness, settler):
         [attempt] = harness.start(harness.record(harness.job))
         await harness.ended()
         await wait_until_async(lambda: harness.db.called("settle_one"))

@@ -106,8 +106,8 @@ def test_an_outage_logs_one_line_at_its_start_and_one_at_its_end(caplog: pytest.
             settle.failed(OSError("secret"))
         assert len(caplog.records) == 1
         assert health.loops()[1]["claim"]["error"] == "database 'default' can not be reached"
-        keep.rests()  # it lives, and asked nothing: that says nothing of the database
-        settle.rests()
+        keep.record_idle()  # it lives, and asked nothing: that says nothing of the database
+        settle.record_idle()
         assert len(caplog.records) == 1
         claim.worked()
         claim.worked()

@@ -45,7 +45,7 @@ class Audit:
         Raises:
             ArgumentError: An argument has a wrong type or is out of bounds.
         """
-        db, action, by = self._home(database), _checked_action(action), checked_by(by)
+        db, action, by = self._audit_database(database), _checked_action(action), checked_by(by)
         return db.run(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))
 
     async def alist(
@@ -58,10 +58,10 @@ class Audit:
         database: str | None = None,
     ) -> AuditPage:
         """`list` for async code, with the same arguments, result and errors."""
-        db, action, by = self._home(database), _checked_action(action), checked_by(by)
+        db, action, by = self._audit_database(database), _checked_action(action), checked_by(by)
         return await db.aread(audit.list_, action=action, by=by, limit=checked_limit(limit), after=checked_after(after))
 
-    def _home(self, name: str | None) -> Database:
+    def _audit_database(self, name: str | None) -> Database:
         db = pick(self._app.databases, name)
         return db.telemetry or db
 

@@ -28,7 +28,7 @@ from rowlock.worker.application import AppView
 GRACE = timedelta(seconds=10)
 """How long jobs may wait for a worker that is restarting, or for a lock, before that is reported."""
 QUARTERS = 2
-"""The failure rate covers the current quarter of an hour and the one before."""
+"""The number of 15-minute buckets that the failure rate covers, including the current one."""
 MIN_FAILURES = 10
 MAX_FAILURE_RATE = 0.2
 

@@ -50,7 +50,7 @@ from rowlock.worker.registry import KnownVersions
 
 _CHANGES = {Action.PURGE: Purge, Action.RUN_NOW: RunNow}
 _REQUEUES = {Action.REPLAY: Replay, Action.RELEASE: Release, Action.RESTORE: Restore, Action.RERUN: Rerun}
-"""The changes that depend on the jobs that the application declares."""
+"""The changes that requeue jobs. They need to know which jobs the application declares."""
 
 
 def _page_query(filter: JobFilter, limit: int, after: int | None, timeout: Duration | None) -> Callable[..., Page]:

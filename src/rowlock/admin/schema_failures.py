@@ -29,7 +29,7 @@ class SchemaFailures:
 
     @contextmanager
     def of(self, db: Database) -> Generator[None]:
-        """Catch and record a database error in the block if `db` is a tenant schema. Otherwise let it propagate."""
+        """Collect a database error that the block raises, if `db` is a tenant schema. Otherwise let it propagate."""
         try:
             yield
         except DATABASE_FAILURES as error:

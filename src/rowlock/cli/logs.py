@@ -39,7 +39,7 @@ class JsonFormatter(TextFormatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the line as a JSON object."""
-        told: dict[str, Any] = {
+        details: dict[str, Any] = {
             "time": self.formatTime(record),
             "level": record.levelname,
             "logger": record.name,
@@ -48,12 +48,12 @@ class JsonFormatter(TextFormatter):
         fields = {name: value for name, value in record.__dict__.items() if name not in self._known}
         for name in ("job", "job_id", "database"):
             if (value := fields.pop(f"rowlock_{name}", None)) is not None:
-                told[name] = value
+                details[name] = value
         if record.exc_info:
-            told["exception"] = self.formatException(record.exc_info)
+            details["exception"] = self.formatException(record.exc_info)
         if record.stack_info:
-            told["stack"] = self.formatStack(record.stack_info)
-        return json.dumps(fields | told, default=str)
+            details["stack"] = self.formatStack(record.stack_info)
+        return json.dumps(fields | details, default=str)
 
 
 def set_up(form: Literal["text", "json"] | None = None) -> None:

@@ -137,22 +137,22 @@ def _imported(name: str, reference: Reference) -> ModuleType:
 
 
 def _failure(error: BaseException, name: str, reference: Reference) -> ImportFailure:
-    file, line = _place(error)
+    file, line = _error_location(error)
     if isinstance(error, RowlockError):
-        return ImportFailure(str(error), _code(error), file, line)
+        return ImportFailure(str(error), _finding_code(error), file, line)
     # The module is the developer's own, so the error's text is shown. Only a password in a URL is masked.
     text = " ".join(_PASSWORD.sub(r"\1:***@", str(error)).split())[:300]
     why = f"{type(error).__name__}: {text}" if text else type(error).__name__
     return ImportFailure(f"{reference}: importing {name} fails: {why} ({relative(file)}:{line})", "import", file, line)
 
 
-def _code(error: RowlockError) -> str:
+def _finding_code(error: RowlockError) -> str:
     if isinstance(error, SettingsError):
         return "settings"
     return "declaration" if isinstance(error, (DeclarationError, CronError, DirectCall)) else "import"
 
 
-def _place(error: BaseException) -> tuple[str, int]:
+def _error_location(error: BaseException) -> tuple[str, int]:
     """Return the error's innermost source location in user code, or else in an installed package."""
     if isinstance(error, SyntaxError) and error.filename:
         return error.filename, error.lineno or 1

@@ -122,7 +122,7 @@ def _refuse_together(**options: bool) -> None:
 
 
 def _accepted(loaded_app: App) -> list[str]:
-    """Accept the schedules that have changed, and return their names."""
+    """Accept the new times of changed schedules, and return the schedules' names."""
     from rowlock.features.schedules.inspection import changed
 
     names = [each.name for db in loaded_app.databases.values() for each in db.run(changed, loaded_app)]

@@ -16,14 +16,14 @@ def table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print a table: formatted with Rich on a terminal, otherwise as plain aligned text."""
     rows = [[readable(cell) for cell in row] for row in rows]
     if sys.stdout.isatty():
-        _drawn(columns, rows)
+        _print_rich_table(columns, rows)
         return
     widths = [max(len(row[n]) for row in [columns, *rows]) for n in range(len(columns))]
     for row in [columns, *rows]:
         line(GAP.join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
-def _drawn(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def _print_rich_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     from rich import box
     from rich.console import Console
     from rich.table import Table

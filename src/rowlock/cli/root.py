@@ -119,7 +119,7 @@ def common(
         bool, typer.Option("--debug", help="Show the traceback of a failure. Allowed in any position.")
     ] = False,
 ) -> None:
-    """The options of the command itself. Its help is `_HELP`."""
+    """Declare the global options. The help text is `_HELP`, not this docstring."""
 
 
 command = typer.main.get_command(root)

@@ -127,7 +127,7 @@ def run(
 
         logs.set_up(log_format)
         options = {"mode": mode, "log-format": log_format, "concurrency": concurrency}
-        command = _alone(app, options, queue or [], wait=wait, uvloop=uvloop)
+        command = _worker_command(app, options, queue or [], wait=wait, uvloop=uvloop)
         command += [f"--schema={name}" for name in schema or ()]
         supervisor = Supervisor(command, processes, max_jobs=max_jobs, max_memory_mb=max_memory, reload=reload)
         raise typer.Exit(supervisor.run())
@@ -149,10 +149,10 @@ def run(
     raise typer.Exit(code)
 
 
-def _alone(
+def _worker_command(
     app: str | None, options: Mapping[str, object], queues: Sequence[str], *, wait: bool, uvloop: bool | None
 ) -> list[str]:
-    """Return the command of a single worker process."""
+    """Return the command line with which the supervisor starts one worker process."""
     flags = [] if wait else ["--no-wait"]
     if uvloop is not None:
         flags.append("--uvloop" if uvloop else "--no-uvloop")

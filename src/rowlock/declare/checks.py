@@ -109,7 +109,7 @@ def _of_databases(databases: Mapping[str, Database]) -> Iterator[tuple[str, str]
         url = db.url
         if db.tenant is None and (why := db.driver_problem()):
             yield "driver", why
-        if url.database in (None, "", ":memory:"):  # such a URL doesn't say which database it is
+        if url.database in (None, "", ":memory:"):  # this URL doesn't identify a database
             continue
         identity = (
             url.get_backend_name(),

@@ -52,7 +52,7 @@ from rowlock.model.validation import shown
 
 R = TypeVar("R")
 _Injected: TypeAlias = Callable[Concatenate[Context, ...], R] | Callable[Concatenate[BatchEnded, ...], R]
-"""Handlers whose first parameter is injected, which the earlier overloads of `job` already match.
+"""The type of handlers whose first parameter is injected. The earlier overloads of `job` already match them.
 
 Naming them in the catch-all overload works around mypy. It would otherwise treat a handler with an `Any` in its
 signature as ambiguous, and stop checking that job's enqueues.

@@ -128,7 +128,7 @@ class Play:
         self._wait(lambda: app.jobs.get(record).state == "succeeded", f"job {record} to succeed")
 
     def _wait(self, fact: Callable[[], bool], what: str) -> None:
-        """Wait until `fact` is True. Raises DemoError if it takes too long, or if a worker ends by itself."""
+        """Poll until `fact` returns True. Raises DemoError if it takes too long, or if a worker ends by itself."""
         while not fact():
             if gone := [worker for worker in self.workers if worker.ended_by_itself]:
                 raise DemoError(f"worker {gone[0]} ended by itself; its log is {gone[0].log}")

@@ -38,7 +38,7 @@ class DjangoDatabase(Database):
 
     wrong_database_advice = "the option URL in TASKS must lead to the same database as DATABASES"
     signal_pause_s = 0.02
-    """The pause between two batches of `task_finished`. Each batch costs a thread switch."""
+    """The pause between two batches of `task_finished` signals. Each batch costs a thread switch."""
 
     def __init__(self, alias: str, settings: Settings, url: str | None = None) -> None:
         self.alias = alias

@@ -59,7 +59,7 @@ class AtomicTransaction(HandlerTransaction):
         return errors.is_failing(wrapped) or (is_disconnect and is_outage(self.db, wrapped) and not self._is_open())
 
     def _is_open(self) -> bool:
-        """Return whether the transaction's connection responds. If so, a disconnect was that of another connection."""
+        """Return whether the transaction's connection responds. If so, the error came from another connection."""
         if self._raw is None:
             return False
         try:

@@ -205,7 +205,7 @@ class Context:
         Changes on it commit together with the settlement, or not at all. Its `commit` and `rollback` raise. Raises
         `TransactionMisuse` in an async handler, and in a job without `transactional=True`.
         """
-        return self._own("ctx.connection").connection("ctx.connection")
+        return self._require_transaction("ctx.connection").connection("ctx.connection")
 
     def session(self) -> Session:
         """Return the ORM session of the attempt's transaction, for a sync handler. Each call returns the same one.
@@ -213,16 +213,16 @@ class Context:
         Raises:
             TransactionMisuse: The handler is async, or the job doesn't have `transactional=True`.
         """
-        return self._own("ctx.session()").session("ctx.session()")
+        return self._require_transaction("ctx.session()").session("ctx.session()")
 
     @property
     def aconnection(self) -> AsyncConnection:
         """The connection of the attempt's transaction, for an async handler. See `connection`."""
-        return self._own("ctx.aconnection").async_connection("ctx.aconnection")
+        return self._require_transaction("ctx.aconnection").async_connection("ctx.aconnection")
 
     def asession(self) -> AsyncSession:
         """Return the ORM session of the attempt's transaction, for an async handler. See `session`."""
-        return self._own("ctx.asession()").async_session("ctx.asession()")
+        return self._require_transaction("ctx.asession()").async_session("ctx.asession()")
 
     def __repr__(self) -> str:
         return f"<Context id={self.id} job={self.job!r} attempt={self.attempt}/{self.max_attempts}>"
@@ -237,7 +237,7 @@ class Context:
             self._stop_reason = reason
         self._stopping = True
 
-    def _own(self, what: str) -> Transaction:
+    def _require_transaction(self, what: str) -> Transaction:
         if self._transaction is None:
             raise TransactionMisuse(
                 f"{what} was used in job {self.job!r}, which has no transaction of its own; declare the job with "

@@ -119,7 +119,7 @@ def location(error: BaseException) -> str | None:
     """
     if isinstance(forwarded := getattr(error, LOCATION, None), str):
         return forwarded
-    steps = [step for each in _down(error) for step in traceback.walk_tb(each.__traceback__)]
+    steps = [step for each in _with_first_members(error) for step in traceback.walk_tb(each.__traceback__)]
     frames = [(frame, line) for frame, line in steps if not _is_internal(frame)]
     own = [
         f"{_file(frame)}:{line} {frame.f_code.co_name}"
@@ -130,7 +130,7 @@ def location(error: BaseException) -> str | None:
 
 
 def frames_of(stored: str | None) -> list[str]:
-    """Decode what `location` has returned into its frames, innermost first."""
+    """Split a string from `location` into its frames, innermost first."""
     return [frame for frame in (stored or "").split(_FRAME_SEPARATOR) if frame]
 
 
@@ -139,7 +139,7 @@ def innermost_frame(stored: str | None) -> str:
     return next(iter(frames_of(stored)), "")
 
 
-def _down(error: BaseException) -> Iterator[BaseException]:
+def _with_first_members(error: BaseException) -> Iterator[BaseException]:
     """Yield the error and, for an exception group, its first member, recursively."""
     yield error
     while isinstance(error, BaseExceptionGroup):

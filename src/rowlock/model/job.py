@@ -103,7 +103,7 @@ class Enqueuer(Protocol):
 
     @property
     def settings(self) -> Settings:
-        """The settings, complete with defaults."""
+        """The settings, including defaults."""
         ...
 
     @property
@@ -450,7 +450,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
             )
 
         def delay(self, *_args: object, **_kwargs: object) -> None:
-            """Raise DirectCall, with a hint. This is other libraries' name for `enqueue`."""
+            """Raise DirectCall, with a hint to use `enqueue`. Other libraries call that method `delay`."""
             raise DirectCall(
                 f"job {self.name!r}: .delay(…), .send(…), .apply_async(…) and .defer(…) belong to other libraries; "
                 f"write .enqueue(…) or await .aenqueue(…), or .using(delay=60).enqueue(…) to run it a minute later"
@@ -463,12 +463,12 @@ class Job(ConfiguredJob[P], Generic[P, H]):
     @property
     def max_attempts(self) -> int:
         """The maximum number of attempts, from the job, else its group, else the application."""
-        return self._attempt_limits.max_attempts or self._unstated("max_attempts", 5)
+        return self._attempt_limits.max_attempts or self._raise_missing_option("max_attempts", 5)
 
     @property
     def timeout(self) -> timedelta:
         """How long one attempt may take, as stated on the job, else its group, else the application."""
-        return self._attempt_limits.timeout or self._unstated("timeout", 30)
+        return self._attempt_limits.timeout or self._raise_missing_option("timeout", 30)
 
     @property
     def timeout_ms(self) -> int:
@@ -486,7 +486,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         """Inherit `max_attempts` and `timeout` from the group or the application, unless they are set."""
         self._attempt_limits = self._attempt_limits.otherwise(defaults)
 
-    def _unstated(self, option: str, example: int) -> NoReturn:
+    def _raise_missing_option(self, option: str, example: int) -> NoReturn:
         raise DeclarationError(
             f"{self.where}: {option} is missing, and has no default; write {option}={example} on the job, on its "
             f"group, or once for all jobs in App(…)"

@@ -151,7 +151,7 @@ class Settlement(msgspec.Struct, frozen=True, gc=False):
     text: str | None = None
     """The traceback, if it is kept."""
     attachment: Attachment | None = None
-    """The handler's result, if the job has `keep_result`."""
+    """Data to store in the settlement's transaction, such as the handler's return value."""
 
 
 def success(id: int, token: str) -> Settlement:

@@ -1,4 +1,4 @@
-"""Pass attachments (a job's result or progress) to the features that store them."""
+"""Pass the attachments of attempts to the features that store them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from rowlock.store.feature import Attached, feature_named
 
 
 def save(conn: Connection, db: SqlContext, attached: Iterable[Attached]) -> None:
-    """Save results or progress reports. The caller must have verified their claim tokens in this transaction."""
+    """Save attachments. The caller must have verified their claim tokens in this transaction."""
     by_feature: dict[str, list[Attached]] = {}
     for each in attached:
         by_feature.setdefault(each.attachment.feature, []).append(each)

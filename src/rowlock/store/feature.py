@@ -25,7 +25,7 @@ class Expiry(NamedTuple):
 
 
 class Attached(NamedTuple):
-    """A result or progress report, with the job id and claim token of the attempt that produced it."""
+    """An attachment, with the job id and claim token of the attempt that produced it."""
 
     job_id: int
     token: str

@@ -29,7 +29,7 @@ class _CachedCheck(NamedTuple):
     """The cached result of checking a connection, and the transaction in which it was checked."""
 
     transaction: weakref.ref[object]
-    place: object
+    tables_id: object
     installation: str
 
 
@@ -41,19 +41,19 @@ def is_same_installation(conn: Connection, db: Database) -> bool:
     if conn.info.get(TRUSTED) is db:
         return True
     if not _same_kind(conn, db):  # our dialect's SQL wouldn't run there
-        raise _wrong(conn, db)
+        raise _wrong_database_error(conn, db)
     db.dialect.connector.check_callers_driver(conn)
-    return db.installation is not None and _sees(conn, db)
+    return db.installation is not None and _has_same_id(conn, db)
 
 
 def require(conn: Connection, db: Database) -> None:
     """Verify that the connection points to `db`, bypassing the cache. Raises `WrongDatabase`."""
     conn.info.pop(SEEN, None)
-    if not _sees(conn, db):
-        raise _wrong(conn, db)
+    if not _has_same_id(conn, db):
+        raise _wrong_database_error(conn, db)
 
 
-def _sees(conn: Connection, db: Database) -> bool:
+def _has_same_id(conn: Connection, db: Database) -> bool:
     try:
         return _installation(conn, db) == db.installation
     except NotMigrated:  # the caller's database has no tables; `db` is checked separately
@@ -67,11 +67,11 @@ def _installation(conn: Connection, db: Database) -> str:
     transaction = conn.get_transaction()
     if seen is not None and transaction is not None and seen.transaction() is transaction:
         return seen.installation
-    place = db.dialect.enqueue.place(conn, db)
-    installation = seen.installation if seen and seen.place == place else migrations.verify(conn, db)
+    tables_id = db.dialect.enqueue.tables_id(conn, db)
+    installation = seen.installation if seen and seen.tables_id == tables_id else migrations.verify(conn, db)
     transaction = conn.get_transaction()
     if transaction is not None:
-        by_schema[db.schema] = _CachedCheck(weakref.ref(transaction), place, installation)
+        by_schema[db.schema] = _CachedCheck(weakref.ref(transaction), tables_id, installation)
     return installation
 
 
@@ -80,7 +80,7 @@ def _same_kind(conn: Connection, db: Database) -> bool:
     return issubclass(*kinds) or issubclass(*reversed(kinds))  # mysql:// also works for MariaDB
 
 
-def _wrong(conn: Connection, db: Database) -> WrongDatabase:
+def _wrong_database_error(conn: Connection, db: Database) -> WrongDatabase:
     return WrongDatabase(
         f"the connection ({_address(conn.engine.url)}) leads to another database or schema than {db.name!r} "
         f"({_address(db.url, db.schema)}), where these jobs are; nothing was written: {db.wrong_database_advice}. "

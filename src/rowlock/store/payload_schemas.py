@@ -51,7 +51,7 @@ def load(conn: Connection, db: SqlContext, fingerprints: Collection[str] | None 
 def with_schemas(db: SqlContext, operation: Operation[T]) -> Operation[T]:
     """Load all payload schemas, then run `operation`, which needs them to tell which job versions can run here."""
     joined = (yield Step(lambda conn: load(conn, db), On.OUTSIDE_SNAPSHOT)) is None
-    if not joined:  # without a caller, the first step is skipped
+    if not joined:  # there is no caller's transaction, so the step above didn't run
         yield Step(lambda conn: load(conn, db), On.OWN)
     return (yield from operation)
 

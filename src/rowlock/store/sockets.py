@@ -17,7 +17,7 @@ def remember(raw: Any) -> None:
 
 
 @contextmanager
-def _link(raw: Any) -> Generator[socket.socket]:
+def _socket_of(raw: Any) -> Generator[socket.socket]:
     """Yield the socket of a driver's connection. Raises if the connection is closed."""
     if remembered := getattr(raw, "rowlock_socket", None):
         descriptor = os.dup(remembered[0])
@@ -36,7 +36,7 @@ def _link(raw: Any) -> Generator[socket.socket]:
 def shut(raw: Any) -> None:
     """Shut down the socket of a driver's connection, from any thread. Do nothing if it is closed."""
     try:
-        with _link(raw) as link:
+        with _socket_of(raw) as link:
             link.shutdown(socket.SHUT_RDWR)
     except Exception:  # noqa: BLE001 - it is closed already
         return
@@ -50,7 +50,7 @@ def is_cut(raw: Any) -> bool:
     if not hasattr(select, "poll"):  # on Windows
         return False
     try:
-        with _link(raw) as link:
+        with _socket_of(raw) as link:
             look = select.poll()
             look.register(link, getattr(select, "POLLRDHUP", 0))  # POLLHUP and POLLERR are always reported
             return bool(look.poll(0))

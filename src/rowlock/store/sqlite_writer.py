@@ -120,7 +120,7 @@ class WriterThread:
         return tasks, True
 
     def _perform(self, conn: Connection, tasks: list[_Task]) -> None:
-        # Don't take the write lock for a batch that may write nothing (C7).
+        # Don't take the write lock up front if none of these tasks is certain to write (C7).
         if len(tasks) == 1 or all(task.kind is not Kind.WRITE for task in tasks):
             for task in tasks:
                 _answer(task, *self._try(conn, task))

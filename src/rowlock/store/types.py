@@ -122,7 +122,7 @@ class Source:
 
 
 class Claimed(NamedTuple):
-    """One record that was claimed. Times are as the driver gives them: see `Dialect.from_db`."""
+    """One record that was claimed. Times are raw driver values, which `Dialect.from_db` converts."""
 
     id: int
     job: str
@@ -226,7 +226,7 @@ class Row(NamedTuple):
 
 
 class Inserted(NamedTuple):
-    """One row that an insert made: the nonce that it was given, and its id."""
+    """The nonce and the id of an inserted row."""
 
     nonce: str
     id: int

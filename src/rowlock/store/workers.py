@@ -48,14 +48,14 @@ def write_alive(
 ) -> None:
     """Write this worker's heartbeat."""
     now, table = database_now(conn, db), schema.worker
-    said = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
-    alive = said | {"seen_at": now, "ended_at": None}
+    identity = {"pid_namespace": pid_namespace, "version": version, "queues": json.dumps(queues)}
+    alive = identity | {"seen_at": now, "ended_at": None}
     if not conn.execute(table.update().where(table.c.name == name).values(alive)).rowcount:
         new = (
             "INSERT INTO rowlock_worker (name, pid_namespace, version, queues, started_at, seen_at)"
             " VALUES (:name, :pid_namespace, :version, :queues, :now, :now)"
         )
-        db.dialect.insert_new(conn, new, {"name": name, "now": db.dialect.to_db(now), **said})
+        db.dialect.insert_new(conn, new, {"name": name, "now": db.dialect.to_db(now), **identity})
 
 
 def in_namespace(conn: Connection, _db: SqlContext, pid_namespace: str) -> list[str]:

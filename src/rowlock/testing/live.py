@@ -63,13 +63,13 @@ def worker(app: CaseAppView, timeout: float) -> Generator[None]:
     with in_thread(app):
         yield
         until = monotonic() + timeout
-        while left := _left(app):
+        while left := _unfinished_work(app):
             if monotonic() > until:
                 raise AssertionError(f"after {timeout:g} s, the worker still has work left: {', '.join(left)}")
             sleep(POLL_MS / 1000)
 
 
-def _left(app: CaseAppView) -> list[str]:
+def _unfinished_work(app: CaseAppView) -> list[str]:
     """Return descriptions of the jobs and rows that are due or running."""
     # Count debounced calls before jobs, so that a call that becomes a job in between isn't missed.
     calls = sum(db.run(count_calls) for db in app.databases.values())

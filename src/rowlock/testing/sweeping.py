@@ -13,7 +13,7 @@ from rowlock.worker.monitoring.health import Beat
 from rowlock.worker.monitoring.outage import Outage, ServiceHealth
 
 OWNER = "test case"
-"""The lease token of all sweeps in a test, so that an interrupted sweep doesn't block the next one."""
+"""A fixed token for the sweep lease. If a sweep is interrupted, the next one can reuse the lease instead of waiting."""
 
 
 async def sweep(app: CaseAppView) -> SweepReport:
@@ -21,7 +21,7 @@ async def sweep(app: CaseAppView) -> SweepReport:
     total, events = SweepReport(), Events(app._hooks)
     for db in app.databases.values():
         health = ServiceHealth(Outage(db, events), Beat("sweeper"))
-        sweeper = Sweeper(app, db, health, events, blocking=_here, token=OWNER, paced=False)
+        sweeper = Sweeper(app, db, health, events, blocking=_run_inline, token=OWNER, paced=False)
         while True:
             report = await sweeper.sweep()
             assert report is not None  # no other process sweeps the databases of a test
@@ -31,5 +31,5 @@ async def sweep(app: CaseAppView) -> SweepReport:
     return total
 
 
-async def _here(work: Callable[[], Any]) -> Any:
+async def _run_inline(work: Callable[[], Any]) -> Any:
     return work()

@@ -32,7 +32,7 @@ class CaseTransaction(HandlerTransaction):
         self._savepoint = conn.begin_nested()
 
     @property
-    def keeps_writers_out(self) -> bool:
+    def blocks_other_writers(self) -> bool:
         """Always False, because the whole test uses one connection."""
         return False
 
@@ -42,12 +42,12 @@ class CaseTransaction(HandlerTransaction):
 
     def commit(self) -> None:
         """End the savepoint. The test's transaction goes on."""
-        self._ours = self._ended = True
+        self._is_ending = self._ended = True
         self._savepoint.commit()
 
     def abandon(self) -> None:
         """Roll back the handler's changes."""
-        self._ours = self._ended = True
+        self._is_ending = self._ended = True
         if self._savepoint.is_active:
             self._savepoint.rollback()
 

@@ -27,7 +27,7 @@ class AppView(Protocol):
 
     @property
     def settings(self) -> Settings:
-        """Return the settings, complete with defaults."""
+        """The settings, including defaults."""
         ...
 
     @property

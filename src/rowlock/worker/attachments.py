@@ -14,7 +14,10 @@ if TYPE_CHECKING:
     from rowlock.store.database import Database
 
 PACE_S = 0.95
-"""The minimum interval between writes. Just under 1 s, so that a check once a second doesn't skip every other write."""
+"""The minimum interval between writes.
+
+The buffer is checked once a second, so a full second could skip every other check.
+"""
 
 
 class AttachmentBuffer:

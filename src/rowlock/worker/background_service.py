@@ -96,9 +96,9 @@ class Service(ABC):
                     pause_s = min(self.health.failed(error), self.longest_backoff_s)
                 else:
                     # An iteration without a query doesn't prove that an outage is over.
-                    (self.health.worked if self.health.answered else self.health.rests)(pause_s)
+                    (self.health.worked if self.health.answered else self.health.record_idle)(pause_s)
                 if pause_s > 0:
-                    await self._rest(pause_s)
+                    await self._sleep(pause_s)
         finally:
             self.health.ended()
 
@@ -113,7 +113,7 @@ class Service(ABC):
         self._stopped = True
         self.wake()
 
-    async def _rest(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         if self._woken:
             return
         loop = asyncio.get_running_loop()

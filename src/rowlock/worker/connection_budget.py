@@ -40,11 +40,12 @@ def needs_of(app: AppView, queues: Collection[str] | None) -> dict[str, Connecti
     """Return each database's connection budget for a worker of `queues` (None: all). Raises `StartRefused`."""
     served = queues_of(app, queues)
     return {
-        name: _need(app, db, served.get(name, ()), consumers_of(app, db, queues)) for name, db in app.databases.items()
+        name: _budget(app, db, served.get(name, ()), consumers_of(app, db, queues))
+        for name, db in app.databases.items()
     }
 
 
-def _need(app: AppView, db: Database, queues: Collection[str], consumers: Sequence[Consumer]) -> ConnectionBudget:
+def _budget(app: AppView, db: Database, queues: Collection[str], consumers: Sequence[Consumer]) -> ConnectionBudget:
     transactional = {job.queue for job in jobs_of(app, db) if job.transactional}
     held = {f"queue {queue!r}": slots_of(app, queue) for queue in sorted(queues) if queue in transactional}
     for consumer in consumers:

@@ -70,7 +70,7 @@ class DatabaseWorker:
             writes_wait=self._handling.writes_wait, on_recovery=lambda: resources.threads.call(self.wake)
         )
         self.producers: list[Producer] = []
-        self.kept: list[RenewalService] = []
+        self.renewal_services: list[RenewalService] = []
         """The services that run on the lease renewal thread."""
         slots = {**queues, **{name: size for sizes in consumers.values() for name, size in sizes.items()}}
         self._heartbeat = HeartbeatWriter(db, self._health("heartbeat"), slots)
@@ -96,7 +96,7 @@ class DatabaseWorker:
             self.producers += services.producers
             self._pollers += services.maintenance
             self._feature_services += services.maintenance
-            self.kept += services.renewal
+            self.renewal_services += services.renewal
 
     def _serve_jobs(self, app: AppView, queues: Mapping[str, int]) -> None:
         db, resources, registry, health, settings = (
@@ -143,7 +143,7 @@ class DatabaseWorker:
             claiming = health(f"claim:{queue}")
             claimer = JobClaimer(slots, claiming, source, settler)
             self.producers.append(Producer(slots, claimer, claiming, poll_s=self._group.idle_poll_s(db)))
-        self.kept.append(RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments))
+        self.renewal_services.append(RenewedLeases(db, health("renewer"), self.held, lease_s, table, self._attachments))
         self._serving.append(Canceller(db, health("canceller"), self.held, poll_s=poll_s))
         self._pollers += [
             Rescuer(db, health("rescuer"), resources, shortest_lease_s=lease_s, on_found=self._wake),

@@ -34,7 +34,10 @@ T = TypeVar("T")
 
 MAX_LOCK_WAITS = 2
 RENEW_DIVISOR = 3
-"""Renew after a third of the lease, and time out after another third. That leaves time for a retry."""
+"""A lease is renewed after a third of its duration.
+
+The query times out after another third, which leaves time to retry.
+"""
 
 
 class RenewalService(Protocol):
@@ -91,24 +94,24 @@ class RenewedLeases(Service):
         due: list[Attempt] = []
         rest: list[Attempt] = []
         seen: set[int] = set()
-        for hold in snapshot(self.held):
-            age = now - hold.renewed_at
-            if age >= hold.lease_s:
-                self._lost(hold)  # the process was stopped, or cut off from the database, for longer than the lease
-            elif hold.id in seen or hold.token in self.singles:
+        for attempt in snapshot(self.held):
+            age = now - attempt.renewed_at
+            if age >= attempt.lease_s:
+                self._lost(attempt)  # the process was stopped, or cut off from the database, for longer than the lease
+            elif attempt.id in seen or attempt.token in self.singles:
                 continue
-            elif age >= hold.lease_s / RENEW_DIVISOR and now < hold.limit:
-                due.append(hold)
-                seen.add(hold.id)
+            elif age >= attempt.lease_s / RENEW_DIVISOR and now < attempt.limit:
+                due.append(attempt)
+                seen.add(attempt.id)
             elif age >= self.pace_s:
-                rest.append(hold)
-                seen.add(hold.id)
+                rest.append(attempt)
+                seen.add(attempt.id)
         for batch in self._batches(due):
             await self._renew(batch)
         for batch in self._batches(rest):
-            pairs = [(hold.id, hold.token) for hold in batch]
+            pairs = [(attempt.id, attempt.token) for attempt in batch]
             gone = await self._query_within_lease(batch, self.db.aread(self._source.verify_holds, pairs))
-            self._lost_of(batch, gone)
+            self._mark_lost_ids(batch, gone)
         if self._attachments is not None and self._attachments.due and not self.health.outage.writes_wait():
             # Use a renewal's timeout, so that this write can't make a lease expire.
             await self.query(self._attachments.write(self.db), max(0.2, 6 * self.pace_s / RENEW_DIVISOR))
@@ -119,58 +122,58 @@ class RenewedLeases(Service):
         await end_all(self.singles.values())
         await self.db.aclose()
 
-    def _batches(self, holds: Sequence[Attempt]) -> Iterable[Sequence[Attempt]]:
+    def _batches(self, attempts: Sequence[Attempt]) -> Iterable[Sequence[Attempt]]:
         max_batch = self.db.dialect.max_batch
-        return (holds[start : start + max_batch] for start in range(0, len(holds), max_batch))
+        return (attempts[start : start + max_batch] for start in range(0, len(attempts), max_batch))
 
     async def _renew(self, batch: Sequence[Attempt]) -> None:
         sent = monotonic()
-        holds = [LeaseRef(hold.id, hold.token, hold.record.lease_ms) for hold in batch]
-        answer = await self._query_within_lease(batch, self.db.arun(self._source.renew, holds))
-        for hold in batch:
-            if hold.id in answer.renewed:
-                hold.renewed(sent)
-            elif hold.id in answer.busy and len(self.singles) < self._max_singles:
-                self._renew_singly(hold)
-        self._lost_of(batch, answer.lost)
+        leases = [LeaseRef(attempt.id, attempt.token, attempt.record.lease_ms) for attempt in batch]
+        answer = await self._query_within_lease(batch, self.db.arun(self._source.renew, leases))
+        for attempt in batch:
+            if attempt.id in answer.renewed:
+                attempt.renewed(sent)
+            elif attempt.id in answer.busy and len(self.singles) < self._max_singles:
+                self._renew_singly(attempt)
+        self._mark_lost_ids(batch, answer.lost)
 
     async def _query_within_lease(self, batch: Sequence[Attempt], statement: Coroutine[Any, Any, T]) -> T:
-        shortest = min(hold.lease_s for hold in batch)
+        shortest = min(attempt.lease_s for attempt in batch)
         return await self.query(statement, max(0.2, shortest / RENEW_DIVISOR))
 
-    def _renew_singly(self, hold: Attempt) -> None:
+    def _renew_singly(self, attempt: Attempt) -> None:
         """Renew the lease of a locked row separately, so that waiting for the lock doesn't delay other renewals.
 
         If too many renewals are already waiting for locks, the row is retried in a later batch.
         """
-        task = asyncio.create_task(self._single(hold), name="rowlock renew one")
-        self.singles[hold.token] = task
-        task.add_done_callback(lambda _: self.singles.pop(hold.token, None))
+        task = asyncio.create_task(self._renew_one(attempt), name="rowlock renew one")
+        self.singles[attempt.token] = task
+        task.add_done_callback(lambda _: self.singles.pop(attempt.token, None))
 
-    async def _single(self, hold: Attempt) -> None:
+    async def _renew_one(self, attempt: Attempt) -> None:
         sent = monotonic()
         try:
-            async with asyncio.timeout(max(0.2, hold.lease_s)):
-                one = LeaseRef(hold.id, hold.token, hold.record.lease_ms)
+            async with asyncio.timeout(max(0.2, attempt.lease_s)):
+                one = LeaseRef(attempt.id, attempt.token, attempt.record.lease_ms)
                 renewed = await self.db.arun(self._source.renew_one, one)
         except DATABASE_FAILURES:
             return  # the next round tries again, and reports the failure if it lasts
         if renewed:
-            hold.renewed(sent)
+            attempt.renewed(sent)
         else:
-            self._lost(hold)
+            self._lost(attempt)
 
-    def _lost_of(self, batch: Sequence[Attempt], ids: set[int]) -> None:
-        for hold in batch:
-            if hold.id in ids:
-                self._lost(hold)
+    def _mark_lost_ids(self, batch: Sequence[Attempt], ids: set[int]) -> None:
+        for attempt in batch:
+            if attempt.id in ids:
+                self._lost(attempt)
 
-    def _lost(self, hold: Attempt) -> None:
+    def _lost(self, attempt: Attempt) -> None:
         # A record that is no longer in `held` was settled meanwhile, so its lease wasn't lost.
-        if self.held.pop(hold.token, None) is None:
+        if self.held.pop(attempt.token, None) is None:
             return
-        hold.mark_lost()
-        hold.owner.resources.threads.call(hold.lose)
+        attempt.mark_lost()
+        attempt.owner.resources.threads.call(attempt.lose)
 
 
 class LeaseRenewer:
@@ -179,12 +182,12 @@ class LeaseRenewer:
     def __init__(
         self,
         resources: WorkerResources,
-        kept: Sequence[RenewalService],
+        services: Sequence[RenewalService],
         *,
         on_stuck: Callable[[str], None],
     ) -> None:
         self._resources = resources
-        self._kept = kept
+        self._services = services
         self._on_stuck = on_stuck
         self._loop = asyncio.new_event_loop()
         self._stopped = asyncio.Event()
@@ -216,13 +219,13 @@ class LeaseRenewer:
 
     async def _main(self) -> None:
         resources, beat = self._resources, self._resources.health.beat("watch")
-        shortest_lease_s = min((each.pace_s * 6 for each in self._kept), default=6.0)
+        shortest_lease_s = min((each.pace_s * 6 for each in self._services), default=6.0)
         watch = LoopMonitor(resources.loop, resources.thread, beat, shortest_lease_s, self._job_of)
-        tasks = [each.start(self._stuck) for each in self._kept]
+        tasks = [each.start(self._stuck) for each in self._services]
         tasks.append(asyncio.create_task(supervised(watch.run, beat, self._stuck)))
         await self._stopped.wait()
         await end_all(tasks)
-        for each in self._kept:
+        for each in self._services:
             await each.close()
 
     def _stuck(self, why: str) -> None:
@@ -230,8 +233,8 @@ class LeaseRenewer:
 
     def _job_of(self, task: asyncio.Task[Any]) -> str | None:
         """Return the id and name of the job that this task runs, for log messages."""
-        for kept in self._kept:
-            for attempt in snapshot(kept.held):
+        for service in self._services:
+            for attempt in snapshot(service.held):
                 if attempt.task is task:
                     return f"job {attempt.id} ({attempt.record.job!r})"
         return None

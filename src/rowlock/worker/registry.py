@@ -50,7 +50,7 @@ class JobHandler(HandlerSpec):
         self.name = job.name
         self.handler = job._caller(payload_max)
         self.is_async = job.is_async
-        self.wants = job.wants_context
+        self.wants_context = job.wants_context
         self.transactional = job.transactional
         self.in_process = job.executor == "process"
         self.leased = True

@@ -32,9 +32,9 @@ MAX_LOCK_WAITS = 2
 RETRY_S = 0.2
 """The retry interval for a locked row. At most `MAX_LOCK_WAITS` rows wait for their lock on separate connections."""
 MAX_DEFERRED = 32
-"""Max successes that a claim writes in its own transaction. A larger batch is committed separately, in parallel."""
+"""Max settlements of succeeded jobs that one claim writes. A larger batch is committed separately, in parallel."""
 MAX_DEFER_S = 0.1
-"""How long a success may wait for a claim to write it.
+"""How long the settlement of a succeeded job may be deferred, so that a claim can write it.
 
 It waits this long for a claim to start, and as long again for the claim to finish. Then the settler writes it.
 """
@@ -122,7 +122,7 @@ class Settler(Service):
             for entry in self._waiting:
                 if entry.attempt is attempt:
                     self._waiting.remove(entry)
-                    self._answer(entry, SettleResult.LOST)
+                    self._report_result(entry, SettleResult.LOST)
                     return
 
     async def flush(self) -> None:
@@ -147,7 +147,7 @@ class Settler(Service):
         try:
             fault_points.hit("settling")
             settlements = [entry.settlement for entry in batch]
-            verdicts = await self.query(self.db.arun(self.source.settle, settlements, repeated=repeated))
+            results = await self.query(self.db.arun(self.source.settle, settlements, repeated=repeated))
         except BaseException as error:
             # The statement may have committed, so these are in doubt. Retry them last and in smaller batches, so that
             # one bad settlement can't block the rest.
@@ -161,11 +161,11 @@ class Settler(Service):
             raise
         self._in_flight = []
         self._size = min(self._max_batch, self._size * 2)
-        for entry, verdict in zip(batch, verdicts, strict=True):
-            if verdict is SettleResult.BUSY:
+        for entry, result in zip(batch, results, strict=True):
+            if result is SettleResult.BUSY:
                 self._wait_singly(entry)
             else:
-                self._answer(entry, verdict)
+                self._report_result(entry, result)
         self._on_written()
         return 0.0
 
@@ -183,9 +183,9 @@ class Settler(Service):
             batch.append(entry)
         return batch
 
-    def _answer(self, entry: Entry, verdict: SettleResult) -> None:
+    def _report_result(self, entry: Entry, result: SettleResult) -> None:
         self._in_doubt.discard(entry.settlement.token)
-        entry.attempt.owner.settled(entry.attempt, entry.settlement, verdict)
+        entry.attempt.owner.settled(entry.attempt, entry.settlement, result)
         if not self.backlog:
             self._empty.set()
 
@@ -217,7 +217,7 @@ class Settler(Service):
                 entry = entries.pop(0)
                 self._lent -= 1
                 if entry.settlement.id in loan.settled:
-                    self._answer(entry, SettleResult.SETTLED)
+                    self._report_result(entry, SettleResult.SETTLED)
                 else:
                     self._in_doubt.add(entry.settlement.token)  # the claim may have committed, or may still do so
                     self._queue([entry])
@@ -254,41 +254,41 @@ class Settler(Service):
         """Settle a locked row separately, so that waiting for the lock doesn't delay other settlements."""
         token = entry.settlement.token
         if entry.attempt.lost and token not in self._in_doubt:
-            self._answer(entry, SettleResult.LOST)
+            self._report_result(entry, SettleResult.LOST)
             return
         entry.attempt.extend_renewal()
-        waits = self._single(entry) if len(self._singles) < self._max_singles else self._later(entry)
+        waits = self._settle_one(entry) if len(self._singles) < self._max_singles else self._retry_later(entry)
         task = self._singles[token] = asyncio.create_task(waits, name="rowlock settle one")
 
         def done(task: asyncio.Task[None]) -> None:
             self._singles.pop(token, None)
             if task.cancelled() and not self._closed:
-                self._answer(entry, SettleResult.LOST)
+                self._report_result(entry, SettleResult.LOST)
             if not self.backlog:
                 self._empty.set()
             self._on_written()
 
         task.add_done_callback(done)
 
-    async def _later(self, entry: Entry) -> None:
+    async def _retry_later(self, entry: Entry) -> None:
         """Retry in a later batch, because too many settlements are already waiting for row locks."""
         await asyncio.sleep(RETRY_S)
         self._queue([entry])
 
-    async def _single(self, entry: Entry) -> None:
+    async def _settle_one(self, entry: Entry) -> None:
         """Wait for the row's lock on a connection of its own."""
         token, pauses = entry.settlement.token, Pauses()
         while True:
             try:
                 settle = self.db.arun(self.source.settle_one, entry.settlement, repeated=token in self._in_doubt)
-                verdict = await settle
+                result = await settle
             except Exception as error:  # noqa: BLE001 - never drop a settlement, whatever the error
                 self._in_doubt.add(token)
                 self.health.failed(error)
                 await asyncio.sleep(pauses.next())
                 continue
-            if verdict is not SettleResult.BUSY:
-                self._answer(entry, verdict)
+            if result is not SettleResult.BUSY:
+                self._report_result(entry, result)
                 return
             entry.attempt.extend_renewal()
             await asyncio.sleep(RETRY_S)

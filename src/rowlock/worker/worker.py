@@ -70,12 +70,12 @@ class Worker:
         self._unprepared: dict[str, Preparation] = {}
         self.health = Health()
         self.failed_by: str | None = None
-        """Why the worker can't go on, or None. If this is set, the process has to stop, with exit code 1."""
+        """Why the worker can't continue, or None. If this is set, the process has to stop, with exit code 1."""
         self._on_stuck: Callable[[], None] = lambda: None
         self._owns_loop = True
         self._lifespan = Lifespan(app._open_state)
         self._resources: WorkerResources | None = None
-        self.pipelines: list[DatabaseWorker] = []
+        self.database_workers: list[DatabaseWorker] = []
         """One `DatabaseWorker` per served database. Health reports and metrics also read this list."""
         self._renewer: LeaseRenewer | None = None
         self._feature_tasks: list[asyncio.Task[None]] = []
@@ -90,7 +90,7 @@ class Worker:
     @property
     def running(self) -> int:
         """The number of running handlers."""
-        return sum(pipeline.running for pipeline in self.pipelines)
+        return sum(db_worker.running for db_worker in self.database_workers)
 
     @property
     def is_exclusive(self) -> bool:
@@ -137,9 +137,9 @@ class Worker:
         self.acquire_locks()
         await self._build(max_memory_mb=max_memory_mb)
         assert self._resources is not None
-        kept = [kept for pipeline in self.pipelines for kept in pipeline.kept]
+        renewal = [each for db_worker in self.database_workers for each in db_worker.renewal_services]
         try:
-            renewer = LeaseRenewer(self._resources, kept, on_stuck=self._stuck)
+            renewer = LeaseRenewer(self._resources, renewal, on_stuck=self._stuck)
             renewer.start()
         except (OSError, RuntimeError) as error:
             await self._close(join_s=0.0)
@@ -149,9 +149,9 @@ class Worker:
                 f"threads and open files"
             ) from error
         self._renewer = renewer
-        for pipeline in self.pipelines:
-            pipeline.start()
-        outages = {pipeline.db.name: pipeline.outage for pipeline in self.pipelines}
+        for db_worker in self.database_workers:
+            db_worker.start()
+        outages = {db_worker.db.name: db_worker.outage for db_worker in self.database_workers}
         self._feature_tasks = [
             each.start(self._stuck)
             for feature in features_of(self._app)
@@ -167,7 +167,7 @@ class Worker:
     async def finish(self) -> None:
         """Stop claiming, and wait until the running attempts finish or time out. Call `stop` next."""
         self.health.report_draining()
-        await asyncio.gather(*(pipeline.finish() for pipeline in self.pipelines))
+        await asyncio.gather(*(db_worker.finish() for db_worker in self.database_workers))
 
     async def stop(self, grace: float) -> bool:
         """Let running attempts finish for `grace` seconds. Then cancel and requeue them.
@@ -184,8 +184,8 @@ class Worker:
 
     def wake(self, queue: str | None = None) -> None:
         """Trigger a claim for `queue`, or for all queues. Call this on the event loop."""
-        for pipeline in self.pipelines:
-            pipeline.wake(queue)
+        for db_worker in self.database_workers:
+            db_worker.wake(queue)
 
     async def drain(self, limit: int) -> int:
         """Run due records one after the other until none is due, at most `limit`. Return how many.
@@ -195,8 +195,8 @@ class Worker:
         await self._build(slots=1)
         claimed = 0
         try:
-            for pipeline in self.pipelines:
-                pipeline.start_settling()
+            for db_worker in self.database_workers:
+                db_worker.start_settling()
             while claimed < limit and (more := await self._drain_round(limit - claimed)):
                 claimed += more
         finally:
@@ -244,7 +244,7 @@ class Worker:
             name: SchemaGroup(app, self._resources, self.jobs[name], queues[name], listed, self._handlers)
             for name, listed in tenants.items()
         }
-        self.pipelines = [
+        self.database_workers = [
             DatabaseWorker(
                 app,
                 self._resources,
@@ -272,16 +272,16 @@ class Worker:
         self.health.report_draining()
         try:
             # Records from claims still in flight are requeued immediately.
-            claiming = [task for pipeline in self.pipelines for task in pipeline.drain()]
+            claiming = [task for db_worker in self.database_workers for task in db_worker.drain()]
             for task in self._feature_tasks:
                 task.cancel()
             if claiming:
                 await asyncio.wait(claiming, timeout=grace)
-            if not await self._within(until - monotonic(), self._all_left()):
-                for pipeline in self.pipelines:
-                    pipeline.cut_off()
-                await self._within(CUT_OFF_S, self._all_left())
-            flushed = await self._within(FLUSH_S, self._flushed())
+            if not await self._within(until - monotonic(), self._wait_for_handlers()):
+                for db_worker in self.database_workers:
+                    db_worker.cut_off()
+                await self._within(CUT_OFF_S, self._wait_for_handlers())
+            flushed = await self._within(FLUSH_S, self._flush())
             if flushed:
                 await self._within(FLUSH_S, self._leave())
             left = self.running
@@ -291,7 +291,7 @@ class Worker:
                     "stopped with %d handlers that did not end and %d settlements not written; their jobs come "
                     "back when their leases end",
                     left,
-                    sum(p.backlog for p in self.pipelines),
+                    sum(p.backlog for p in self.database_workers),
                 )
         finally:
             await self._close(join_s=0.0 if self.running else 1.0)
@@ -305,8 +305,10 @@ class Worker:
         if self._renewer is not None:
             self._renewer.stop()
         await end_all(self._feature_tasks)
-        for pipeline in reversed(self.pipelines):  # stop tenant schemas first: the main schema closes shared resources
-            await pipeline.stop()
+        for db_worker in reversed(
+            self.database_workers
+        ):  # stop tenant schemas first: the main schema closes shared resources
+            await db_worker.stop()
         if self._renewer is not None:
             await self._within(FLUSH_S, asyncio.shield(self._renewer.ended))
         resources.threads.close(join_s)
@@ -324,27 +326,29 @@ class Worker:
             return False
         return True
 
-    async def _all_left(self) -> None:
-        for pipeline in self.pipelines:
-            for slots in pipeline.slots:
+    async def _wait_for_handlers(self) -> None:
+        for db_worker in self.database_workers:
+            for slots in db_worker.slots:
                 await slots.until(lambda slots=slots: not slots.running)
 
-    async def _flushed(self) -> None:
-        for pipeline in self.pipelines:
-            await pipeline.flush()
+    async def _flush(self) -> None:
+        for db_worker in self.database_workers:
+            await db_worker.flush()
 
     async def _leave(self) -> None:
-        for pipeline in sorted(self.pipelines, key=lambda each: each.outage.is_recent):  # failing databases last
-            await pipeline.leave()
+        for db_worker in sorted(
+            self.database_workers, key=lambda each: each.outage.is_recent
+        ):  # failing databases last
+            await db_worker.leave()
 
     async def _drain_round(self, limit: int) -> int:
         """Run at most one record, or one batch, of each queue. Return how many records."""
         resources = self._resources
         assert resources is not None
         claimed = 0
-        for pipeline in self.pipelines:
-            await pipeline.run_maintenance()
-            for producer in pipeline.producers:
+        for db_worker in self.database_workers:
+            await db_worker.run_maintenance()
+            for producer in db_worker.producers:
                 slots = producer.slots
                 if claimed >= limit:
                     break
@@ -354,7 +358,7 @@ class Worker:
                 await producer.claimer.peek()
                 claimed += await producer.claimer.claim(1)
                 await slots.until(lambda slots=slots: slots.open <= 0)
-                await asyncio.wait_for(pipeline.flush(), DRAIN_FLUSH_S)
+                await asyncio.wait_for(db_worker.flush(), DRAIN_FLUSH_S)
                 if slots.writer is not None:
                     slots.writer.skip_gap()
         return claimed

@@ -53,7 +53,7 @@ EnqueueCallback = Callable[[Connection, "SqlContext", str, BatchEnded], Enqueued
 
 
 class EndedPage(NamedTuple):
-    """The batches that were ended, and what to pass as `after` for the next page. 0 starts over."""
+    """The batches that one poll ended, and the cursor for the next page. A cursor of 0 restarts the scan."""
 
     ended: list[EnqueuedCallback]
     next: int
@@ -91,7 +91,7 @@ class BatchStatus:
     """The id of the callback job. None while the batch is open."""
 
 
-# --- making a batch, and adding records --------------------------------------------------------------------------
+# --- creating a batch, and adding jobs ---------------------------------------------------------------------------
 
 
 def begin(conn: Connection, db: SqlContext, job: str, callback: str) -> int:
@@ -262,7 +262,7 @@ def record_outcomes(conn: Connection, db: SqlContext, records: Sequence[int]) ->
 
 
 def forget(conn: Connection, db: SqlContext, batches: Sequence[int]) -> None:
-    """Delete the outcomes recorded for these batches. Other membership rows are deleted with their jobs."""
+    """Delete these batches' rows for jobs that no longer exist. The other rows are deleted with their jobs."""
     conn.execute(
         text(f"DELETE FROM rowlock_batch_job WHERE batch {db.dialect.in_ids(batches)} AND outcome IS NOT NULL")
     )

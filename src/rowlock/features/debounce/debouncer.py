@@ -19,7 +19,7 @@ MIN_WAIT_S = 0.05
 """Jobs that fall due within this time share a poll. Otherwise every worker would poll once for each job."""
 MAX_POLL_S = 5.0
 UNUSED_POLL_FACTOR = 4
-"""How much longer the poll interval is until this worker has seen a debounced call."""
+"""The poll interval is multiplied by this factor until the worker has seen its first debounced call."""
 
 
 class Debouncer(Service):

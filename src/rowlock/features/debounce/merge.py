@@ -106,7 +106,8 @@ class Merge:
             if (is_held and applied == job.id) or (applied is None and _can_take(job, burst.call)):
                 self._apply(burst, job)
                 return
-            if is_held:  # Release the job now, as no debounce row may remain to do so later. Its `run_at` still applies
+            # Release the job now, as no debounce row may remain to do so later. Its `run_at` still applies..
+            if is_held:
                 sql.update_job(self._conn, job.id, {"wait_key": _wait_key(job.lock_name, job.limit_name)})
         if applied is not None:  # that job has ended, or an operator has made it due
             self._discard(burst.rows)

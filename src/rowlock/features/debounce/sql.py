@@ -20,7 +20,10 @@ T = TypeVar("T", int, str)
 
 PAGE = 200
 HELD = "debounce"
-"""The `wait_key` that hides a job from claims since its insert. Such a job always has a row in `rowlock_debounce`."""
+"""The `wait_key` of a job that no claim has ever been able to see.
+
+Such a job always has a row in `rowlock_debounce`.
+"""
 HELD_AGAIN = "debounce_again"
 """Like `HELD`, for a job that claims could see before it was postponed."""
 

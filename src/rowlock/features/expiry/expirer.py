@@ -15,7 +15,7 @@ MAX_POLL_S = 5.0
 
 
 class Expirer(Service):
-    """A service that polls at the earliest expiry time that it has seen, and at least every 5 s."""
+    """A service that cancels expired jobs. It polls when the next job expires, and at least every 5 s."""
 
     def __init__(self, context: ServiceContext) -> None:
         super().__init__(context.db, context.health("expirer"))

@@ -156,7 +156,7 @@ class TableConsumer(Consumer):
             SubscriptionWorker(resources, self._rows(each), transactions, health, keys, slots[each.name])
             for each in self._subscriptions
         ]
-        renewal: list[RenewalService] = [each.kept for each in workers if each.kept is not None]
+        renewal: list[RenewalService] = [each.renewal for each in workers if each.renewal is not None]
         if monitored := [each.monitored for each in workers if each.monitored is not None]:
             renewal.append(SessionMonitor(self._db, health("sessions"), monitored))
         return ConsumerServices(

@@ -32,7 +32,7 @@ class RowHandler(HandlerSpec):
         self.name = subscription.name
         self.handler = lambda row, context: subscription.handler(*subscription.arguments(row, context))
         self.is_async = subscription.is_async
-        self.wants = subscription.wants_context
+        self.wants_context = subscription.wants_context
         self.transactional = subscription.transactional
         self.in_process = False
         self.leased = isinstance(subscription.table.claim, Lease)
@@ -92,13 +92,17 @@ class RowRegistry:
         if isinstance(end, Blocked):
             goes = self._end if settlement.state is State.DEAD else "it is retried later"
             log.warning(
-                "subscription %r, row %s: %s; %s", subscription.name, record.id, self._why(record.payload), goes
+                "subscription %r, row %s: %s; %s",
+                subscription.name,
+                record.id,
+                self._describe_decode_error(record.payload),
+                goes,
             )
-        elif reason := self._given_up(end, settlement):
+        elif reason := self._dead_message(end, settlement):
             log.warning("subscription %r, row %s: %s", subscription.name, record.id, reason)
         return settlement
 
-    def _why(self, payload: Any) -> str:
+    def _describe_decode_error(self, payload: Any) -> str:
         """Describe the decode error for the log, without payload values. The table has no error column."""
         try:
             self._spec.decode(payload)
@@ -108,7 +112,7 @@ class RowRegistry:
             pass
         return "its payload can't be read"
 
-    def _given_up(self, end: End, settlement: Settlement) -> str | None:
+    def _dead_message(self, end: End, settlement: Settlement) -> str | None:
         """Return a log message if the handler returned `Dead`, or `Retry` on its last attempt. Otherwise None.
 
         Exceptions and timeouts are logged already.

@@ -54,7 +54,7 @@ class SubscriptionWorker:
     ) -> None:
         self.held: dict[str, Attempt] = {}
         """The running rows, by token."""
-        self.kept: RenewedLeases | None = None
+        self.renewal: RenewedLeases | None = None
         """The lease renewal service, or None if the table uses locks."""
         self.monitored: Monitored | None = None
         """The locking connections for the session monitor to check. None for leases, and on SQLite."""
@@ -66,7 +66,7 @@ class SubscriptionWorker:
         if isinstance(claim, Lease):
             source = LeasedRows(queue)
             self.slots, claimer, fail_exhausted = self._by_statements(source, size)
-            self.kept = RenewedLeases(db, health(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source)
+            self.renewal = RenewedLeases(db, health(f"renewer:{name}"), self.held, rows.timing.lease_ms / 1000, source)
         elif db.holds_by_session:
             source = RowLockedRows(queue) if isinstance(claim, RowLock) else AdvisoryLockedRows(queue)
             self.slots, claimer, fail_exhausted = self._by_locks(source, size)

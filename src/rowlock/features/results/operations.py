@@ -44,14 +44,14 @@ class Results:
         timeout_s = checked_timeout(timeout).total_seconds()
         with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
             return await asyncio.wait_for(asyncio.wrap_future(answer), timeout_s + GRACE_S)
-        raise _no_answer(job, id)
+        raise _unavailable_error(job, id)
 
     def wait_sync(self, job: Job[Any, Any], id: int, timeout: Duration) -> Any:
         """`wait` for code without an event loop."""
         timeout_s = checked_timeout(timeout).total_seconds()
         with self._waiting(job, id, timeout_s) as answer, suppress(TimeoutError):
             return answer.result(timeout_s + GRACE_S)
-        raise _no_answer(job, id)
+        raise _unavailable_error(job, id)
 
     def _waiting(self, job: Job[Any, Any], id: int, timeout_s: float) -> AbstractContextManager[Future[Any]]:
         db = self._database(job, id)
@@ -62,14 +62,14 @@ class Results:
 
     def _answer(self, db: Database, job: Job[Any, Any], id: int, found: Found, explain: bool) -> Any:
         """Return the result, or raise an error that explains its absence. `explain` adds details to NotFinished."""
-        while _own(job, id, found).state not in (State.SUCCEEDED, None):
+        while _require_own_job(job, id, found).state not in (State.SUCCEEDED, None):
             if found.state in UNFINISHED and not explain:
                 raise NotFinished(f"job {id} ({job.name!r}) is {found.state}, so it has no result yet")
             # `explain` reads the job again. If the job has succeeded or was deleted meanwhile, repeat the lookup.
             with suppress(NotFound):
                 why = self._records.explain(id, database=db.name)
                 if why.state is not State.SUCCEEDED:
-                    raise _nothing(job, why)
+                    raise _no_result_error(job, why)
             found = db.run(find, id)
         return _value(job, id, found)
 
@@ -84,7 +84,7 @@ class Results:
         return in_current_schema(self._app.databases, job.database)
 
 
-def _own(job: Job[Any, Any], id: int, found: Found) -> Found:
+def _require_own_job(job: Job[Any, Any], id: int, found: Found) -> Found:
     """Return `found`. Raises NotFound if the id doesn't exist, or belongs to a job with another name."""
     if found.job is not None and found.job not in job.names:
         raise NotFound(f"job {id} is a call of {found.job!r}, not of {job.name!r}; ask that job")
@@ -104,7 +104,7 @@ def _value(job: Job[Any, Any], id: int, found: Found) -> Any:
     return job._kept_result.decode(found.value)
 
 
-def _nothing(job: Job[Any, Any], why: Explanation) -> JobFailed | NotFinished:
+def _no_result_error(job: Job[Any, Any], why: Explanation) -> JobFailed | NotFinished:
     message = f"job {why.id} ({job.name!r}) is {why.state}, so it has no result: {why.sentence}"
     if why.state in UNFINISHED:
         return NotFinished(message)
@@ -119,5 +119,5 @@ def _not_found(job: Job[Any, Any], id: int) -> NotFound:
     )
 
 
-def _no_answer(job: Job[Any, Any], id: int) -> DatabaseUnavailable:
+def _unavailable_error(job: Job[Any, Any], id: int) -> DatabaseUnavailable:
     return DatabaseUnavailable(f"database {job.database!r} didn't answer in time whether job {id} has a result")

@@ -232,7 +232,7 @@ _ELSEWHERE = {
 
 
 def _refuse_misplaced(what: str, misplaced: Mapping[str, object]) -> None:
-    """Refuse options that the class doesn't have, and say where they belong."""
+    """Raise `DeclarationError` for an option of another class, and name that class."""
     for name in misplaced:
         own = {each.__name__: inspect.signature(each).parameters for each in (Retention, Ttl, Archive, Lifecycle)}
         places = [place for place, names in {**own, **_ELSEWHERE}.items() if name in names]

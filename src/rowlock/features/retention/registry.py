@@ -101,14 +101,14 @@ class Lifecycles:
                 f"{what}: this table is Rowlock's own, and declared already; retention.overrides in the settings "
                 f"changes its window"
             )
-        self._known(database, what)
+        self._require_database(database, what)
         if (database, table.fullname) in self._declared:
             raise DeclarationError(f"{what}: it is declared already for database {database!r}; declare it once")
         refuse_below(table.fullname, lifecycle.window, self._floors.get(table.fullname, ()))
         subject = _subject(given, table, lifecycle, database, what=what)
         if lifecycle.archive is not None:
             target = database if lifecycle.archive.database is None else lifecycle.archive.database
-            self._known(target, f"{what}: archive")
+            self._require_database(target, f"{what}: archive")
             subject = replace(subject, archive=archive_of(subject, lifecycle.archive.to, target, what=what))
         self._declared[database, table.fullname] = subject
 
@@ -134,7 +134,8 @@ class Lifecycles:
                 overridden(name, self._own_tables[name].window, text, floors)[0]
                 for floors in (before, [*before, floor])
             )
-            # Check the longer effective retention, with or without the new minimum, against that minimum.
+            # The new minimum can invalidate an override. So compute the retention with and without it, and check the
+            # longer.
             refuse_below(name, max((span for span in windows if span is not None), default=None), [floor])
         self._floors.setdefault(name, []).append(floor)
 
@@ -152,7 +153,7 @@ class Lifecycles:
             )
         self._declared |= {key: replace(subject, guards=(*subject.guards, guard)) for key, subject in found.items()}
 
-    def _known(self, database: str, what: str) -> None:
+    def _require_database(self, database: str, what: str) -> None:
         there = list(self._databases())
         if database not in there:
             raise DeclarationError(
@@ -169,7 +170,9 @@ class Lifecycles:
         In a `consumed` table, only processed rows are deleted.
         """
         found = [
-            replace(self._own(name), database=db.name) for name in self._own_tables if name in schema.metadata.tables
+            replace(self._own_table(name), database=db.name)
+            for name in self._own_tables
+            if name in schema.metadata.tables
         ]
         for (database, name), subject in self._declared.items():
             tables = (table for table in consumed if (table.database, table.name) == (database, name))
@@ -178,8 +181,8 @@ class Lifecycles:
                 found.append(replace(subject, when=(*subject.when, *done)))
             archive = subject.archive
             if archive is not None and archive.database == db.name and archive.keep is not None:
-                found.append(_kept(subject))
-        return [self._running(subject, overrides) for subject in found]
+                found.append(_archive_table(subject))
+        return [self._with_override(subject, overrides) for subject in found]
 
     def check_consumed(self, table: ConsumedTable) -> str | None:
         """Return an error message if retention could delete this table's unprocessed rows, else None."""
@@ -210,17 +213,17 @@ class Lifecycles:
             if name not in known
         ]
 
-    def _own(self, name: str) -> SweptTable:
+    def _own_table(self, name: str) -> SweptTable:
         table = schema.metadata.tables[name]
         subject = _subject(table, table, self._own_tables[name], "", what=name, column=_AGED_BY.get(name))
         if name == schema.job.name:
-            # Repeat the index's own condition, because SQLite doesn't see that the state implies it.
+            # Repeat the partial index's WHERE clause. Otherwise SQLite doesn't use the index.
             ended = schema.job.c.state.not_in([literal_column("'pending'"), literal_column("'running'")])
             states = tuple((schema.job.c.state == literal_column(f"'{state}'"), ended) for state in SWEPT_STATES)
             return replace(subject, branches=states, ended=(schema.job.c.finished_at, FINISHED_SINCE))
         return subject
 
-    def _running(self, subject: SweptTable, overrides: Mapping[str, str]) -> SweptTable:
+    def _with_override(self, subject: SweptTable, overrides: Mapping[str, str]) -> SweptTable:
         text = overrides.get(subject.name)
         window, violation = overridden(subject.name, subject.window, text, self._floors.get(subject.name, ()))
         return replace(subject, declared=subject.window, window=window, violation=violation)
@@ -242,7 +245,7 @@ def _subject(
     )
 
 
-def _kept(source: SweptTable) -> SweptTable:
+def _archive_table(source: SweptTable) -> SweptTable:
     """Return the archive table with its own retention, `keep`."""
     archive = source.archive
     assert archive is not None

@@ -27,7 +27,7 @@ PAGE_SIZE = 5_000
 """The number of keys per query. It is large, because without an index each query scans the whole table."""
 
 
-class Place(NamedTuple):
+class Cursor(NamedTuple):
     """A pagination cursor: the last row's raw timestamp, and its key if known."""
 
     at: Any
@@ -35,20 +35,20 @@ class Place(NamedTuple):
 
 
 class Page(NamedTuple):
-    """One page of expired rows, oldest first: their primary keys, and their raw timestamps in `places`."""
+    """One page of expired rows, oldest first: their primary keys, and their raw timestamps in `times`."""
 
     keys: list[Key]
-    places: list[Any]
+    times: list[Any]
     full: bool
     """Whether more rows may follow."""
 
-    def place(self, number: int) -> Place:
+    def cursor_after(self, number: int) -> Cursor:
         """Return the cursor after the first `number` rows, where the next query begins."""
-        return Place(self.places[number - 1], self.keys[number - 1])
+        return Cursor(self.times[number - 1], self.keys[number - 1])
 
 
 def find_due(
-    conn: Connection, db: SqlContext, subject: SweptTable, branch: int, after: Place | None, limit: int = PAGE_SIZE
+    conn: Connection, db: SqlContext, subject: SweptTable, branch: int, after: Cursor | None, limit: int = PAGE_SIZE
 ) -> Page:
     """Return the oldest expired rows that match `subject.branches[branch]`, after the cursor `after`.
 
@@ -58,16 +58,16 @@ def find_due(
     assert time is not None
     due = _due(db, subject, branch, database_now(conn, db))
     if after is not None:
-        due += _behind(db, subject, after)
+        due += _after_cursor(db, subject, after)
     labels = [column.label(f"rl_key{n}") for n, column in enumerate(subject.keys)]
     rows = conn.execute(
-        sa.select(db.dialect.aging.place(time).label("rl_place"), *labels)
+        sa.select(db.dialect.time_columns.as_cursor(time).label("rl_time"), *labels)
         .where(*due)
         .order_by(time, *subject.keys)
         .limit(limit)
     ).all()
     keys = [tuple(getattr(row, label.name) for label in labels) for row in rows]
-    return Page(keys, [row.rl_place for row in rows], len(rows) == limit)
+    return Page(keys, [row.rl_time for row in rows], len(rows) == limit)
 
 
 def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:
@@ -151,11 +151,11 @@ def _due(db: SqlContext, subject: SweptTable, branch: int, now: datetime) -> lis
     return [*subject.branches[branch], *subject.when, *subject.old(db, now)]
 
 
-def _behind(db: SqlContext, subject: SweptTable, after: Place) -> list[ColumnElement[bool]]:
+def _after_cursor(db: SqlContext, subject: SweptTable, after: Cursor) -> list[ColumnElement[bool]]:
     """Return the keyset pagination conditions for rows after the cursor. The first allows an index range scan."""
     time = subject.time
     assert time is not None
-    at = db.dialect.aging.at_place(time, after.at)
+    at = db.dialect.time_columns.from_cursor(time, after.at)
     if after.key is None:
         return [time >= at]
     values = [sa.bindparam(None, value, type_=c.type) for c, value in zip(subject.keys, after.key, strict=True)]
@@ -172,4 +172,4 @@ def reclaim(conn: Connection, db: SqlContext) -> tuple[int, bool]:
     if not db.dialect.one_writer:
         return 0, False
     with db.transaction(conn):
-        return db.dialect.aging.reclaim(conn, PAGES)
+        return db.dialect.time_columns.reclaim(conn, PAGES)

@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, TargetFailed, move
 from rowlock.features.retention.reports import SweepReport, TableSweep
-from rowlock.features.retention.sql import BATCH, Page, Place, find_due, key_of, remove, rows_of
+from rowlock.features.retention.sql import BATCH, Cursor, Page, find_due, key_of, remove, rows_of
 from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.model.error_text import error_class
@@ -32,7 +32,10 @@ Blocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 DELETE_CHUNK = 100
 """The number of rows per DELETE. It takes a few milliseconds, so it doesn't hold up claims."""
 FASTEST, SLOWEST = 3_000, 2_200
-"""The bounds of the deletion rate, in rows per second. Within them, a pause is 3 times as long as its DELETE."""
+"""The max and min deletion rate, in rows per second.
+
+Within these, a sweep sleeps 3 times as long as each DELETE took.
+"""
 TRIES = 3
 """How often a DELETE is tried if it deadlocks."""
 MAX_REFUSED = 20
@@ -56,14 +59,14 @@ class Scan:
         self.branch = branch
         self.name = f"{subject.name}#{branch}"
         at = position.get(self.name)
-        self.after = None if at is None else Place(at, None)
+        self.after = None if at is None else Cursor(at, None)
         self.ended = False
         self.refused = 0
         """The number of consecutive rows that failed, not counting constraint violations."""
         self.swept = 0
         self.skipped = 0
 
-    def advance(self, after: Place, *, swept: int, skipped: int) -> None:
+    def advance(self, after: Cursor, *, swept: int, skipped: int) -> None:
         """Move past a batch, and count its rows."""
         self.swept += swept
         self.skipped += skipped
@@ -156,7 +159,7 @@ class Sweep:
                 raise
             scan.end()
             cause = error.__cause__ if isinstance(error, TableFailed) else None
-            self._note(scan, f"failed with {_named(cause or error)}, and is left until the next sweep")
+            self._record_error(scan, f"failed with {_error_classes(cause or error)}, and is left until the next sweep")
 
     async def _page(self, scan: Scan) -> None:
         page: Page = await self._read(find_due, scan.subject, scan.branch, scan.after)
@@ -165,7 +168,7 @@ class Sweep:
                 return
             keys = page.keys[start : start + BATCH]
             gone = await self._batch(scan, keys)
-            scan.advance(page.place(start + len(keys)), swept=gone, skipped=len(keys) - gone)
+            scan.advance(page.cursor_after(start + len(keys)), swept=gone, skipped=len(keys) - gone)
         if not page.full:
             scan.end()
 
@@ -192,8 +195,11 @@ class Sweep:
             try:
                 rows = await self._blocking(partial(_apply_guard, guard, rows))
             except GuardFailed as failure:
-                name, why = getattr(guard, "__qualname__", type(guard).__name__), _named(failure.__cause__ or failure)
-                self._note(scan, f"guard {name} failed with {why}; the rows of its batch stay")
+                name, why = (
+                    getattr(guard, "__qualname__", type(guard).__name__),
+                    _error_classes(failure.__cause__ or failure),
+                )
+                self._record_error(scan, f"guard {name} failed with {why}; the rows of its batch stay")
                 return []
         return [key_of(scan.subject, row) for row in rows]
 
@@ -209,7 +215,7 @@ class Sweep:
                     if self._db.dialect.errors.is_conflict(error) and left:
                         continue
                 if len(keys) == 1:
-                    self._keep(scan, error.__cause__ if isinstance(error, TargetFailed) else error)
+                    self._skip_row(scan, error.__cause__ if isinstance(error, TargetFailed) else error)
                     return 0
                 break
             else:
@@ -221,11 +227,11 @@ class Sweep:
         half = len(keys) // 2
         return await self._take(scan, keys[:half]) + await self._take(scan, keys[half:])
 
-    def _keep(self, scan: Scan, error: BaseException | None) -> None:
+    def _skip_row(self, scan: Scan, error: BaseException | None) -> None:
         """Report a row that can't be deleted. Raise `TableFailed` after too many consecutive failures."""
         assert error is not None
         scan.count_failure(error)
-        self._note(scan, f"keeps a due row, because its deletion or copy failed with {_named(error)}")
+        self._record_error(scan, f"keeps a due row, because its deletion or copy failed with {_error_classes(error)}")
 
     async def _take_all(self, scan: Scan, keys: Sequence[Key]) -> int:
         subject, args = scan.subject, (scan.subject, scan.branch, keys, self._turn)
@@ -238,7 +244,7 @@ class Sweep:
         else:
             moved = await self._blocking(lambda: self._db.run(move, *args, target))
         for _ in range(moved.taken):
-            self._note(
+            self._record_error(
                 scan,
                 f"keeps a due row, because the archive {subject.archive.table.fullname!r} has another row with its key",
             )
@@ -258,19 +264,19 @@ class Sweep:
         dialect = self._db.dialect
         return is_outage(self._db, error) or (dialect.one_writer and dialect.errors.is_lock_timeout(error))
 
-    def _note(self, scan: Scan, what: str) -> None:
+    def _record_error(self, scan: Scan, what: str) -> None:
         self._errors[f"table {scan.subject.name!r} of database {self._db.name!r} {what}"] += 1
 
 
 def _apply_guard(guard: Guard, rows: list[Any]) -> list[Any]:
     """Return the rows that the guard allows to be deleted, in their order. Raise `GuardFailed`."""
     try:
-        return _chosen(guard(tuple(rows)), rows)
+        return _checked_guard_result(guard(tuple(rows)), rows)
     except BaseException as error:  # a user's code: even its SystemExit must not end the sweeper
         raise GuardFailed from error
 
 
-def _chosen(answer: Any, rows: list[Any]) -> list[Any]:
+def _checked_guard_result(answer: Any, rows: list[Any]) -> list[Any]:
     if answer is None:
         raise TypeError("a guard returns the rows that may be deleted, and this one returned None")
     chosen = {id(row) for row in answer}
@@ -280,7 +286,7 @@ def _chosen(answer: Any, rows: list[Any]) -> list[Any]:
     return allowed
 
 
-def _named(error: BaseException) -> str:
+def _error_classes(error: BaseException) -> str:
     """Return the class names of the error and its driver error. Omit the message, which could contain row data."""
     original: object = getattr(error, "orig", None)
     name = error_class(error)

@@ -47,7 +47,7 @@ def peek(conn: Connection, db: SqlContext, every: timedelta, token: str | None =
         return 0.0, None
     now = database_now(conn, db)
     waits = [0.0]
-    # A time too far ahead was written by a clock that was wrong: ignore it.
+    # Ignore a time that is too far in the future, because a wrong clock wrote it.
     if row.next_at is not None and now < row.next_at <= now + every:
         waits.append((row.next_at - now).total_seconds())
     is_own = token is not None and row.token == token
@@ -58,7 +58,7 @@ def peek(conn: Connection, db: SqlContext, every: timedelta, token: str | None =
 
 def take(conn: Connection, db: SqlContext, token: str, every: timedelta, *, early: bool = False) -> SweepLease | None:
     """Take the sweep lease if it is free and a sweep is due, else return None. `early` ignores the schedule."""
-    _make(conn)
+    _ensure_row(conn)
     now, limit = db.dialect.now(db), db.dialect.plus_ms
     free = (
         f"(token = :token OR lease_expires_at IS NULL OR lease_expires_at <= {now}"
@@ -99,7 +99,7 @@ def release(conn: Connection, db: SqlContext, turn: SweepLease, pause: timedelta
     conn.execute(statement, {"token": turn.token, "position": stored} | db.now_params())
 
 
-def _make(conn: Connection) -> None:
+def _ensure_row(conn: Connection) -> None:
     if conn.execute(select(schema.sweep.c.name).where(schema.sweep.c.name == NAME)).first() is not None:
         return
     with suppress(IntegrityError):  # another process created it first

@@ -65,7 +65,7 @@ class Sweeper(Service):
         """Wait one minute, then sweep periodically until cancelled."""
         # Spread the sweeps of many schemas, which share their connections.
         first_s = FIRST_S + (0 if self.db.tenant is None else random.uniform(0, LONGEST_PAUSE_S))  # noqa: S311
-        self.health.rests(first_s)
+        self.health.record_idle(first_s)
         await asyncio.sleep(first_s)
         await super().run()
 

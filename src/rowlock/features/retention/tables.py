@@ -56,24 +56,24 @@ class SweptTable:
         ids = None
         if len(self.keys) == 1 and isinstance(self.keys[0].type, sa.Integer) and all(type(k[0]) is int for k in keys):
             ids = f"{db.dialect.quoted(self.keys[0].name)} {db.dialect.in_ids([key[0] for key in keys])}"
-        return db.dialect.aging.in_keys(ids, self.keys, keys)
+        return db.dialect.time_columns.in_keys(ids, self.keys, keys)
 
     def these(
         self, db: SqlContext, keys: Sequence[Key], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
         """Return the conditions for rows with these keys that also match `conditions`."""
-        without_index = db.dialect.aging.without_index(self.keys, conditions) if conditions else []
+        without_index = db.dialect.time_columns.without_index(self.keys, conditions) if conditions else []
         return [self.in_keys(db, keys), *without_index]
 
     def old(self, db: SqlContext, now: datetime) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that are old enough."""
         assert self.window is not None
         assert self.time is not None
-        aging = db.dialect.aging
-        conditions = aging.old(self.time, _back(now, self.window))
+        time_columns = db.dialect.time_columns
+        conditions = time_columns.old(self.time, _cutoff(now, self.window))
         if self.ended is not None:
             column, span = self.ended
-            conditions.append(column <= aging.moment(column, _back(now, span)))
+            conditions.append(column <= time_columns.moment(column, _cutoff(now, span)))
         return conditions
 
 
@@ -88,7 +88,7 @@ class ArchiveTarget:
     keep: timedelta | None
 
 
-def _back(now: datetime, span: timedelta) -> datetime:
+def _cutoff(now: datetime, span: timedelta) -> datetime:
     try:
         return now - span
     except OverflowError:  # the result would be before year 1, which a test clock can cause

@@ -1,1 +1,1 @@
-"""Schedules: enqueue a job at the minutes of its cron expression."""
+"""Schedules: enqueue jobs by cron expression or interval."""

@@ -99,7 +99,7 @@ def declared_error(name: str) -> InvalidState:
 
 
 def create(conn: Connection, db: Database, definition: Definition, start: datetime | None = None) -> None:
-    """Store a declared schedule if it is missing. It begins at an alias's cursor, else at `start` or now."""
+    """Store a declared schedule if it is missing. Its cursor is copied from an alias, else it is `start` or now."""
     aliases = sql.lock(conn, definition.names[1:])
     if is_changed(definition, aliases) or sql.lock_or_create(conn, db, definition.name) is not None:
         return

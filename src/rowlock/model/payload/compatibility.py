@@ -101,7 +101,8 @@ def _leaf_fits(old: Any, new: Any) -> bool:
             return set(old[1]) <= set(new[1])
         case "literal", "str" | "int":
             return json_types(old) == json_types(new)
-        case "pydantic", "pydantic" if old[1] in ("Url", "MultiHostUrl"):  # pydantic 2.10 gave each URL type a class
+        # Pydantic 2.10 split these into one class per URL type.
+        case "pydantic", "pydantic" if old[1] in ("Url", "MultiHostUrl"):
             return new[1].endswith(("Url", "Dsn"))
         case _:
             return old == new

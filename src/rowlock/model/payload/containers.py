@@ -101,19 +101,19 @@ def fixed_tuple_shape(items: Sequence[Shape]) -> Shape:
             raise wrong_kind("a tuple", value)
         if len(value) != size:
             raise TypeMismatch(f"needs a tuple of {size} items, not of {len(value)}")
-        return each_item(_own, [(item.encode, part) for item, part in zip(items, value, strict=True)])
+        return each_item(_convert_pair, [(item.encode, part) for item, part in zip(items, value, strict=True)])
 
     def decode(raw: Any) -> Any:
         if type(raw) is not list:
             raise wrong_json("an array", raw)
         if len(raw) != size:
             raise TypeMismatch(f"needs an array of {size} items, found {len(raw)}")
-        return tuple(each_item(_own, [(item.decode, part) for item, part in zip(items, raw, strict=True)]))
+        return tuple(each_item(_convert_pair, [(item.decode, part) for item, part in zip(items, raw, strict=True)]))
 
     return Shape("tuple", encode, decode, lambda outer: ["tuple", [item.schema(outer) for item in items]])
 
 
-def _own(pair: tuple[_Convert, Any]) -> Any:
+def _convert_pair(pair: tuple[_Convert, Any]) -> Any:
     convert, value = pair
     return convert(value)
 

@@ -67,10 +67,10 @@ class TypeMismatch(Exception):  # noqa: N818  # it never leaves the codec, which
 
 
 def wrong_kind(needed: str, value: object) -> TypeMismatch:
-    """Return the error for a value that has another type than declared."""
+    """Return the error for a value that doesn't have the declared type."""
     return TypeMismatch(f"needs {needed}, not a value of type {type(value).__qualname__}")
 
 
 def wrong_json(needed: str, raw: object) -> TypeMismatch:
-    """Return the error for a piece of a payload that has another JSON type than the schema says."""
+    """Return the error for a stored value whose JSON type doesn't match the schema."""
     return TypeMismatch(f"needs {needed}, found {_JSON_NAMES.get(type(raw), 'something else')}")

@@ -140,7 +140,7 @@ class _Sections(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Settings(_Sections, frozen=True, kw_only=True):
-    """The settings of a deployment, complete with their defaults."""
+    """The settings of a deployment, including defaults."""
 
     origin: str = "settings"
     """The path of the settings file, or "settings" if the settings were passed in code."""

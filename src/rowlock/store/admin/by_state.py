@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 NEAR = 5_000
 """How many ids past the cursor are scanned by primary key before switching to the state's index."""
 _MAX_RANGES = 4
-"""`newest` switches to the state's index when a range of `NEAR` ids fills less than 1 / `_MAX_RANGES` of the page."""
+"""`newest` switches to the state's index if filling the page would take more ranges of `NEAR` ids than this."""
 
 _id: ColumnElement[int] = column("id", BigInteger)
 _sorted = _id + literal_column("0")
@@ -32,7 +32,7 @@ DEAD_LETTER_STATES = frozenset({State.DEAD, State.BLOCKED, State.CANCELLED})
 def newest(
     conn: Connection, db: SqlContext, state: State, wanted: Sequence[ColumnElement[bool]], *, before: int, limit: int
 ) -> list[int]:
-    """Return the greatest `limit` ids below `before` of matching records in this state."""
+    """Return the ids of the newest `limit` matching jobs in this state, below the id `before`."""
     if _in_order(db, state):
         return _ids(conn, by_index(db, state), [_id < before, *wanted], _id.desc(), limit)
     top = _end(conn, _id < before, _id.desc())
@@ -52,7 +52,7 @@ def newest(
 def oldest(
     conn: Connection, db: SqlContext, state: State, wanted: Sequence[ColumnElement[bool]], *, after: int, limit: int
 ) -> list[int]:
-    """Return the least `limit` ids above `after` of matching records in this state."""
+    """Return the ids of the oldest `limit` matching jobs in this state, above the id `after`."""
     if _in_order(db, state):
         return _ids(conn, by_index(db, state), [_id > after, *wanted], _id.asc(), limit)
     bottom = _end(conn, _id > after, _id.asc())

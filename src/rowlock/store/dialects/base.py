@@ -57,7 +57,7 @@ class Dialect(ABC):
     begin_snapshot: ClassVar[tuple[str, ...]] = ("BEGIN",)
     """The statements that begin a snapshot transaction, which doesn't block writers."""
     begin: ClassVar[str] = "BEGIN"
-    aging: ClassVar[TimeColumns] = TimeColumns()  # SQL for timestamp columns in users' tables
+    time_columns: ClassVar[TimeColumns] = TimeColumns()  # SQL for timestamp columns in users' tables
     due_hint: ClassVar[str] = ""
     """The index hint for queries on pending jobs. It follows the table name."""
     index_hints: ClassVar[IndexHints] = IndexHints()
@@ -109,7 +109,7 @@ class Dialect(ABC):
     def levels(
         self, conn: Connection, db: DialectContext, source: Source, wait_keys: Sequence[str], after: int
     ) -> Iterator[Level]:
-        """Yield the earliest job at each priority above `after`, for each `wait_key` value, most urgent first.
+        """Yield the earliest job of each priority greater than `after`, for each `wait_key`, most urgent first.
 
         Stop at a wait key's first due job. Yield nothing for a paused queue.
         """
@@ -140,7 +140,7 @@ class Dialect(ABC):
         raise NotImplementedError
 
     def take_limit_lock(self, conn: Connection, db: DialectContext) -> None:  # noqa: B027 - SQLite's write lock is enough
-        """Take the lock of `limit_lock` in an open transaction, without changing a setting of the session."""
+        """Take the limit lock in an open transaction. Unlike `limit_lock`, this changes no session setting."""
 
     @abstractmethod
     def limit_lock(self, conn: Connection, db: DialectContext) -> AbstractContextManager[None]:

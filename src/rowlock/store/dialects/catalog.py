@@ -24,7 +24,7 @@ class CatalogHooks(ABC):
     has_schemas: ClassVar[bool] = True
 
     def test_schema(self, url: URL, schema: str | None) -> str | None:
-        """Return the schema to use instead of `schema` in the test database at `url`."""
+        """Return the schema that the test kit uses instead of `schema`, in the test database at `url`."""
         return schema if self.has_schemas else None
 
     def misplaced(self, conn: Connection, db: DialectContext, tables: Sequence[str], *, own: bool) -> str | None:

@@ -138,8 +138,11 @@ CAN_EXPIRE = "state = 'pending' AND expires_at IS NOT NULL"
 """The condition of the partial index `rowlock_job_expiry`."""
 
 BY_VERSION = "state = 'pending' AND length(job) >= 0"
-"""The condition of the partial index `rowlock_job_version`. The second half is always true. It keeps a planner with
-old statistics from using this index for claims."""
+"""The condition of the partial index `rowlock_job_version`.
+
+Its second term is always true. Claims omit that term, so a planner with stale statistics can't pick this index for
+them.
+"""
 
 PENDING_VERSIONS = text(f"""
 WITH RECURSIVE version(id, job, fingerprint) AS (

@@ -77,14 +77,14 @@ class EnqueueHooks(ABC):
         return self.find_active(conn, jobs, keys)
 
     @contextmanager
-    def needs_key_lock(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
+    def lock_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
         """Lock these keys, so that only one caller at a time checks and inserts them.
 
         A connection of Rowlock's own holds the lock. Raises `EnqueueBusy`.
         """
         yield
 
-    def place(self, conn: Connection, db: DialectContext) -> object:
+    def tables_id(self, conn: Connection, db: DialectContext) -> object:
         """Return a cheap identifier of the tables that the caller's session resolves to, to detect a schema switch."""
         return None
 

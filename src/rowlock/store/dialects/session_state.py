@@ -70,7 +70,7 @@ class PostgreSQLSessionState(SessionState):
     """Session settings on PostgreSQL. The reset avoids DISCARD ALL, which would drop prepared statements."""
 
     irreversible = re.compile(r"(^|;)\s*(PREPARE|LOAD)\b", re.IGNORECASE)
-    reset_undoes_listeners = True  # pg_settings doesn't list custom variables such as `app.tenant`
+    reset_undoes_listeners = True  # custom variables such as `app.tenant` are lost: pg_settings omits them
 
     _LOOKUP = "current_setting('search_path'), current_setting('role')"
     _RESET = """

@@ -49,26 +49,26 @@ class TimeColumns:
         return column <= now
 
     def changed(self, column: Column[Any], to: Any) -> Any:
-        """Return the value that postpones a row until `to`."""
+        """Return the value to assign to the column, to postpone a row until `to`."""
         return to
 
     def old(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
         """Return the conditions for timestamps up to `at`. The first condition can use the column's index."""
         return [column <= self.moment(column, at)]
 
-    def elsewhere(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
+    def other_format_ranges(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
         """Return extra index ranges that may hold times up to `at`, in formats that don't sort chronologically."""
         return []
 
-    def place(self, column: Column[Any]) -> ColumnElement[Any]:
+    def as_cursor(self, column: Column[Any]) -> ColumnElement[Any]:
         """Return the column as a pagination cursor. It is cast to text, because drivers can't parse 'infinity'."""
         return sa.cast(column, sa.String()) if is_native(column) else column
 
-    def at_place(self, column: Column[Any], place: Any) -> ColumnElement[Any]:
-        """Convert a cursor read with `place` to a value that can be compared with the column."""
+    def from_cursor(self, column: Column[Any], cursor: Any) -> ColumnElement[Any]:
+        """Convert a cursor read with `as_cursor` to a value that can be compared with the column."""
         if not is_native(column):
-            return sa.bindparam(None, place, type_=column.type)
-        return sa.cast(sa.literal(place, sa.String()), _Aware)
+            return sa.bindparam(None, cursor, type_=column.type)
+        return sa.cast(sa.literal(cursor, sa.String()), _Aware)
 
     def in_keys(self, ids: str | None, columns: Sequence[Column[Any]], keys: Sequence[Key]) -> ColumnElement[bool]:
         """Return a condition that matches these primary keys and uses the primary key index.
@@ -85,14 +85,14 @@ class TimeColumns:
     def without_index(
         self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
-        """Wrap the conditions that accompany `in_keys`, so that the planner doesn't scan the timestamp index.
+        """Wrap extra conditions in a CASE, so that a query with `in_keys` uses the primary key and no other index.
 
-        A list of composite keys can't use the primary key index, so its conditions stay unwrapped.
+        With a composite key, return them unchanged: the primary key doesn't help there, so the other indexes must.
         """
-        return [_opaque(conditions)] if len(columns) == 1 else list(conditions)
+        return [_hide_from_planner(conditions)] if len(columns) == 1 else list(conditions)
 
     def in_tuples(self, columns: Sequence[Column[Any]], keys: Sequence[Key]) -> ColumnElement[bool]:
-        """Return `in_keys` for keys of several columns."""
+        """Return a condition that matches these composite primary keys."""
         return sa.tuple_(*columns).in_(keys)
 
     def reclaim(self, conn: Connection, pages: int) -> tuple[int, bool]:
@@ -100,7 +100,7 @@ class TimeColumns:
         return 0, False
 
 
-class MySQLAging(TimeColumns):
+class MySQLTimeColumns(TimeColumns):
     """Timestamp SQL for MySQL and MariaDB, which can use an index to compare a datetime column with a string."""
 
     def moment(self, column: Column[Any], at: datetime) -> ColumnElement[Any]:
@@ -108,23 +108,23 @@ class MySQLAging(TimeColumns):
             return _by_type(column, at)
         return sa.literal(at.astimezone(UTC).replace(tzinfo=None).isoformat(" ", "microseconds"), sa.String())
 
-    def at_place(self, column: Column[Any], place: Any) -> ColumnElement[Any]:
-        return sa.bindparam(None, place, type_=sa.String() if is_native(column) else column.type)
+    def from_cursor(self, column: Column[Any], cursor: Any) -> ColumnElement[Any]:
+        return sa.bindparam(None, cursor, type_=sa.String() if is_native(column) else column.type)
 
-    def place(self, column: Column[Any]) -> ColumnElement[Any]:
+    def as_cursor(self, column: Column[Any]) -> ColumnElement[Any]:
         return sa.cast(column, sa.CHAR()) if is_native(column) else column
 
     def without_index(
         self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]
     ) -> list[ColumnElement[bool]]:
-        return [_opaque(conditions)]
+        return [_hide_from_planner(conditions)]
 
     def in_tuples(self, columns: Sequence[Column[Any]], keys: Sequence[Key]) -> ColumnElement[bool]:
         # Avoid `(a, b) IN (…)`. MariaDB would scan the whole table, and lock every row that it reads.
         return sa.or_(*(sa.and_(*(c == v for c, v in zip(columns, key, strict=True))) for key in keys))
 
 
-class SQLiteAging(TimeColumns):
+class SQLiteTimeColumns(TimeColumns):
     """Timestamp SQL for SQLite. The column's SQLAlchemy type defines the stored format, so values go through it."""
 
     def moment(self, column: Column[Any], at: datetime) -> ColumnElement[Any]:
@@ -137,14 +137,14 @@ class SQLiteAging(TimeColumns):
         """
         if not is_native(column):
             return column <= now
-        return sa.func.coalesce(_julian(column) <= _julian(now), sa.or_(column <= now, _is_none(column, now)))
+        return sa.func.coalesce(_julian(column) <= _julian(now), sa.or_(column <= now, _is_not_a_time(column, now)))
 
     def changed(self, column: Column[Any], to: Any) -> Any:
         """Return the new timestamp, but keep an unparsable value so that the user can fix it."""
         if not is_native(column):
             return to
         new = sa.literal(to, column.type)
-        return sa.case((_is_none(column, new), column), else_=new)
+        return sa.case((_is_not_a_time(column, new), column), else_=new)
 
     def old(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
         """Return the conditions for timestamps up to `at`, excluding unparsable values such as "18.12.2026"."""
@@ -154,11 +154,11 @@ class SQLiteAging(TimeColumns):
         julian = _julian(self.moment(column, at))
         return [*found, sa.func.coalesce(_julian(column) <= julian, julian.is_(None))]
 
-    def elsewhere(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
+    def other_format_ranges(self, column: Column[Any], at: datetime) -> list[ColumnElement[bool]]:
         """Return the index ranges for positive UTC offsets, for a "T" separator, and for unparsable values."""
         if not is_native(column):
             return []
-        latest = at + EAST
+        latest = at + EASTERNMOST_ZONE
         day = latest.astimezone(UTC).date().isoformat()
         ahead = sa.and_(column > self.moment(column, at), column <= self.moment(column, latest))
         first, last = (sa.literal(f"{day}{mark}", sa.String()) for mark in "TU")
@@ -169,11 +169,11 @@ class SQLiteAging(TimeColumns):
         others = [column.between(year, last_year), column > century]
         return [ahead, column.between(first, last), *others]
 
-    def place(self, column: Column[Any]) -> ColumnElement[Any]:
+    def as_cursor(self, column: Column[Any]) -> ColumnElement[Any]:
         return sa.type_coerce(column, AS_STORED)
 
-    def at_place(self, column: Column[Any], place: Any) -> ColumnElement[Any]:
-        return sa.bindparam(None, place, type_=AS_STORED)
+    def from_cursor(self, column: Column[Any], cursor: Any) -> ColumnElement[Any]:
+        return sa.bindparam(None, cursor, type_=AS_STORED)
 
     def reclaim(self, conn: Connection, pages: int) -> tuple[int, bool]:
         if conn.exec_driver_sql("PRAGMA auto_vacuum").scalar_one() != INCREMENTAL:
@@ -188,7 +188,7 @@ class SQLiteAging(TimeColumns):
         return max(0, before - after) * size, 0 < after < before
 
 
-EAST = timedelta(hours=14)
+EASTERNMOST_ZONE = timedelta(hours=14)
 """The time zone that is furthest ahead of UTC."""
 INCREMENTAL = 2
 """SQLite's number for `auto_vacuum = INCREMENTAL`."""
@@ -199,14 +199,17 @@ def _julian(instant: ColumnElement[Any]) -> ColumnElement[Any]:
     return sa.func.julianday(instant)
 
 
-def _is_none(column: Column[Any], like: ColumnElement[Any]) -> ColumnElement[bool]:
-    """Return the condition that the value isn't a timestamp. `like` is a valid value in the column's format."""
+def _is_not_a_time(column: Column[Any], like: ColumnElement[Any]) -> ColumnElement[bool]:
+    """Return the condition that the column holds a value that SQLite can't parse as a time.
+
+    `like` is a time in the column's own format. If SQLite can't parse that either, the condition is false.
+    """
     begins_with_year = column.op("GLOB", is_comparison=True)(sa.literal("[0-9][0-9][0-9][0-9][-0-9]*", sa.String()))
     text = sa.and_(sa.func.typeof(column) == sa.literal("text", sa.String()), begins_with_year)
     return sa.and_(column.is_not(None), _julian(column).is_(None), _julian(like).is_not(None), sa.not_(text))
 
 
-def _opaque(conditions: Sequence[ColumnElement[bool]]) -> ColumnElement[bool]:
+def _hide_from_planner(conditions: Sequence[ColumnElement[bool]]) -> ColumnElement[bool]:
     return sa.case((sa.and_(*conditions), 1), else_=0) == sa.literal_column("1")
 
 

@@ -91,13 +91,13 @@ class Capacity:
     def _limits(self) -> dict[str, LimitValues]:
         return read_numbers(self._conn)
 
-    def _numbers(self, limit: str) -> LimitValues:
+    def _values_of(self, limit: str) -> LimitValues:
         """Return a limit's values. A limit that no worker has declared yet has a concurrency of 0."""
         return self._limits.get(limit.partition(":")[0], _UNKNOWN)
 
     def look_up(self, limits: Iterable[str | None]) -> None:
         """Load the start counts of these rate limits, unless they are cached."""
-        new = {name for name in limits if name and name not in self._starts and self._numbers(name).rate is not None}
+        new = {name for name in limits if name and name not in self._starts and self._values_of(name).rate is not None}
         hashes = {self._window(name): name for name in new}
         self._starts |= dict.fromkeys(new, (0, None))
         for start in range(0, len(hashes), self._db.dialect.max_batch):
@@ -118,7 +118,7 @@ class Capacity:
         """Return how many more records with this lock and limit can start."""
         left = NO_LIMIT if lock is None else 1 - self._in_work["lock", lock]
         if limit is not None:
-            numbers = self._numbers(limit)
+            numbers = self._values_of(limit)
             if numbers.concurrency is not None:
                 left = min(left, numbers.concurrency - self._in_work["limit", limit])
             if numbers.rate is not None:
@@ -130,7 +130,7 @@ class Capacity:
         self.look_up([limit])
         if self.left(None, limit):
             return None
-        numbers, running = self._numbers(limit), self._in_work["limit", limit]
+        numbers, running = self._values_of(limit), self._in_work["limit", limit]
         if numbers is _UNKNOWN:
             return "no worker has started yet that declares it"
         if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
@@ -164,7 +164,7 @@ class Capacity:
         """Return when an exhausted rate limit allows the next start, `NEVER` for a limit set to 0, or else None."""
         if limit is None:
             return None
-        numbers = self._numbers(limit)
+        numbers = self._values_of(limit)
         if 0 in (numbers.concurrency, numbers.rate):
             return NEVER
         if numbers.rate is None or self._starts[limit][0] < numbers.rate:
@@ -173,7 +173,7 @@ class Capacity:
 
     def started(self, limits: Iterable[str | None]) -> None:
         """Record job starts for rate limiting, and delete expired entries."""
-        started = Counter(name for name in limits if name and self._numbers(name).rate is not None)
+        started = Counter(name for name in limits if name and self._values_of(name).rate is not None)
         if not started:
             return
         dialect, params = self._db.dialect, self._db.now_params()
@@ -182,14 +182,15 @@ class Capacity:
         self._conn.execute(
             text(f"INSERT INTO rowlock_rate (limit_hash, until, starts) VALUES (:limit_hash, {until}, :starts)"),
             [
-                {"limit_hash": self._window(name), "every_ms": self._numbers(name).every_ms, "starts": starts} | params
+                {"limit_hash": self._window(name), "every_ms": self._values_of(name).every_ms, "starts": starts}
+                | params
                 for name, starts in started.items()
             ],
         )
 
     def _window(self, limit: str) -> str:
         """Return the key of a rate limit's window. Changing `every` starts a new window."""
-        return digest(f"{self._numbers(limit).every_ms}:{limit}").hex()
+        return digest(f"{self._values_of(limit).every_ms}:{limit}").hex()
 
 
 _UNKNOWN = LimitValues(concurrency=0, rate=None, every_ms=None)

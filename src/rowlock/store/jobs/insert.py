@@ -107,7 +107,7 @@ class Insertion:
         """Whether any deduplication key is still neither found nor inserted."""
         return bool(self._keyed)
 
-    # --- the three ways to write --------------------------------------------------------------------------
+    # --- entry points -------------------------------------------------------------------------------------
 
     def write_alone(self, conn: Connection) -> None:
         """Write on Rowlock's own connection. Can be called again after a conflict."""
@@ -143,20 +143,22 @@ class Insertion:
         dialect, names = self._db.dialect, self._job.names
         while self._keyed:
             missing = sorted(self._keyed)
-            with dialect.enqueue.needs_key_lock(own, self._db, names[0], missing):
+            with dialect.enqueue.lock_keys(own, self._db, names[0], missing):
                 active = dialect.enqueue.find_active_nowait(own, names, missing)
                 try:
                     if active is None:  # a key has an uncommitted enqueue, maybe the caller's own
-                        self._learn(dialect.enqueue.find_own(conn, names, missing))
+                        self._record_duplicates(dialect.enqueue.find_own(conn, names, missing))
                     else:
-                        self._learn_outside(conn, active)
-                        self._learn(self._recent(own, sorted(self._keyed)))
+                        self._record_committed_duplicates(conn, active)
+                        self._record_duplicates(self._recent(own, sorted(self._keyed)))
                         self._insert_keyed(conn, own)
                 except DBAPIError as error:
                     return error
             if active is None and len(self._keyed) == len(missing):
-                self._learn_outside(conn, dialect.enqueue.find_active_waiting(own, self._db, names, missing))
-            self._refuse_late()
+                self._record_committed_duplicates(
+                    conn, dialect.enqueue.find_active_waiting(own, self._db, names, missing)
+                )
+            self._raise_after_deadline()
         return None
 
     def remove_duplicates(self, own: Connection, conn: Connection) -> DBAPIError | None:
@@ -166,7 +168,7 @@ class Insertion:
         """
         recent = self._recent(own, sorted(row.key for row in self._rows if row.key and row.nonce in self._ids))
         try:
-            self._take_back(conn, recent)
+            self._delete_late_duplicates(conn, recent)
         except DBAPIError as error:
             return error
         return None
@@ -175,18 +177,18 @@ class Insertion:
 
     def _find_duplicates(self, conn: Connection) -> None:
         """Look for records that count as duplicates, without a lock."""
-        self._learn(self._db.dialect.enqueue.find_active(conn, self._job.names, sorted(self._keyed)))
-        self._learn(self._recent(conn, sorted(self._keyed)))
+        self._record_duplicates(self._db.dialect.enqueue.find_active(conn, self._job.names, sorted(self._keyed)))
+        self._record_duplicates(self._recent(conn, sorted(self._keyed)))
 
-    def _learn(self, active: Sequence[KeyedJob]) -> None:
+    def _record_duplicates(self, active: Sequence[KeyedJob]) -> None:
         for job in active:
             if self._keyed.pop(job.key, None) is not None:
                 self._found[job.key] = (job.id, State(job.state))
 
-    def _learn_outside(self, conn: Connection, active: Sequence[KeyedJob]) -> None:
+    def _record_committed_duplicates(self, conn: Connection, active: Sequence[KeyedJob]) -> None:
         """Record these jobs as duplicates, except those that the caller's transaction has cancelled."""
         own = freed(conn, self._db, [job.id for job in active])
-        self._learn([job for job in active if job.id not in own])
+        self._record_duplicates([job for job in active if job.id not in own])
 
     def _recent(self, conn: Connection, keys: Sequence[str]) -> Sequence[KeyedJob]:
         """Return the succeeded jobs with these keys within the `dedupe_for` window. Debounced keys are exempt."""
@@ -204,7 +206,7 @@ class Insertion:
                 self._find_duplicates(conn)
             looked = False
             self._insert_keyed(conn, conn)
-            self._refuse_late()
+            self._raise_after_deadline()
         self._insert(conn, self._plain)
         self._plain = []
 
@@ -228,9 +230,9 @@ class Insertion:
         made = [key for key, row in self._keyed.items() if row.nonce in self._ids]
         for key in made:
             self._found[key] = (self._ids[self._keyed.pop(key).nonce], State.PENDING)
-        self._take_back(conn, self._recent(looks, made))
+        self._delete_late_duplicates(conn, self._recent(looks, made))
 
-    def _take_back(self, conn: Connection, recent: Sequence[KeyedJob]) -> None:
+    def _delete_late_duplicates(self, conn: Connection, recent: Sequence[KeyedJob]) -> None:
         """Delete new records whose key turned out to belong to a succeeded record.
 
         Between the lookup and the insert, another job with the key can be enqueued and succeed. After the insert our
@@ -258,7 +260,7 @@ class Insertion:
             in_ids = self._db.dialect.in_ids(ids[start : start + CHUNK])
             conn.exec_driver_sql(f"DELETE FROM rowlock_job WHERE id {in_ids}")
 
-    def _refuse_late(self) -> None:
+    def _raise_after_deadline(self) -> None:
         if self._keyed and time.monotonic() >= self._deadline:
             raise EnqueueBusy(
                 f"job {self._job.name!r}: other enqueues of the same key kept conflicting for "

@@ -111,7 +111,8 @@ class _Claim:
             for wait_key in parked.keys() - {each.wait_key for each in front}:
                 delete_if_empty(self._conn, self._db, self._source.queue, wait_key)
             unparked = [each for each in front if each.wait_key == LIMITED]
-            if crowded := len(unparked) == window:  # unread limited jobs may sort before the remaining candidates
+            # The window is full, so an unread limited job may precede the later candidates: drop those.
+            if crowded := len(unparked) == window:
                 front = front[: front.index(unparked[-1]) + 1]
             chosen, blocked, misplaced, plain = self._choose(front, wanted)
             taken = self._take(chosen)

@@ -14,30 +14,30 @@ if TYPE_CHECKING:
     from rowlock.store.db import SqlContext
 
 
-def renew(conn: Connection, db: SqlContext, holds: Sequence[LeaseRef]) -> Renewal:
+def renew(conn: Connection, db: SqlContext, leases: Sequence[LeaseRef]) -> Renewal:
     """Renew all leases that are still valid. Locked rows are skipped."""
     renewed: set[int] = set()
-    for start in range(0, len(holds), db.dialect.max_batch):
-        part = [hold._asdict() for hold in holds[start : start + db.dialect.max_batch]]
+    for start in range(0, len(leases), db.dialect.max_batch):
+        part = [lease._asdict() for lease in leases[start : start + db.dialect.max_batch]]
         renewed |= db.dialect.fenced_update(conn, db, _extend(db), part)
-    rest = [hold for hold in holds if hold.id not in renewed]
+    rest = [lease for lease in leases if lease.id not in renewed]
     if not rest:
         return Renewal(renewed, set(), set())
-    busy = standing(conn, db, [(hold.id, hold.token) for hold in rest])
-    return Renewal(renewed, {hold.id for hold in rest} - busy, busy)
+    busy = valid_leases(conn, db, [(lease.id, lease.token) for lease in rest])
+    return Renewal(renewed, {lease.id for lease in rest} - busy, busy)
 
 
-def renew_one(conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
+def renew_one(conn: Connection, db: SqlContext, lease: LeaseRef) -> bool:
     """Renew one lease, waiting for the row lock. Return False if the lease is lost by then."""
-    return bool(db.dialect.fenced_update(conn, db, _extend(db), [hold._asdict()], wait=True))
+    return bool(db.dialect.fenced_update(conn, db, _extend(db), [lease._asdict()], wait=True))
 
 
 def verify_holds(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:
     """Return the ids of the (id, token) pairs that have lost their lease. Takes no lock."""
-    return {id_ for id_, _ in pairs} - standing(conn, db, pairs)
+    return {id_ for id_, _ in pairs} - valid_leases(conn, db, pairs)
 
 
-def standing(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:
+def valid_leases(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> set[int]:
     """Return the ids of the (id, token) pairs that are running, with this token and an unexpired lease."""
     tokens = dict(pairs)
     found: set[int] = set()

@@ -21,7 +21,7 @@ from rowlock.store.dialects.base import Dialect
 from rowlock.store.failed_attempts import MAX_FREE_REQUEUES, save_settled
 from rowlock.store.feature import Attached
 from rowlock.store.jobs.cancel_requests import cancel_requested
-from rowlock.store.jobs.renew import standing
+from rowlock.store.jobs.renew import valid_leases
 from rowlock.store.types import FencedUpdate, SettleResult
 
 if TYPE_CHECKING:
@@ -195,17 +195,17 @@ def _explain(
     repeated: bool,
 ) -> list[SettleResult]:
     rest = [(s.id, s.token) for s in settlements if s.id not in done]
-    busy = standing(conn, db, rest) if rest else set[int]()
+    busy = valid_leases(conn, db, rest) if rest else set[int]()
     own = _already_settled(conn, db, [pair for pair in rest if pair[0] not in busy]) if repeated else {}
-    verdicts: list[SettleResult] = []
+    results: list[SettleResult] = []
     for settlement in settlements:
         id_ = settlement.id
         if id_ in done or id_ in own:
             turned = id_ in cancelled if id_ in done else own[id_] == State.CANCELLED
-            verdicts.append(SettleResult.CANCELLED if turned and not _is_decided(settlement) else SettleResult.SETTLED)
+            results.append(SettleResult.CANCELLED if turned and not _is_decided(settlement) else SettleResult.SETTLED)
         else:
-            verdicts.append(SettleResult.BUSY if id_ in busy else SettleResult.LOST)
-    return verdicts
+            results.append(SettleResult.BUSY if id_ in busy else SettleResult.LOST)
+    return results
 
 
 def _already_settled(conn: Connection, db: SqlContext, pairs: Sequence[tuple[int, str]]) -> dict[int, str]:

@@ -32,10 +32,11 @@ if TYPE_CHECKING:
 
 MAX_LISTS = 64
 """Max wait lists that one claim takes jobs from."""
-TURN_MS = 500
+RESERVATION_DELAY_MS = 500
 """The delay before a queue's reservation of a lock or limit takes effect.
 
-Handing over to another process costs a poll interval, which is too slow to do after every job.
+Until then, the current queue can keep using it. Switching queues can cost a poll interval, which is too slow to do
+after every job.
 """
 RESERVATION_MS = 2_000
 """A reservation expires this long after `opens_at`, so that a dead or busy worker doesn't block other queues."""
@@ -102,7 +103,7 @@ SELECT wait_key, job, fingerprint, lock_name, limit_name, opens_at, waiting_sinc
         statement = text(f"""
 SELECT w.queue, w.lock_name, w.limit_name, w.waiting_since FROM rowlock_wait_list w
  WHERE w.opens_at > {dialect.plus_ms(now, f"-{RESERVATION_MS}")} AND w.opens_at <= {now}
-   AND w.waiting_since <= {dialect.plus_ms(now, f"-{TURN_MS}")} AND w.queue <> :queue
+   AND w.waiting_since <= {dialect.plus_ms(now, f"-{RESERVATION_DELAY_MS}")} AND w.queue <> :queue
    AND NOT EXISTS (SELECT 1 FROM rowlock_pause p WHERE p.queue = w.queue)
    AND {_has_jobs(self._db)}""")
         others = fetch(self._conn, statement, {"queue": queue} | self._db.now_params())

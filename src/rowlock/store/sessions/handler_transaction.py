@@ -53,7 +53,7 @@ class HandlerTransaction:
         self._mark = f"rowlock_{secrets.token_hex(8)}"
         self._raw: Any = None
         """The driver's connection, while this transaction uses it."""
-        self._ours = False
+        self._is_ending = False
         """Whether Rowlock is ending the transaction, so that commit and rollback are allowed."""
         self._ended = False
         self._flushes = 0
@@ -68,7 +68,7 @@ class HandlerTransaction:
         self._asession: AsyncSession | None = None
 
     @property
-    def keeps_writers_out(self) -> bool:
+    def blocks_other_writers(self) -> bool:
         """Whether this transaction blocks all other writers (SQLite)."""
         return self.db.dialect.one_writer
 
@@ -175,7 +175,7 @@ class HandlerTransaction:
 
         Raises `TransactionMisuse`, any error from the flush, and database errors after an outage or a conflict.
         """
-        session = self._handed_out()
+        session = self._orm_session()
         if session is not None:
             session.flush()
         try:
@@ -203,12 +203,12 @@ class HandlerTransaction:
         try:
             if several:
                 self.sync.exec_driver_sql("SAVEPOINT rowlock_settle")
-            verdicts = self._settle(settlements)
+            results = self._settle(settlements)
             if several:
-                if any(verdict is not SettleResult.SETTLED for verdict in verdicts):
+                if any(result is not SettleResult.SETTLED for result in results):
                     self.sync.exec_driver_sql("ROLLBACK TO SAVEPOINT rowlock_settle")
                 self.sync.exec_driver_sql("RELEASE SAVEPOINT rowlock_settle")
-            return verdicts
+            return results
         finally:
             self.sync.info.pop(JOINED, None)
 
@@ -217,14 +217,14 @@ class HandlerTransaction:
 
     def commit(self) -> None:
         """Commit the handler's work together with the settlement."""
-        self._ours = self._ended = True
+        self._is_ending = self._ended = True
         if self.db.pooler and self._initial is not None:
             self._initial.reset_before_commit(self.sync)
         self.sync.commit()
 
     def abandon(self) -> None:
         """Roll back everything. Never raises; if the rollback fails, the connection is thrown away."""
-        self._ours = self._ended = True
+        self._is_ending = self._ended = True
         try:
             if not self.sync.closed and not self.sync.invalidated:
                 self.sync.rollback()
@@ -234,8 +234,8 @@ class HandlerTransaction:
     def forget(self) -> None:
         """Mark the transaction as ended without sending any SQL. The caller must close the connection."""
         self._raw = None
-        self._ours = self._ended = True
-        session = self._handed_out()
+        self._is_ending = self._ended = True
+        session = self._orm_session()
         if session is not None:
             session.expunge_all()
 
@@ -270,13 +270,13 @@ class HandlerTransaction:
         except Exception:  # noqa: BLE001 - the transaction has ended already
             self.sync.invalidate()
 
-    def _handed_out(self) -> Session | None:
+    def _orm_session(self) -> Session | None:
         return self._session if self._asession is None else self._asession.sync_session
 
     # --- what a handler must not do -------------------------------------------------------------------------
 
     def _refuse_commit(self, _conn: Connection) -> None:
-        if not self._ours:
+        if not self._is_ending:
             _refuse("commit")
 
     @contextmanager
@@ -289,7 +289,7 @@ class HandlerTransaction:
             self._flushes -= 1
 
     def _refuse_rollback(self, _conn: Connection) -> None:
-        if not self._ours and not self._flushes:
+        if not self._is_ending and not self._flushes:
             _refuse("rollback")
 
 

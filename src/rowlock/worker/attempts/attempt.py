@@ -152,7 +152,7 @@ class Attempt:
 
     def bind_arguments(self) -> None:
         """Create the arguments of a handler that runs in this process."""
-        self._arguments = (self.input, self.context() if self.spec.wants else None)
+        self._arguments = (self.input, self.context() if self.spec.wants_context else None)
 
     def start_task(self, run: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine that calls `arun`."""
@@ -625,7 +625,7 @@ class Owner(Protocol):
         """Write the outcome to the database. The attempt calls this once, as soon as the outcome is final."""
         ...
 
-    def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
+    def settled(self, attempt: Attempt, settlement: Settlement, result: SettleResult) -> None:
         """Handle the result of writing a settlement."""
         ...
 

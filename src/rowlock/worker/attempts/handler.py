@@ -35,7 +35,7 @@ class HandlerSpec:
         "name",
         "overrun_s",
         "transactional",
-        "wants",
+        "wants_context",
     )
 
     name: str
@@ -45,7 +45,7 @@ class HandlerSpec:
     is_async: bool
     in_process: bool
     """Whether the handler runs in a process of its own."""
-    wants: bool
+    wants_context: bool
     """Whether the handler takes a `Context`."""
     transactional: bool
     leased: bool

@@ -87,7 +87,8 @@ class MultiRowAttempt(Attempt):
 
     def is_held(self) -> bool:
         """Return whether the batch still holds the claim on at least one record."""
-        held = [member.is_held() for member in self.members]  # no short circuit: each call updates its member
+        # Check every member, because `is_held` also marks an expired lease as lost.
+        held = [member.is_held() for member in self.members]
         return not self.closed and any(held)
 
     def lose(self) -> None:

@@ -46,7 +46,7 @@ class Transactions(Protocol):
         ...
 
     def within(self, seconds: float) -> asyncio.Timeout:
-        """Return a timeout for database responses."""
+        """Return a context manager that limits the wait for the database."""
         ...
 
 
@@ -148,11 +148,11 @@ class TransactionalRun:
         except BaseException as error:  # noqa: BLE001 - a flush or a constraint that fails is the handler's failure
             self._fail(error)
             return
-        while SettleResult.BUSY in (verdicts := transaction.settle(settlements)) and monotonic() < attempt.limit:
+        while SettleResult.BUSY in (results := transaction.settle(settlements)) and monotonic() < attempt.limit:
             yield True
-        if any(verdict is not SettleResult.SETTLED for verdict in verdicts):
-            for part, verdict in zip(attempt.parts, verdicts, strict=True):
-                if verdict is SettleResult.LOST:
+        if any(result is not SettleResult.SETTLED for result in results):
+            for part, result in zip(attempt.parts, results, strict=True):
+                if result is SettleResult.LOST:
                     part.transition(Trigger.LOSE)
             attempt.undone()
             return

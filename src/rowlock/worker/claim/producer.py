@@ -29,7 +29,7 @@ PEEK_S = 0.25
 class Claimer(Protocol):
     """An object that claims and starts the records of one queue, using either leases or locks."""
 
-    met_limited: bool
+    claimed_limited: bool
     """Whether the last claim included jobs with a lock or a limit."""
     drained: bool
     """Whether the last claim took every due record, so that claiming again would find nothing."""
@@ -61,9 +61,9 @@ class Producer(Service):
         self._poll_s = poll_s
         self._excludes = excludes
         self._max_unsettled = max(2 * slots.size, 1_000)
-        self._expects_work = slots.db.tenant is None  # tenant schemas are usually idle, so poll them first
+        self._expects_work = slots.db.tenant is None  # tenant schemas are usually idle, so they poll before claiming
         """Whether work is likely due, so that the next iteration claims without polling first."""
-        self._called = False
+        self._claim_requested = False
         """Whether `call` was invoked since the last claim began."""
         self._is_full = False
         self._worked_at = float("-inf")
@@ -93,19 +93,19 @@ class Producer(Service):
                 return pause_s if seen.wait is None else min(pause_s, max(seen.wait, 0.001))
             if slots.resources.draining:
                 return IDLE_HEARTBEAT_S
-        self._called = False
+        self._claim_requested = False
         with self._reserve(free) as reserved:
             if not reserved:
                 return IDLE_HEARTBEAT_S
             started = await self.claimer.claim(reserved)
         more = started > 0 and not self.claimer.drained
-        self._expects_work = more or self._called
+        self._expects_work = more or self._claim_requested
         if started:
             self._note_work()
         if more:
             await slots.let_short_handlers_end(started)
             return 0.0
-        if sure and self.claimer.met_limited:
+        if sure and self.claimer.claimed_limited:
             return 0.0  # poll now, to learn when the next limited job can start
         return adaptive_interval(self._worked_at, self._poll_s)
 
@@ -117,7 +117,7 @@ class Producer(Service):
 
     def call(self) -> None:
         """Claim now, because work may be due."""
-        self._expects_work = self._called = True
+        self._expects_work = self._claim_requested = True
         self.wake()
 
     def enqueued(self) -> None:
@@ -147,7 +147,7 @@ class LeaseClaimer:
     `skip` returns the rows that a claim must exclude.
     """
 
-    met_limited = False
+    claimed_limited = False
     drained = False
 
     def __init__(
@@ -228,16 +228,16 @@ class JobClaimer(LeaseClaimer):
         """Claim due jobs for at most `limit` slots."""
         if not self.limited and monotonic() >= self._peek_at:
             await self._health.query(self.peek())
-        self.met_limited, self.limited, self.drained = self.limited, False, False
+        self.claimed_limited, self.limited, self.drained = self.limited, False, False
         return await super().claim(limit)
 
     async def _send(self, source: PooledSource, limit: int, skip: Skip) -> list[Claimed]:
-        if not self.met_limited and source is self._jobs:
+        if not self.claimed_limited and source is self._jobs:
             return await self._settle_and_claim(limit, skip.suspects)
         # Don't combine settlements with this claim. The claim may block on the lock for limits or, on SQLite, on a
         # handler's transaction.
         self._settler.expect_claim(self._slots, expected=False)
-        skip = Skip(skip.ids, skip.mutex_keys, skip.suspects, limited=self.met_limited)
+        skip = Skip(skip.ids, skip.mutex_keys, skip.suspects, limited=self.claimed_limited)
         records = await super()._send(source, limit, skip)
         self.limited |= any(record.limited for record in records)
         return records

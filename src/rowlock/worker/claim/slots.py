@@ -209,7 +209,7 @@ class Slots:
         if (earlier := self.here.get(attempt.id)) is not None:
             if not earlier.closed:  # claiming it again proves that the earlier claim was lost
                 earlier.lose()
-            if earlier.lost:  # only a lost claim delays the retry; a timed-out handler may overlap with it
+            if earlier.lost:  # wait for a handler that lost its claim, but not for one that timed out
                 self._release(attempt, STILL_RUNNING_DELAY_MS)
                 return False
         self.here[attempt.id] = attempt
@@ -274,7 +274,7 @@ class Slots:
         if self._changed is not None:
             self._notify_change()
 
-    def settled(self, attempt: Attempt, settlement: Settlement, verdict: SettleResult) -> None:
+    def settled(self, attempt: Attempt, settlement: Settlement, result: SettleResult) -> None:
         """Update metrics and emit events for a settlement's result."""
         if not attempt.closed:  # the settlement was committed together with the handler's work
             self.settler.drop(attempt)
@@ -285,14 +285,14 @@ class Slots:
         cause = attempt.pop_cause()
         if attempt.record.limited:
             self.hooks.on_limit_freed()
-        if verdict is SettleResult.LOST:
+        if result is SettleResult.LOST:
             attempt.transition(Trigger.LOSE)
             self._log_lost(attempt)
             return
-        if verdict is SettleResult.REFUSED:
+        if result is SettleResult.REFUSED:
             settlement = retry_later(settlement)
         outcome, state = settlement.outcome, settlement.state
-        if verdict is SettleResult.CANCELLED:
+        if result is SettleResult.CANCELLED:
             outcome, state = "cancelled", State.CANCELLED
         attempt.series.count_settled(outcome)
         for hook in self.hooks.after_settlement:

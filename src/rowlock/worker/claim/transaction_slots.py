@@ -32,7 +32,7 @@ class TransactionSlots:
 
     def __init__(self, db: Database, health: ServiceHealth, handlers: Handlers) -> None:
         self.health = health
-        health.rests()
+        health.record_idle()
         self.handlers = handlers
         path = db.handler_lock_file()
         self._file_lock = None if path is None else FileLock(path)
@@ -69,7 +69,7 @@ class PooledTransactions:
         return self._handlers.aopen(self._source, timeout_s)
 
     def within(self, seconds: float) -> asyncio.Timeout:
-        """Return a timeout for database responses."""
+        """Return a context manager that limits the wait for the database."""
         return self._handlers.within(seconds)
 
 
@@ -127,7 +127,7 @@ class WriterSlot:
         """Keep the slot for this record until `leave`. If `token` is None, release it."""
         self.token = token
         if token is None:
-            self.skip_others_until = 0.0  # no transactional backlog slows down the other claims
+            self.skip_others_until = 0.0  # there is no transactional backlog, so claims of other jobs are fast again
             self._file_lock.release()
 
     def leave(self, loop: asyncio.AbstractEventLoop) -> None:

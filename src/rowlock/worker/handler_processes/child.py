@@ -73,13 +73,13 @@ class Handlers:
     def serve(self) -> None:
         """Import the application, then run the calls that the worker sends."""
         setup: Setup = pickle.load(self._from_worker)  # noqa: S301 - sent by our own worker
-        self._send(_end_of(lambda: self._set_up(setup)))
+        self._send(_run_for_reply(lambda: self._set_up(setup)))
         while isinstance(call := self._calls.get(), Call):
-            ended = _end_of(lambda call=call: self._run(call))
+            ended = _run_for_reply(lambda call=call: self._run(call))
             self._context = None
             self._send(ended._replace(memory_mb=memory_mb()))
         # Run the `atexit` functions directly. A normal exit would first wait for threads that handlers left running.
-        self._send(_end_of(atexit._run_exitfuncs))  # noqa: SLF001
+        self._send(_run_for_reply(atexit._run_exitfuncs))  # noqa: SLF001
 
     def _set_up(self, setup: Setup) -> None:
         threading.Thread(target=self._listen, name="rowlock-worker", daemon=True).start()
@@ -187,7 +187,7 @@ def _job(name: str) -> tuple[Job[Any, Any], AppView]:
     )
 
 
-def _end_of(function: Callable[[], None]) -> Ended:
+def _run_for_reply(function: Callable[[], None]) -> Ended:
     pid = os.getpid()
     try:
         function()

@@ -14,17 +14,17 @@ from contextlib import suppress
 from pathlib import Path
 
 
-def kill_with_all(pid: int) -> None:
+def kill_tree(pid: int) -> None:
     """Kill a process, its process group, and all its descendants."""
     with suppress(OSError):  # no file descriptor is free to read /proc
-        for each in _below(pid):
+        for each in _descendants(pid):
             with suppress(OSError):
                 os.kill(each, signal.SIGKILL)
     with suppress(OSError):  # the process has already exited
         os.killpg(pid, signal.SIGKILL)
 
 
-def _below(pid: int) -> list[int]:
+def _descendants(pid: int) -> list[int]:
     """Return the PIDs of all descendants, or an empty list without /proc."""
     parents: dict[int, list[int]] = {}
     for each in Path("/proc").glob("[0-9]*/stat"):
@@ -72,7 +72,7 @@ def _wait() -> None:
     for last in sys.stdin:  # noqa: B007 - keep the last line; EOF means the worker is gone
         pass
     for pid in last.split():
-        kill_with_all(int(pid))
+        kill_tree(int(pid))
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from rowlock.model.error_text import CLASSES, LOCATION
 from rowlock.worker.attempts.middleware import name_of
 from rowlock.worker.exit_codes import describe_exit
 from rowlock.worker.forks import allow, forbid
-from rowlock.worker.handler_processes.guard import kill_with_all
+from rowlock.worker.handler_processes.guard import kill_tree
 from rowlock.worker.handler_processes.messages import Call, Ended, Flush, Logged, Ping, Setup, Stop
 from rowlock.worker.threads import ThreadCall, Threads
 
@@ -113,7 +113,7 @@ class HandlerProcess:
         """Kill the process and its descendants."""
         if self.is_alive:
             self.is_alive, self._why = False, why
-            kill_with_all(self.pid)
+            kill_tree(self.pid)
             with suppress(OSError):
                 self._socket.shutdown(socket.SHUT_RDWR)  # unblocks the thread that waits for a reply
 

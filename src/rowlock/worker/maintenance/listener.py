@@ -129,7 +129,7 @@ class Listener(Service):
                 return None
             signals = self.db.dialect.signals(pooled.dbapi_connection, *self._wakes)
             stack.pop_all()
-            pooled.detach()  # don't occupy a pool slot
+            pooled.detach()  # so that this connection doesn't count against the pool size
             return signals
 
     def _close(self) -> None:

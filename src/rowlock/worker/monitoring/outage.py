@@ -110,7 +110,7 @@ class Outage:
             self._emit("begun")
 
     def worked(self, loop: str) -> None:
-        """Report that this loop works again. The outage is over when no loop fails any more."""
+        """Record that a service has recovered. The outage is over when no service is failing."""
         with self._lock:
             failed = loop in self._failing
             self._failing.discard(loop)
@@ -186,7 +186,7 @@ class ServiceHealth:
             self.timeout_s = FIRST_TIMEOUT_S
             self.outage.worked(self.beat.name)
 
-    def rests(self, within: float | None = None) -> None:
+    def record_idle(self, within: float | None = None) -> None:
         """Record a heartbeat for an iteration that sent no query."""
         self.beat.ok(within)
         if self._failing:

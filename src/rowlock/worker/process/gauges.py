@@ -18,10 +18,10 @@ def gauges(workers: Iterable[Worker]) -> dict[str, Metric]:
     slots, running, waiting, failures = Counter[str](), Counter[str](), Counter[str](), Counter[str]()
     silent, now = dict[str, float](), time.time()
     for worker in workers:
-        for pipeline in worker.pipelines:
-            waiting[pipeline.db.name] += pipeline.backlog
-            for each in pipeline.slots:
-                slots[each.queue] += each.size if pipeline.db.tenant is None else 0  # schemas share their slots
+        for db_worker in worker.database_workers:
+            waiting[db_worker.db.name] += db_worker.backlog
+            for each in db_worker.slots:
+                slots[each.queue] += each.size if db_worker.db.tenant is None else 0  # schemas share their slots
                 running[each.queue] += len(each.running)
         for beat in tuple(worker.health.beats.values()):
             failures[beat.name] += beat.failures

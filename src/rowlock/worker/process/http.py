@@ -81,7 +81,7 @@ class Http:
 
     async def listen(self) -> None:
         """Start the application, then accept requests. Raises `StartRefused`."""
-        listening = self._bound()
+        listening = self._listening_socket()
         host, port = listening.getsockname()[:2]
         self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self._task = asyncio.create_task(self._serve(listening), name="rowlock http")
@@ -97,7 +97,7 @@ class Http:
         if not self._server.started:
             raise StartRefused(f"http.app {self._http.app!r} refused to start; the log says why")
 
-    def _bound(self) -> socket.socket:
+    def _listening_socket(self) -> socket.socket:
         host, port = self._http.host, self._http.port
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         try:

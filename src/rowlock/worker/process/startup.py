@@ -30,7 +30,7 @@ from rowlock.worker.threads import on_a_thread
 from rowlock.worker.timeouts import bounded
 from rowlock.worker.worker import Worker
 
-FAIL_FAST_S = 4.0  # leaves margin to fail within 5 s without `wait`
+FAIL_FAST_S = 4.0  # without `wait`, startup must fail within 5 s
 TRY_S = 30.0
 """The timeout of one startup step with `wait`. It allows for another process's migration."""
 MAX_NAMED = 10
@@ -233,15 +233,15 @@ def _auto_migrate(app: AppView, name: str) -> bool:
 
 async def _retry_while_unavailable(step: Callable[[], Awaitable[T]], *, wait: bool) -> T:
     pauses = Pauses()
-    said = False
+    logged = False
     while True:
         try:
             return await step()
         except DatabaseUnavailable as error:
             if not wait:
                 raise
-            if not said:
-                said = True
+            if not logged:
+                logged = True
                 log.warning("%s; waiting until it is available", error)
         await asyncio.sleep(pauses.next())
 

@@ -83,9 +83,9 @@ class LockConnections:
             if session.since > self.db.trusted_from:
                 return session.renew()
             self.drop_later(session)  # opened before a connection failure
-        return await self._opened()
+        return await self._open_session()
 
-    async def _opened(self) -> Session:
+    async def _open_session(self) -> Session:
         timeout_s = self._claiming.timeout_s
         return await opened(self._resources.threads, self._handlers, self._form, timeout_s, is_async=self._is_async)
 
@@ -117,13 +117,13 @@ class LockConnections:
 
     def open(self, attempt: Attempt) -> AbstractContextManager[LockSession]:
         """Begin the transaction of a sync handler, on its thread."""
-        return working(self._holder(attempt))
+        return working(self._session_of(attempt))
 
     def aopen(self, attempt: Attempt, timeout_s: float) -> AbstractAsyncContextManager[LockSession]:
         """Begin the transaction of an async handler."""
-        return aworking(self._holder(attempt), self._handlers, timeout_s)
+        return aworking(self._session_of(attempt), self._handlers, timeout_s)
 
-    def _holder(self, attempt: Attempt) -> LockSession:
+    def _session_of(self, attempt: Attempt) -> LockSession:
         session = self._by_token.get(attempt.parts[0].token)
         if session is None:
             raise DatabaseUnavailable(
@@ -132,7 +132,7 @@ class LockConnections:
         return session.held
 
     def within(self, seconds: float) -> asyncio.Timeout:
-        """Return a timeout for database responses."""
+        """Return a context manager that limits the wait for the database."""
         return self._handlers.within(seconds)
 
     # --- settlements ----------------------------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class LockConnections:
         """Buffer a settlement. It is written once every row locked by the same connection has an outcome."""
         session = self._by_token[attempt.token]
         session.ends.append((attempt, settlement))
-        self._fixed(session, attempt)
+        self._attempt_finished(session, attempt)
 
     def drop(self, attempt: Attempt) -> None:
         """Finish an attempt without writing, because its lock was lost or its handler's transaction settled it."""
@@ -154,9 +154,9 @@ class LockConnections:
         if session is not None and attempt.token in session.open:
             if attempt.lost:
                 session.record_loss()
-            self._fixed(session, attempt)
+            self._attempt_finished(session, attempt)
 
-    def _fixed(self, session: Session, attempt: Attempt) -> None:
+    def _attempt_finished(self, session: Session, attempt: Attempt) -> None:
         session.open.discard(attempt.token)
         if not session.open:
             self.spawn(self._end(session))
@@ -165,24 +165,24 @@ class LockConnections:
         """Write the settlements. Then reuse the connection, or close it if it is broken."""
         held = session.held
         settlements = [settlement for _, settlement in session.ends]
-        verdicts = [SettleResult.LOST] * len(settlements)
+        results = [SettleResult.LOST] * len(settlements)
         fit, lost, failure = False, session.lost, None
         try:
             if held.is_free and not lost:
-                verdicts = await self.finish(session, settlements)
+                results = await self.finish(session, settlements)
                 fit = not held.broken
             elif settlements and not lost:
                 # The handler is still using the connection, or was interrupted mid-statement. Close it and settle on a
                 # new one, unless another worker claims the rows first.
-                verdicts = await self._settle_on_new_connection(session, settlements)
+                results = await self._settle_on_new_connection(session, settlements)
         except DATABASE_FAILURES as error:  # if the settlement wasn't written, the row is claimed again
             lost, failure = True, error
         finally:
             self.in_use.discard(session)
             for record in session.records:
                 self._by_token.pop(record.token, None)
-            for (attempt, settlement), verdict in zip(session.ends, verdicts, strict=True):
-                attempt.owner.settled(attempt, settlement, verdict)
+            for (attempt, settlement), result in zip(session.ends, results, strict=True):
+                attempt.owner.settled(attempt, settlement, result)
             if not fit:
                 answers = await self._drop(session)
                 if failure is not None and not answers:
@@ -197,19 +197,19 @@ class LockConnections:
     async def finish(self, session: Session, settlements: Sequence[Settlement]) -> list[SettleResult]:
         """Write settlements and release the locks. Retry rows that another transaction has locked."""
         held = session.held
-        verdicts: dict[Any, SettleResult] = {}
+        results: dict[Any, SettleResult] = {}
         if not settlements:
             await self.run(session, held.release_keys)
         waiting: list[Settlement] = list(settlements)
         while waiting:
-            said = await self.run(session, partial(held.finish_with, waiting))
-            verdicts |= {each.id: verdict for each, verdict in zip(waiting, said, strict=True)}
-            waiting = [each for each in waiting if verdicts[each.id] is SettleResult.BUSY]
+            written = await self.run(session, partial(held.finish_with, waiting))
+            results |= {each.id: result for each, result in zip(waiting, written, strict=True)}
+            waiting = [each for each in waiting if results[each.id] is SettleResult.BUSY]
             if waiting and session.lost:
                 break
             if waiting:
                 await asyncio.sleep(RETRY_S)
-        return [verdicts[each.id] for each in settlements]
+        return [results[each.id] for each in settlements]
 
     async def _settle_on_new_connection(
         self, session: Session, settlements: Sequence[Settlement]
@@ -218,7 +218,7 @@ class LockConnections:
 
         The write starts first. So it is already waiting for the row locks when closing the session releases them.
         """
-        other = await self._opened()
+        other = await self._open_session()
         other.held.inherit(session.held)
         writing = asyncio.create_task(self.run(other, lambda: other.held.relock_and_settle(settlements, wait=True)))
         try:
@@ -254,9 +254,9 @@ class LockConnections:
         """Run a coroutine as a background task. `flush` waits for these tasks."""
         task = asyncio.Task(work, loop=self._resources.loop, name="rowlock end of a lock")
         self._ending.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[object]) -> None:
+    def _on_task_done(self, task: asyncio.Task[object]) -> None:
         self._ending.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error(
@@ -268,7 +268,7 @@ class LockConnections:
 
     @property
     def outage_grace_s(self) -> float:
-        """The seconds left of the grace period after an outage, or 0.
+        """The remaining seconds of the grace period that follows an outage, or 0.
 
         An attempt that the outage interrupted looks like a crash. So no crash suspect is marked dead in this period.
         """

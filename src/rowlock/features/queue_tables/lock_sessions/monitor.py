@@ -50,12 +50,12 @@ class SessionMonitor(Service):
         sessions: dict[Any, tuple[Monitored, Session]] = {}
         for table in self._tables:
             for session in tuple(table.connections.in_use):
-                if session.held.number is None:
+                if session.held.session_id is None:
                     continue  # the session is closing
                 if session.held.is_cut:
                     _mark_lost(table, session)
                 else:
-                    sessions[session.held.number] = table, session
+                    sessions[session.held.session_id] = table, session
         if sessions:
             there = await self.query(self.db.aread(_among, list(sessions)), QUERY_TIMEOUT_S)
             for number, (table, session) in sessions.items():

@@ -26,7 +26,7 @@ class LockClaimer:
     Set `one_by_one` if rows exclude each other, so that each claim sees the result of the previous one.
     """
 
-    met_limited = False  # concurrency and rate limits don't apply to queue tables
+    claimed_limited = False  # concurrency and rate limits don't apply to queue tables
     drained = False
 
     def __init__(

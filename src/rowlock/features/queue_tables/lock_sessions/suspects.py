@@ -137,7 +137,7 @@ class Suspects:
 
 
 def _note_no_crash(conn: Any, db: Any, source: str, ids: Sequence[Any], counted: int) -> None:
-    if counted:  # with advisory locks, the log counts finished attempts
+    if counted:  # with advisory locks, `start_log` counts finished attempts instead of starts
         start_log.record_starts(conn, db, source, ids)
     else:
         start_log.undo_starts(conn, source, ids)

@@ -93,7 +93,7 @@ class AdvisoryLockedRows(LockedTable):
         """Write settlements. Despite the advisory locks, another transaction may have deleted or locked the rows."""
         queue = self.queue
         ids = [settlement.id for settlement in settlements]
-        statement = sa.select(queue.id).where(candidates.still(db, queue, ids, queue.open))
+        statement = sa.select(queue.id).where(candidates.by_ids_where(db, queue, ids, queue.open))
         locked = set(conn.scalars(statement.with_for_update(skip_locked=True)))
         mine = [settlement for settlement in settlements if settlement.id in locked]
         if mine:
@@ -115,7 +115,7 @@ class AdvisoryLockedRows(LockedTable):
         Take each row's advisory lock first, because a row that is running its last attempt also has no attempts left.
         """
         queue = self.queue
-        conditions = queue.used_up(db)
+        conditions = queue.exhausted(db)
         if conditions is None:
             return []
         mutex_keys = [column for mutex_key in queue.mutex_keys for column in mutex_key]
@@ -125,7 +125,7 @@ class AdvisoryLockedRows(LockedTable):
         for row in rows:
             keys = keys_of(queue, Candidate(row.rl_id, queue.values_of(row)))
             if self._try_all(conn, db, keys):
-                again = candidates.lock_used_up(conn, db, queue, 1, only=row.rl_id)
+                again = candidates.lock_exhausted(conn, db, queue, 1, only=row.rl_id)
                 found += moved(conn, db, queue, again)
                 conn.commit()
                 free_last(conn, db, len(keys))

@@ -119,9 +119,9 @@ def lock(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any]
     return _lock(conn, db, queue, ids, due(db, queue))
 
 
-def lock_used_up(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, *, only: Any = None) -> list[Any]:
+def lock_exhausted(conn: Connection, db: SqlContext, queue: TableQueue, limit: int, *, only: Any = None) -> list[Any]:
     """Lock rows that have no attempts left and that nobody holds. `only` limits this to one row."""
-    conditions = queue.used_up(db)
+    conditions = queue.exhausted(db)
     if conditions is None:
         return []
     if only is not None:
@@ -135,7 +135,9 @@ def lock_used_up(conn: Connection, db: SqlContext, queue: TableQueue, limit: int
 def _lock(
     conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]
 ) -> list[Any]:
-    statement = sa.select(*queue.columns).where(still(db, queue, ids, conditions)).with_for_update(skip_locked=True)
+    statement = (
+        sa.select(*queue.columns).where(by_ids_where(db, queue, ids, conditions)).with_for_update(skip_locked=True)
+    )
     return read(conn, queue, statement)
 
 
@@ -188,7 +190,7 @@ def _not_skipped(db: SqlContext, queue: TableQueue, skip: Skip) -> Iterator[Colu
     exactly = table_dialect(db).exactly  # compare case-sensitively: "a" and "A" are different keys (C6)
     if skip.ids:
         ids = list(skip.ids)
-        kind: Any = sa.BigInteger() if _are_numbers(queue, ids) else queue.id.type
+        kind: Any = sa.BigInteger() if _are_integers(queue, ids) else queue.id.type
         yield queue.id.not_in(sa.bindparam(None, ids, type_=kind, expanding=True))
     for mutex_key, values in zip(queue.mutex_keys, skip.mutex_keys, strict=False):
         if not values:
@@ -209,13 +211,15 @@ def _skip_suspects(queue: TableQueue, skip: Skip) -> Iterator[ColumnElement[bool
 
 
 def is_suspect(row: Any) -> bool:
-    """Return whether the table shows that the row's last attempt never ended."""
+    """Return whether the row is a crash suspect: its columns show that its last attempt never finished."""
     return bool(getattr(row, "rl_suspect", False))
 
 
-def still(db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]) -> Any:
+def by_ids_where(
+    db: SqlContext, queue: TableQueue, ids: Sequence[Any], conditions: Sequence[ColumnElement[bool]]
+) -> Any:
     """Return `id IN (ids) AND conditions`, written so that the database uses the id's index."""
-    others = db.dialect.aging.without_index((queue.id,), conditions) if conditions else ()
+    others = db.dialect.time_columns.without_index((queue.id,), conditions) if conditions else ()
     return sa.and_(by_ids(db, queue, ids), *others)
 
 
@@ -224,15 +228,15 @@ def by_ids(db: SqlContext, queue: TableQueue, ids: Sequence[Any]) -> ColumnEleme
 
     The list is padded to a power of two, which limits the number of distinct prepared statements.
     """
-    filled = _repeated(ids)
-    if _are_numbers(queue, ids):
+    filled = _padded(ids)
+    if _are_integers(queue, ids):
         return queue.id.in_(sa.bindparam(None, filled, type_=sa.BigInteger(), expanding=True))
-    return db.dialect.aging.in_keys(None, (queue.id,), [(id_,) for id_ in filled])
+    return db.dialect.time_columns.in_keys(None, (queue.id,), [(id_,) for id_ in filled])
 
 
 def by_name(queue: TableQueue, ids: Sequence[Any]) -> dict[str, Any] | None:
-    """Return the ids as named values for a compiled statement, or None if they aren't all integers."""
-    return {f"id{n}": id_ for n, id_ in enumerate(_repeated(ids))} if _are_numbers(queue, ids) else None
+    """Return the ids as bind values (`id0`, `id1`, …), or None if they aren't all integers."""
+    return {f"id{n}": id_ for n, id_ in enumerate(_padded(ids))} if _are_integers(queue, ids) else None
 
 
 def places(named: Iterable[str]) -> list[Any]:
@@ -243,11 +247,11 @@ def places(named: Iterable[str]) -> list[Any]:
     return [sa.bindparam(name, type_=sa.BigInteger()) for name in named]
 
 
-def _are_numbers(queue: TableQueue, ids: Sequence[Any]) -> bool:
+def _are_integers(queue: TableQueue, ids: Sequence[Any]) -> bool:
     return isinstance(queue.id.type, sa.Integer) and all(type(id_) is int for id_ in ids)
 
 
-def _repeated(ids: Sequence[Any]) -> list[Any]:
+def _padded(ids: Sequence[Any]) -> list[Any]:
     """Pad the list to a power-of-two length by repeating the last id."""
     filled: list[Any] = list(ids)
     while len(filled) & (len(filled) - 1):

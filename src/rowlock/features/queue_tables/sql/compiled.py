@@ -37,11 +37,11 @@ class Statements:
         schemas: Mapping[str | None, str | None] = conn.get_execution_options().get("schema_translate_map") or {}
         key = (conn.dialect.driver, tuple(schemas.items()), *key)
         if key not in self._made:
-            self._made[key] = _written(conn, make(), schemas)
+            self._made[key] = _compile(conn, make(), schemas)
         return self._made[key]
 
 
-def _written(conn: Connection, statement: Any, schemas: Mapping[str | None, str | None]) -> CompiledStatement | None:
+def _compile(conn: Connection, statement: Any, schemas: Mapping[str | None, str | None]) -> CompiledStatement | None:
     dialect = conn.dialect
     compiled = statement.compile(
         dialect=dialect, schema_translate_map=dict(schemas) or None, render_schema_translate=bool(schemas)

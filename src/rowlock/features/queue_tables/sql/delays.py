@@ -14,26 +14,26 @@ from rowlock.store.types import Clock
 MAX_DELAYED = 1_000
 """Max delayed rows. Beyond this, the oldest entries are retried early."""
 SHORTEST_STEP_S = 1e-6
-"""The smallest step of a test clock."""
+"""A delay that is over as soon as the test clock moves at all."""
 FAILURES = frozenset({"failed", "timed_out", "blocked"})
 DELAYED = FAILURES | {"snooze", "interrupted"}
-"""The outcomes that delay a row. `Retry` isn't included, because the attempt limit already bounds it."""
+"""The outcomes after which a row is delayed. `Retry` needs no delay, because `max_attempts` stops a busy loop."""
 log = logging.getLogger("rowlock")
 
 
 class MemoryDelays:
     """The delayed rows of one table, and when each becomes due.
 
-    `has_run_at` means that the table can store delays. `for_ever` means that retries are unlimited. With a test clock,
-    a row with unlimited retries is retried only after the clock moves, or in the next drain.
+    `has_run_at` means that the table can store delays. With a test clock and `unlimited_retries`, a row is retried only
+    after the clock moves, or in the next drain.
     """
 
-    def __init__(self, name: str, clock: Clock, poll_s: float, *, has_run_at: bool, for_ever: bool) -> None:
+    def __init__(self, name: str, clock: Clock, poll_s: float, *, has_run_at: bool, unlimited_retries: bool) -> None:
         self._name = name
         self._poll_s = poll_s
         self._has_run_at = has_run_at
         self._clock_is_frozen = clock.bound is not None
-        self._for_ever = for_ever
+        self._unlimited_retries = unlimited_retries
         self._now: Callable[[], float] = (lambda: clock.host_now().timestamp()) if self._clock_is_frozen else monotonic
         self._until: dict[Any, float] = {}
         self._lock = threading.Lock()
@@ -59,7 +59,7 @@ class MemoryDelays:
         """Keep a retry's delay in memory if the table can't store it. A failed row waits at least one poll interval."""
         if settlement.state is not State.PENDING:
             return
-        if self._clock_is_frozen and self._for_ever:
+        if self._clock_is_frozen and self._unlimited_retries:
             self.add(settlement.id, SHORTEST_STEP_S)
         if self._has_run_at and settlement.outcome != "blocked":  # a blocked row's run_at may be unreadable
             return

@@ -61,7 +61,7 @@ class DueIndex:
         """The priorities seen in the last poll. Discovering a new priority costs another query."""
         self._seen: tuple[float, list[Span]] = (float("-inf"), [])
         self._walks_until = float("-inf")
-        self._elsewhere_from = float("-inf")
+        self._skip_other_formats_until = float("-inf")
         """The monotonic time until which polls skip timestamps in non-standard formats, after a slow scan."""
         self._probed = 0
 
@@ -71,7 +71,7 @@ class DueIndex:
         if run_at is None:
             return None
         if self._order is None:
-            self._order, self._index = self._found(conn, db)
+            self._order, self._index = self._find_index(conn, db)
         if not self._order:
             return None
         order, to_priority = self._order, self._order[:-2]
@@ -83,7 +83,7 @@ class DueIndex:
                 if priority.nullable:
                     levels.insert(0, (priority.is_(None),))
             spans = [Span((*level, part), order, self._index) for level in levels for part in parts]
-            # Any row would do, but without an order the database may read the whole table to find one.
+            # Any due row is enough, but without ORDER BY the database may scan the whole table to find one.
             probed = [
                 self._first(db, sa.literal_column("1"), *conditions, *span.where, order=order[:-1]) for span in spans
             ]
@@ -97,7 +97,7 @@ class DueIndex:
             row = conn.execute(sa.select(*(each.label(f"rl_{n}") for n, each in enumerate(probed)))).one()
             took, before, self._probed = monotonic() - began, self._probed, len(probed)
             if took > SLOW_S and before == len(probed):  # the first run is mostly SQLAlchemy compile time
-                self._elsewhere_from = monotonic() + 50 * took
+                self._skip_other_formats_until = monotonic() + 50 * took
             there = tuple(sorted({level for level in row[len(spans) :] if level is not None}))
             known, self._levels = set(self._levels), there
             if len(there) > MAX_LEVELS:
@@ -112,8 +112,8 @@ class DueIndex:
         """Return conditions for the index ranges in which `run_at` can be due, starting with NULL."""
         parts: list[ColumnElement[bool]] = [run_at.is_(None)] if run_at.nullable else []
         parts.append(run_at <= now_for(db, run_at))
-        if db.clock.bound is not None or monotonic() >= self._elsewhere_from:
-            parts += db.dialect.aging.elsewhere(run_at, db.clock.host_now())
+        if db.clock.bound is not None or monotonic() >= self._skip_other_formats_until:
+            parts += db.dialect.time_columns.other_format_ranges(run_at, db.clock.host_now())
         return parts
 
     def for_claim(self, conn: Connection, db: SqlContext, conditions: Sequence[ColumnElement[bool]]) -> list[Span]:
@@ -150,7 +150,7 @@ class DueIndex:
         one = statement.limit(sa.literal_column("1", sa.Integer()))
         return table_dialect(db).by_index(one, self._table, self._index).scalar_subquery()
 
-    def _found(self, conn: Connection, db: SqlContext) -> tuple[tuple[ColumnElement[Any], ...], str | None]:
+    def _find_index(self, conn: Connection, db: SqlContext) -> tuple[tuple[ColumnElement[Any], ...], str | None]:
         """Return the columns and the name of an index in claim order, or no columns if there is none."""
         table = self._table
         order = [column.name for column in (self._priority, self._run_at) if column is not None]

@@ -77,7 +77,7 @@ class LeasedRows:
             conn.execute(sa.update(self.queue.table).where(candidates.by_ids(db, self.queue, ids)).values(changes))
         records = [claimed_of(conn, self.queue, row, f"{nonce}:{row.rl_id}", now) for row in rows]
         if self._token is None:
-            self.forget([token for token in tuple(self._deadlines) if not self.queue.has_in_work(token)])
+            self.forget([token for token in tuple(self._deadlines) if not self.queue.is_running(token)])
             own = (_LeaseIdentity((deadline,), self._next(row)) for row in rows)
             self._deadlines |= {record.token: each for record, each in zip(records, own, strict=True)}
         return records
@@ -101,12 +101,12 @@ class LeasedRows:
             return held
 
         held, refused = ended(conn, db, self.queue, settlements, write)
-        verdicts = self._verdicts(conn, db, settlements, held, refused, repeated=repeated)
+        results = self._settle_results(conn, db, settlements, held, refused, repeated=repeated)
         if conn.info.get(JOINED) != WHOLE:  # a handler's transaction hasn't committed yet, and may still fail
             self.forget(
-                s.token for s, verdict in zip(settlements, verdicts, strict=True) if verdict is not SettleResult.BUSY
+                s.token for s, result in zip(settlements, results, strict=True) if result is not SettleResult.BUSY
             )
-        return verdicts
+        return results
 
     def settle_one(
         self, conn: Connection, db: SqlContext, settlement: Settlement, *, repeated: bool = False
@@ -115,7 +115,7 @@ class LeasedRows:
         return self.settle(conn, db, [settlement], repeated=repeated, wait=True)[0]
 
     def forget(self, tokens: Iterable[str]) -> None:
-        """Forget leases that are over."""
+        """Remove ended leases from the in-memory bookkeeping."""
         for token in tokens:
             self._deadlines.pop(token, None)
 
@@ -133,7 +133,7 @@ class LeasedRows:
                     .values({self._lease: accepted(self._lease, deadline)})
                 )
         rest = [(hold.id, hold.token) for hold in holds if hold.id not in renewed]
-        busy = self._standing(conn, db, rest) if rest else set[Any]()
+        busy = self._valid_leases(conn, db, rest) if rest else set[Any]()
         return Renewal(renewed, {id_ for id_, _ in rest} - busy, busy)
 
     def renew_one(self, conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
@@ -142,12 +142,12 @@ class LeasedRows:
 
     def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids of the (id, token) pairs that have lost their lease."""
-        return {id_ for id_, _ in pairs} - self._standing(conn, db, pairs)
+        return {id_ for id_, _ in pairs} - self._valid_leases(conn, db, pairs)
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter."""
         with db.transaction(conn):
-            return moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))
+            return moved(conn, db, self.queue, candidates.lock_exhausted(conn, db, self.queue, limit))
 
     # --- ownership ------------------------------------------------------------------------------------------
 
@@ -164,18 +164,18 @@ class LeasedRows:
 
     def _held(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]], *, wait: bool) -> set[Any]:
         """Lock the rows whose lease is still valid, and return their ids. The clock is read after the locks."""
-        statement = self._owners(db, [id_ for id_, _ in pairs]).with_for_update(skip_locked=not wait)
+        statement = self._select_leases(db, [id_ for id_, _ in pairs]).with_for_update(skip_locked=not wait)
         rows = conn.execute(statement).all()
         if not rows:
             return set()
         now = database_now(conn, db) if wait else candidates.now_of(conn, db, rows)
-        return self._among(rows, dict(pairs), now)
+        return self._valid_among(rows, dict(pairs), now)
 
-    def _standing(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
-        rows = conn.execute(self._owners(db, [id_ for id_, _ in pairs])).all()
-        return self._among(rows, dict(pairs), candidates.now_of(conn, db, rows)) if rows else set()
+    def _valid_leases(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
+        rows = conn.execute(self._select_leases(db, [id_ for id_, _ in pairs])).all()
+        return self._valid_among(rows, dict(pairs), candidates.now_of(conn, db, rows)) if rows else set()
 
-    def _owners(self, db: SqlContext, ids: Sequence[Any]) -> Any:
+    def _select_leases(self, db: SqlContext, ids: Sequence[Any]) -> Any:
         token = sa.null() if self._token is None else self._token
         attempt = sa.null() if self._attempt is None else self._attempt
         columns = (
@@ -185,9 +185,9 @@ class LeasedRows:
             attempt.label("rl_attempt"),
             self.queue.clock.label("rl_now"),
         )
-        return sa.select(*columns).where(candidates.still(db, self.queue, ids, self.queue.open))
+        return sa.select(*columns).where(candidates.by_ids_where(db, self.queue, ids, self.queue.open))
 
-    def _among(self, rows: Sequence[Any], tokens: dict[Any, str], now: datetime) -> set[Any]:
+    def _valid_among(self, rows: Sequence[Any], tokens: dict[Any, str], now: datetime) -> set[Any]:
         return {
             row.rl_id
             for row in rows
@@ -211,7 +211,7 @@ class LeasedRows:
             return None
         return (self.queue.description.attempt_from if row.rl_attempt is None else row.rl_attempt) + 1
 
-    def _verdicts(
+    def _settle_results(
         self,
         conn: Connection,
         db: SqlContext,
@@ -222,7 +222,7 @@ class LeasedRows:
         repeated: bool,
     ) -> list[SettleResult]:
         rest = [(s.id, s.token) for s in settlements if s.id not in held and s.id not in refused]
-        busy = self._standing(conn, db, rest) if rest else set[Any]()
+        busy = self._valid_leases(conn, db, rest) if rest else set[Any]()
         done = (
             self._already_settled(conn, db, [(id_, token) for id_, token in rest if id_ not in busy])
             if repeated
@@ -239,7 +239,9 @@ class LeasedRows:
         """
         if not pairs:
             return set()
-        rows: dict[Any, Any] = {row.rl_id: row for row in conn.execute(self._owners(db, [id_ for id_, _ in pairs]))}
+        rows: dict[Any, Any] = {
+            row.rl_id: row for row in conn.execute(self._select_leases(db, [id_ for id_, _ in pairs]))
+        }
         return {
             id_
             for id_, token in pairs

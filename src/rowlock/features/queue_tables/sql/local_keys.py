@@ -12,11 +12,11 @@ class LocalKeys:
     """One worker's locked keys in one database, grouped by queue table."""
 
     def __init__(self) -> None:
-        self._parts: list[KeysInWork] = []
+        self._parts: list[TableKeys] = []
 
-    def part(self, held: Container[str]) -> KeysInWork:
+    def part(self, held: Container[str]) -> TableKeys:
         """Start tracking one queue table's locked keys. `held` contains the claim tokens of its running rows."""
-        self._parts.append(part := KeysInWork(self, held))
+        self._parts.append(part := TableKeys(self, held))
         return part
 
     def is_free(self, key: str) -> bool:
@@ -24,7 +24,7 @@ class LocalKeys:
         return not any(part.has(key) for part in self._parts)
 
 
-class KeysInWork:
+class TableKeys:
     """The keys of one queue table's records. A key is taken for as long as its record is running."""
 
     def __init__(self, keys: LocalKeys, held: Container[str]) -> None:

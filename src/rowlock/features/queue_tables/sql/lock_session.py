@@ -29,7 +29,7 @@ from rowlock.store.sessions.protocols import Skip
 from rowlock.store.sockets import is_cut, shut
 from rowlock.store.types import JOINED, Claimed, Rescued, SettleResult
 
-NUMBER = "rowlock_session"
+SESSION_ID_KEY = "rowlock_session"
 """The `Connection.info` key for the server's session id."""
 TRIES = 5
 """Max tries of a settlement after deadlocks."""
@@ -44,7 +44,7 @@ class LockSession(HandlerTransaction):
     ) -> None:
         super().__init__(db, form, sync, aconnection)
         self.form = form
-        self.number: Any = None
+        self.session_id: Any = None
         """The server's id of the session. With it, other connections can check that the session still exists."""
         self.records: Mapping[Any, Claimed] = {}
         """The records that this connection has locked, by id."""
@@ -52,8 +52,9 @@ class LockSession(HandlerTransaction):
         """The source name in `start_log`, or None if starts aren't logged."""
         self.before: Mapping[Any, int] = {}
         """The number of earlier unfinished starts of each record."""
-        self.committed = self.broken = False
-        """`broken` means that the session can't be reused, and may already have lost its locks."""
+        self.committed = False
+        self.broken = False
+        """Whether the session can't be reused. It may already have lost its locks."""
         self.was_given_to_handler = False
         """Whether a handler received this `Connection`. If so, it isn't reused, as the handler may keep a reference."""
         self._gate = threading.Lock()
@@ -74,29 +75,29 @@ class LockSession(HandlerTransaction):
 
     def pop_session_id(self) -> Any:
         """Return and clear the server's session id. Return None if the server has closed the connection."""
-        number, self.number = self.number, None
-        return None if self.is_cut else number
+        session_id, self.session_id = self.session_id, None
+        return None if self.is_cut else session_id
 
     def load_session_id(self) -> None:
         """Read the server's session id, once per connection."""
         self._raw = self.sync.connection.driver_connection
-        if NUMBER not in self.sync.info:
-            self.sync.info[NUMBER] = self._read_session_id()
+        if SESSION_ID_KEY not in self.sync.info:
+            self.sync.info[SESSION_ID_KEY] = self._read_session_id()
             self.sync.commit()
-        self.number = self.sync.info[NUMBER]
+        self.session_id = self.sync.info[SESSION_ID_KEY]
 
     def _read_session_id(self) -> Any:
         return table_dialect(self.db).session_id(self.sync)
 
     def take(self, limit: int, skip: Skip) -> list[Claimed]:
-        """Claim at most `limit` due records, and hold them."""
+        """Claim at most `limit` due records. This session keeps them locked."""
         self._require_same()
         if self.db.pooler:
             self._prepare_session()
         with self._joined():
             records = self.form.claim(self.sync, self.db, limit, skip)
         if records and self.db.pooler:  # behind a pooler, each transaction may use a different session
-            self.number = self._read_session_id()
+            self.session_id = self._read_session_id()
         self.records = {record.id: record for record in records}
         return records
 
@@ -109,15 +110,15 @@ class LockSession(HandlerTransaction):
         """
         self._require_same()
         try:
-            verdicts = self._written(settlements)
+            results = self._settle_and_commit(settlements)
         except SQLAlchemyError as error:
             if self._is_gone(error):
                 raise
             self.sync.rollback()
-            verdicts = self.relock_and_settle(settlements)
-        if SettleResult.BUSY not in verdicts:
+            results = self.relock_and_settle(settlements)
+        if SettleResult.BUSY not in results:
             self.release_keys()
-        return verdicts
+        return results
 
     def inherit(self, other: LockSession) -> None:
         """Take over another session's records, in order to settle them."""
@@ -139,7 +140,7 @@ class LockSession(HandlerTransaction):
                 if not again:
                     self.sync.rollback()
                     return SettleResult.LOST
-                verdict = self._written([to_write])[0]
+                result = self._settle_and_commit([to_write])[0]
             except SQLAlchemyError as error:
                 if self._is_gone(error):
                     raise
@@ -156,7 +157,7 @@ class LockSession(HandlerTransaction):
                     to_write, refused = retry_later(settlement), True
                     self.form.refuse(settlement.id, REFUSED_MS / 1000)
             else:
-                return SettleResult.REFUSED if refused else verdict
+                return SettleResult.REFUSED if refused else result
         return SettleResult.REFUSED if refused else SettleResult.LOST
 
     def _is_transient(self, error: SQLAlchemyError) -> bool:
@@ -166,12 +167,12 @@ class LockSession(HandlerTransaction):
             dialect.errors.is_conflict(error) or dialect.errors.is_lock_timeout(error)
         )
 
-    def _written(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
+    def _settle_and_commit(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         with self._joined():
-            verdicts = self.form.settle(self.sync, self.db, settlements)
+            results = self.form.settle(self.sync, self.db, settlements)
             self._note_ends(settlements)
         self.sync.commit()
-        return verdicts
+        return results
 
     def _is_gone(self, error: BaseException) -> bool:
         return self.sync.closed or self.sync.invalidated or is_outage(self.db, error)
@@ -219,7 +220,7 @@ class LockSession(HandlerTransaction):
     @contextmanager
     def working(self) -> Generator[LockSession]:
         """Open the transaction of a handler. Undo its work unless it was committed, and keep the records locked."""
-        self._ended = self._ours = self.committed = False
+        self._ended = self._is_ending = self.committed = False
         self._session = self._asession = None
         self._mark = f"rowlock_{secrets.token_hex(8)}"
         self._require_same()
@@ -229,7 +230,7 @@ class LockSession(HandlerTransaction):
             yield self
         finally:
             self.remove_listeners()
-            self._ended = self._ours = True
+            self._ended = self._is_ending = True
             if not self.committed:
                 self._undo()
 
@@ -254,9 +255,9 @@ class LockSession(HandlerTransaction):
 
     def _settle(self, settlements: Sequence[Settlement]) -> list[SettleResult]:
         self._require_same()
-        verdicts = self.form.settle(self.sync, self.db, settlements)
+        results = self.form.settle(self.sync, self.db, settlements)
         self._note_ends(settlements)
-        return verdicts
+        return results
 
     # --- concurrent use of the connection -----------------------------------------------------------------------
 
@@ -285,7 +286,7 @@ class LockSession(HandlerTransaction):
 
     @property
     def is_free(self) -> bool:
-        """Whether the session works and nobody uses it."""
+        """Whether the session is usable and idle."""
         with self._gate:
             return not (self._users or self.broken or self.sync.closed or self.sync.invalidated)
 

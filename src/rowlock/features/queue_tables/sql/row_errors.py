@@ -21,7 +21,7 @@ from rowlock.store.sessions.protocols import Skip
 from rowlock.store.types import JOINED, WHOLE, Claimed
 
 T = TypeVar("T")
-LONG_S = 3_600.0
+DEAD_LETTER_RETRY_S = 3_600.0
 """The seconds for which a row is skipped after its move to the dead letter failed."""
 log = logging.getLogger("rowlock")
 
@@ -34,7 +34,7 @@ def is_refusal(db: SqlContext, error: DBAPIError) -> bool:
 
 @contextmanager
 def unit(conn: Connection, db: SqlContext) -> Generator[None]:
-    """Run a transaction, or a savepoint if a transaction is open."""
+    """Run the block in a transaction, or in a savepoint if a transaction is already open."""
     if not db.in_transaction(conn):
         with db.transaction(conn):
             yield
@@ -56,7 +56,7 @@ def ended(
     settlements: Sequence[Settlement],
     write: Callable[[Sequence[Settlement]], set[Any]],
 ) -> tuple[set[Any], set[Any]]:
-    """Return the ids that `write` settled, and those that the table refused.
+    """Call `write`. Return the ids that it settled, and those whose update the table rejected.
 
     Try all settlements together first. If the table rejects that, write them one by one, so that only the bad rows
     fail.
@@ -88,17 +88,17 @@ def ended(
 def claimed(
     db: SqlContext, queue: TableQueue, limit: int, skip: Skip, take: Callable[[int, Skip], list[Claimed]]
 ) -> list[Claimed]:
-    """Return the records that `take` claims. If the table rejects an update, find that row and skip it."""
+    """Call `take`, and return the claimed records. If the table rejects an update, find that row and skip it."""
     while True:
         queue.note_claiming(())
         try:
             return take(limit, queue.without_refused(skip))
         except DBAPIError as error:
-            if not queue.trying or not is_refusal(db, error):
+            if not queue.claiming_ids or not is_refusal(db, error):
                 raise
-            limit = max(1, len(queue.trying) // 2)  # halve the claim until the refused row is found
-            if len(queue.trying) == 1:
-                log_skipped_row(queue, queue.trying[0], "to be claimed", error, REFUSED_MS / 1000)
+            limit = max(1, len(queue.claiming_ids) // 2)  # halve the claim until the refused row is found
+            if len(queue.claiming_ids) == 1:
+                log_skipped_row(queue, queue.claiming_ids[0], "to be claimed", error, REFUSED_MS / 1000)
 
 
 def one_by_one(
@@ -117,7 +117,7 @@ def one_by_one(
             raise
         if len(rows) == 1:
             id_: Any = rows[0]
-            log_skipped_row(queue, id_.rl_id, "to go to the dead letter", error, LONG_S)
+            log_skipped_row(queue, id_.rl_id, "to go to the dead letter", error, DEAD_LETTER_RETRY_S)
             return []
     return [row for one in rows for row in one_by_one(conn, db, queue, [one], do)]
 

@@ -43,7 +43,9 @@ class LockedTable:
         queue, attempt = self.queue, self.queue.column("attempt")
         number = (sa.null() if attempt is None else attempt).label("rl_attempt")
         ids = [record.id for record in records]
-        statement = sa.select(queue.id.label("rl_id"), number).where(candidates.still(db, queue, ids, queue.open))
+        statement = sa.select(queue.id.label("rl_id"), number).where(
+            candidates.by_ids_where(db, queue, ids, queue.open)
+        )
         rows = {row.rl_id: row for row in conn.execute(statement.with_for_update(skip_locked=not wait))}
         return {
             record.id
@@ -103,6 +105,6 @@ class RowLockedRows(LockedTable):
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Move rows without attempts left to the dead letter, and commit."""
-        found = moved(conn, db, self.queue, candidates.lock_used_up(conn, db, self.queue, limit))
+        found = moved(conn, db, self.queue, candidates.lock_exhausted(conn, db, self.queue, limit))
         conn.commit()
         return found

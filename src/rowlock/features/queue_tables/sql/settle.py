@@ -54,7 +54,7 @@ def _write(
         move_to_dead_letter(conn, db, queue, ids)
         return
     if kind.state is State.PENDING:
-        changes = _later(conn, db, queue, kind) | status_change(queue, "waiting")
+        changes = _run_at_change(conn, db, queue, kind) | status_change(queue, "waiting")
     elif queue.description.done is None:
         _delete(conn, db, queue, ids)
         return
@@ -80,7 +80,7 @@ def _delete(conn: Connection, db: SqlContext, queue: TableQueue, ids: Sequence[A
         conn.execute(sa.delete(queue.table).where(by_ids(db, queue, ids)))
 
 
-def _later(conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind) -> dict[Column[Any], Any]:
+def _run_at_change(conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind) -> dict[Column[Any], Any]:
     run_at = queue.column("run_at")
     if run_at is None or (kind.at is None and kind.delay_ms is None):
         return {}
@@ -92,7 +92,7 @@ def _later(conn: Connection, db: SqlContext, queue: TableQueue, kind: _Kind) -> 
         return {run_at: queue.in_ms(db, run_at, 0)}
     # Add slack, because a low-precision column truncates the time and the row would run too early.
     slack_ms = (unit - MICROSECOND) // MILLISECOND if kind.delay_ms else 0
-    return {run_at: db.dialect.aging.changed(run_at, queue.in_ms(db, run_at, (kind.delay_ms or 0) + slack_ms))}
+    return {run_at: db.dialect.time_columns.changed(run_at, queue.in_ms(db, run_at, (kind.delay_ms or 0) + slack_ms))}
 
 
 def attempt_change(queue: TableQueue, change: int) -> dict[Column[Any], Any]:

@@ -12,7 +12,7 @@ from sqlalchemy.engine import Connection
 from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock
 from rowlock.features.queue_tables.sql import candidates, settle, start_log
 from rowlock.features.queue_tables.sql.candidates import claimed_of
-from rowlock.features.queue_tables.sql.local_keys import KeysInWork
+from rowlock.features.queue_tables.sql.local_keys import TableKeys
 from rowlock.features.queue_tables.sql.row_errors import claimed, ended, unit
 from rowlock.features.queue_tables.sql.settle import moved
 from rowlock.features.queue_tables.sql.table_queue import TableQueue
@@ -28,7 +28,7 @@ SKIP_SUSPECT_S = 0.25
 class ProcessLockedRows:
     """A queue table with in-memory advisory locks. A claim increments `attempt`, and there is no lease to renew."""
 
-    def __init__(self, queue: TableQueue, keys: KeysInWork) -> None:
+    def __init__(self, queue: TableQueue, keys: TableKeys) -> None:
         self.queue = queue
         self._keys = keys
 
@@ -90,7 +90,7 @@ class ProcessLockedRows:
 
         def write(some: Sequence[Settlement]) -> set[Any]:
             ids = [settlement.id for settlement in some]
-            statement = sa.select(queue.id).where(candidates.still(db, queue, ids, queue.open))
+            statement = sa.select(queue.id).where(candidates.by_ids_where(db, queue, ids, queue.open))
             there = set(conn.scalars(statement))
             mine = [settlement for settlement in some if settlement.id in there]
             if mine:
@@ -111,9 +111,9 @@ class ProcessLockedRows:
 
     def fail_exhausted(self, conn: Connection, db: SqlContext, limit: int) -> list[Rescued]:
         """Dead-letter the rows without attempts left, except those still running their last attempt."""
-        in_work = self.queue.ids_in_work()
+        in_work = self.queue.running_ids()
         with db.transaction(conn):
-            rows = [row for row in candidates.lock_used_up(conn, db, self.queue, limit) if row.rl_id not in in_work]
+            rows = [row for row in candidates.lock_exhausted(conn, db, self.queue, limit) if row.rl_id not in in_work]
             return moved(conn, db, self.queue, rows)
 
 

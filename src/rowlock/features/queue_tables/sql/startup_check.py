@@ -48,7 +48,7 @@ def _compare_with_table(conn: Connection, db: SqlContext, queue: TableQueue) -> 
         raise StartRefused(f"subscription {queue.name!r}: {why}")
     if dead is not None and dead.table is not None:
         _refuse_narrow(conn, queue, dead.table)
-    for what, act in _acts(conn, db, queue):
+    for what, act in _trial_statements(conn, db, queue):
         try:
             _try(conn, db, act)
         except DBAPIError as error:
@@ -95,7 +95,9 @@ def _refuse_narrow(conn: Connection, queue: TableQueue, target: Table) -> None:
         )
 
 
-def _acts(conn: Connection, db: SqlContext, queue: TableQueue) -> Iterator[tuple[str, Callable[[], object]]]:
+def _trial_statements(
+    conn: Connection, db: SqlContext, queue: TableQueue
+) -> Iterator[tuple[str, Callable[[], object]]]:
     """Yield trial versions of the claim and settle statements, which match no rows."""
     nobody = sa.false()
     read = sa.select(*queue.columns).where(*candidates.due(db, queue), nobody).order_by(*queue.order)
@@ -109,18 +111,18 @@ def _acts(conn: Connection, db: SqlContext, queue: TableQueue) -> Iterator[tuple
         yield "moves dead letters from", lambda: settle.move_to_dead_letter(conn, db, queue, [None])
 
 
-class _Tried(Exception):  # noqa: N818 - raised only to roll back the trial
+class _RollBackTrial(Exception):  # noqa: N818 - raised only to roll back the trial
     pass
 
 
 def _try(conn: Connection, db: SqlContext, act: Callable[[], object]) -> None:
-    with suppress(_Tried), unit(conn, db):
+    with suppress(_RollBackTrial), unit(conn, db):
         act()
-        raise _Tried
+        raise _RollBackTrial
 
 
 def _server_message(error: DBAPIError) -> str:
-    """Return the database's error message. It can't quote anybody's data, because the statement matched no row."""
+    """Return the database's error message. It contains no row data, because the statement matched no row."""
     cause = error.orig or error
     cause = cause.__cause__ or cause  # SQLAlchemy wraps the errors of async drivers
     words = next((each for each in reversed(cause.args) if isinstance(each, str) and each.strip()), "")

@@ -60,14 +60,14 @@ class TableQueue:
             db.clock,
             timing.poll_ms / 1000,
             has_run_at=self.column("run_at") is not None,
-            for_ever=self.column("attempt") is None or subscription.max_attempts is None,
+            unlimited_retries=self.column("attempt") is None or subscription.max_attempts is None,
         )
-        self.trying: Sequence[Any] = ()
-        """The rows that the current claim writes to."""
+        self.claiming_ids: Sequence[Any] = ()
+        """The ids of the rows that the current claim is updating."""
 
     def note_claiming(self, ids: Sequence[Any]) -> None:
         """Remember the rows that a claim is about to update, so that an error can be traced to one of them."""
-        self.trying = ids
+        self.claiming_ids = ids
 
     def column(self, role: str) -> Column[Any] | None:
         """Return the column that plays `role`, or None."""
@@ -124,7 +124,7 @@ class TableQueue:
         return [] if column is None else [_none_or(column, passed(db, column))]
 
     @cached_property
-    def _left(self) -> ColumnElement[bool] | None:
+    def _has_attempts_left(self) -> ColumnElement[bool] | None:
         attempt, max_attempts = self.column("attempt"), self.subscription.max_attempts
         if attempt is None or max_attempts is None:
             return None
@@ -142,12 +142,16 @@ class TableQueue:
 
     def ready(self, db: SqlContext) -> list[ColumnElement[bool]]:
         """Return the conditions for rows that can be claimed, or are running."""
-        left = () if self._left is None else (self._left,)
+        left = () if self._has_attempts_left is None else (self._has_attempts_left,)
         return [*self.open, *left, *self._has_passed(db, "run_at"), self._not_paused]
 
-    def used_up(self, db: SqlContext) -> list[ColumnElement[bool]] | None:
+    def exhausted(self, db: SqlContext) -> list[ColumnElement[bool]] | None:
         """Return the conditions for free rows without attempts left, or None if attempts aren't limited."""
-        return None if self._left is None else [*self.open, sa.not_(self._left), *self._has_passed(db, "lease")]
+        return (
+            None
+            if self._has_attempts_left is None
+            else [*self.open, sa.not_(self._has_attempts_left), *self._has_passed(db, "lease")]
+        )
 
     @cached_property
     def suspect(self) -> ColumnElement[bool] | None:
@@ -156,7 +160,7 @@ class TableQueue:
         None if the table has no `lease` or `attempt` column, or if attempts are unlimited.
         """
         lease, attempt, first = self.column("lease"), self.column("attempt"), self.description.attempt_from
-        if lease is None or attempt is None or self._left is None:
+        if lease is None or attempt is None or self._has_attempts_left is None:
             return None
         return sa.and_(lease.is_not(None), sa.func.coalesce(attempt, first) > first)
 
@@ -164,14 +168,12 @@ class TableQueue:
     def order(self) -> tuple[ColumnElement[Any], ...]:
         """The claim order: priority, run_at, id, as far as the table has them. A FIFO leaves out run_at."""
         roles = ("priority",) if self.fifo else ("priority", "run_at")
-        first = [
-            table_dialect(self._db).first_of_nulls(each) for role in roles if (each := self.column(role)) is not None
-        ]
+        first = [table_dialect(self._db).nulls_first(each) for role in roles if (each := self.column(role)) is not None]
         return (*first, self.id.asc())
 
     @cached_property
     def due_index(self) -> DueIndex:
-        """The finder of due rows. In a FIFO, `run_at` doesn't affect the order."""
+        """The `DueIndex` that finds this table's due rows. In a FIFO, `run_at` doesn't affect the order."""
         equal = [self.column("processed_at"), None if self.subscription.group is None else self.column("group")]
         if (words := self.description.status) is not None and words.waiting == words.running:
             equal.append(self.column("status"))
@@ -259,11 +261,11 @@ class TableQueue:
         """Remember that a record was claimed with this token."""
         self._in_work[token] = (id_, values)
 
-    def has_in_work(self, token: str) -> bool:
+    def is_running(self, token: str) -> bool:
         """Return whether this claim's record was running at the last call of `to_skip`, or was claimed since."""
         return token in self._in_work
 
-    def ids_in_work(self) -> set[Any]:
+    def running_ids(self) -> set[Any]:
         """Return the ids that were running at the last call of `to_skip`, or were claimed since."""
         return {id_ for id_, _ in list(self._in_work.values())}
 

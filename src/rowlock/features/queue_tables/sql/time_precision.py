@@ -25,12 +25,12 @@ def now_for(db: SqlContext, column: Column[Any]) -> ColumnElement[Any]:
     """Return the current time in a form that the column's index can be compared with."""
     if db.clock.bound is None and not db.dialect.one_writer and is_native(column):
         return sa.literal_column(db.dialect.scan_now(db))
-    return db.dialect.aging.moment(column, db.clock.host_now())
+    return db.dialect.time_columns.moment(column, db.clock.host_now())
 
 
 def passed(db: SqlContext, column: Column[Any]) -> ColumnElement[bool]:
     """Return the condition that the column's time has passed."""
-    return db.dialect.aging.passed(column, now_for(db, column))
+    return db.dialect.time_columns.passed(column, now_for(db, column))
 
 
 def unit_of(conn: Connection, db: SqlContext, column: Column[Any]) -> timedelta:

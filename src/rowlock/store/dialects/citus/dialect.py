@@ -26,7 +26,7 @@ class Citus(PostgreSQL):
 
     name: ClassVar[str] = "citus"
     label: ClassVar[str] = "Citus"
-    aging: ClassVar[TimeColumns] = CitusTimeColumns()
+    time_columns: ClassVar[TimeColumns] = CitusTimeColumns()
 
     def __init__(self) -> None:
         super().__init__()

@@ -24,7 +24,7 @@ class CitusConnector(PostgreSQLConnector):
     """`dialect.connector` for Citus."""
 
     session_overrides: ClassVar[Mapping[str, str]] = {
-        "plan_cache_mode": "auto",  # Citus can't route some statements without their parameters
+        "plan_cache_mode": "auto",  # Citus can't route some statements with a generic plan
         # Hiding the shards from pg_class makes asyncpg's type lookup take seconds on each new connection.
         "citus.override_table_visibility": "off",
     }
@@ -46,10 +46,10 @@ class CitusEnqueue(PostgreSQLEnqueue):
             conn.execute(cached_text(sql.NOTIFY), params)
         return made
 
-    def place(self, conn: Connection, db: DialectContext) -> object:
+    def tables_id(self, conn: Connection, db: DialectContext) -> object:
         # This is Rowlock's first statement in a caller's transaction, so block shard moves before any row is locked.
         conn.exec_driver_sql(sql.prevent_move(self.dialect.in_schema(db, "rowlock_job"), is_first=False))
-        return super().place(conn, db)
+        return super().tables_id(conn, db)
 
 
 class CitusCatalog(PostgreSQLCatalog):
@@ -72,7 +72,7 @@ class CitusCatalog(PostgreSQLCatalog):
 
 
 class CitusTimeColumns(TimeColumns):
-    """`dialect.aging` for Citus."""
+    """`dialect.time_columns` for Citus."""
 
     def without_index(
         self, columns: Sequence[Column[Any]], conditions: Sequence[ColumnElement[bool]]

@@ -53,7 +53,8 @@ class ClaimHooks(Dialect):
         nonce, claimed = secrets.token_hex(12), list[Claimed]()
         ids = deque(each.id for each in candidates)
         while ids and (needed := limit - len(claimed)):
-            # Rows are locked in id order. Add spare candidates only while id order matches claim order.
+            # The SELECT locks rows in id order up to its LIMIT. So add extra candidates, in case some are locked, only
+            # while their ids ascend.
             part = [ids.popleft() for _ in range(min(needed, len(ids), self.max_batch))]
             while ids and len(part) < self.max_batch and ids[0] > max(part):
                 part.append(ids.popleft())

@@ -167,7 +167,7 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
         return False
 
     @contextmanager
-    def needs_key_lock(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
+    def lock_keys(self, conn: Connection, db: DialectContext, job: str, keys: Sequence[str]) -> Generator[None]:
         # Without this lock, two callers could both find a key free. The second INSERT would then block on the first
         # transaction, for as long as the caller's own lock timeout allows.
         names = [server.database_lock(db.schema, f"key.{n}") for n in server.lock_numbers(job, keys)]
@@ -191,5 +191,5 @@ class MySQLEnqueue(DialectPart, EnqueueHooks):
             raise
         conn.exec_driver_sql(release)
 
-    def place(self, conn: Connection, db: DialectContext) -> object:
+    def tables_id(self, conn: Connection, db: DialectContext) -> object:
         return db.schema or conn.exec_driver_sql("SELECT DATABASE()").scalar_one()

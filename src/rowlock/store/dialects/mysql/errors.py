@@ -34,7 +34,7 @@ class MySQLErrors(ErrorsHooks):
         return server.code(error) == server.MISSING_TABLE
 
     def is_failing(self, error: BaseException) -> bool:
-        # A transaction that is too large must spend its attempt, or its job would run forever.
+        # A transaction that is too large must count as a failed attempt, or its job would be retried forever.
         return server.code(error) in server.OUTAGES - server.REPLICATION_FAILED
 
     def is_read_only(self, error: BaseException) -> bool:

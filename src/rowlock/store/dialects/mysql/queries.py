@@ -147,7 +147,7 @@ def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[
     """
     first = rows[0]
     params: dict[str, Any] = {"job": first.job}
-    params |= {"most": first.max_attempts, "timeout": first.timeout_ms}
+    params |= {"max_attempts": first.max_attempts, "timeout": first.timeout_ms}
     marks: dict[str, str] = {}
     more = ("lock_name", "limit_name", "wait_key") if any(row.is_limited for row in rows) else ()
     if any(row.expires_at for row in rows):
@@ -160,7 +160,7 @@ def insert(rows: Sequence[Row], now: str, to_db: Callable[[Any], Any]) -> tuple[
         params |= {name: column[0]} if same else {f"{name}{n}": value for n, value in enumerate(column)}
     shape = (
         f"(%(job)s, {marks['fingerprint']}, {marks['payload']}, {marks['key']}, {marks['queue']}, {{priority}},"
-        f" 'pending', {{due}}, 0, %(most)s, %(timeout)s, {marks['headers']}, {marks['nonce']}, {now}"
+        f" 'pending', {{due}}, 0, %(max_attempts)s, %(timeout)s, {marks['headers']}, {marks['nonce']}, {now}"
         f"{''.join(f', {marks[name]}' for name in more)})"
     )
     values: list[str] = []
@@ -204,7 +204,7 @@ def as_bytes(statement: str, params: Mapping[str, Any]) -> tuple[str, dict[str, 
 def may_be_long(params: Mapping[str, Any], rows: int) -> bool:
     """Estimate cheaply whether an INSERT is large enough to need an exact size check."""
     texts = ((name, len(value)) for name, value in params.items() if isinstance(value, str | bytes))
-    return sum(length * _times(name, rows) for name, length in texts) > 1 << 17
+    return sum(length * _occurrences(name, rows) for name, length in texts) > 1 << 17
 
 
 def size_of(statement: str, params: Mapping[str, Any], rows: int) -> int:
@@ -216,10 +216,10 @@ def size_of(statement: str, params: Mapping[str, Any], rows: int) -> int:
             written += 2 * len(value)
         elif isinstance(value, str):
             written += len(value.encode()) + sum(map(value.count, "\0\n\r\x1a\"'\\"))
-        size += written * _times(name, rows)
+        size += written * _occurrences(name, rows)
     return size
 
 
-def _times(name: str, rows: int) -> int:
+def _occurrences(name: str, rows: int) -> int:
     """Return how often a parameter occurs: once if its name ends in a row number, otherwise once per row."""
     return 1 if name[-1].isdigit() else rows

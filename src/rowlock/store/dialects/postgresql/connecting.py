@@ -26,7 +26,7 @@ LIBPQ_VARIABLES = ("PGSSL", "PGCHANNELBINDING", "PGREQUIRE", "PGGSS", "PGSERVICE
 SEVERAL_HOSTS_DEFAULTS = {
     # Otherwise libpq takes the first host that answers, even a standby.
     "target_session_attrs": "read-write",
-    # Seconds for each host. A dead one must not use up the timeout of a worker's query or start.
+    # The connect timeout per host, in seconds. A dead host must not use up the timeout of a whole query or startup.
     "connect_timeout": "2",
 }
 

@@ -34,7 +34,7 @@ def _own_settings(wait_ms: int, overrides: Mapping[str, str], *, local: bool) ->
         "plan_cache_mode": "force_generic_plan",
         "enable_bitmapscan": "off",
         "enable_seqscan": "off",
-        "max_parallel_workers_per_gather": "0",  # their startup costs more than counting 100,000 jobs
+        "max_parallel_workers_per_gather": "0",  # starting parallel workers takes longer than counting 100,000 jobs
         "jit": "off",
         "lock_timeout": f"{wait_ms}ms",
         **overrides,

@@ -73,5 +73,5 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
         if not db.in_transaction(conn):  # Rowlock's own transactions can rely on their lock timeout
             sql.reserve_keys(conn, job, keys, db.wait_ms, installation_id(self.dialect, db))
 
-    def place(self, conn: Connection, db: DialectContext) -> object:
+    def tables_id(self, conn: Connection, db: DialectContext) -> object:
         return conn.exec_driver_sql(f"SELECT {installation_id(self.dialect, db)}").scalar_one()

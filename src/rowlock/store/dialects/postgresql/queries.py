@@ -28,7 +28,7 @@ Larger calls rely on the unique index, because the server's shared lock table ho
 """
 OUT_OF_MEMORY = "53200"
 Ending = Callable[[str, str], str]
-"""A replacement for `_start`, which builds the end of a claim statement."""
+"""A function that builds the last part of a claim statement. The default is `_start`."""
 
 
 # To use the partial index `rowlock_job_due`, a statement must contain its condition `state = 'pending'` literally.

@@ -51,7 +51,8 @@ class SQLiteConnector(DialectPart, ConnectorHooks):
         with closing(connection.cursor()) as cursor:  # an open cursor would keep the file open after an error
             cursor.execute(f"PRAGMA busy_timeout = {db.wait_ms}")
             if cursor.execute("PRAGMA page_count").fetchone()[0] == 0:
-                cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")  # an existing file would need a VACUUM (N10)
+                # Only for a new file, because converting an existing one needs a VACUUM (N10).
+                cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
             mode = file.write_ahead(cursor, db.wait_ms)
             if str(mode).lower() != "wal":
                 path = cursor.execute("PRAGMA database_list").fetchone()[2]

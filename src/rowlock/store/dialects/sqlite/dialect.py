@@ -20,7 +20,7 @@ from rowlock.store.dialects.sqlite.connector import SQLiteConnector
 from rowlock.store.dialects.sqlite.data_version import DataVersion
 from rowlock.store.dialects.sqlite.enqueue import SQLiteEnqueue
 from rowlock.store.dialects.sqlite.errors import SQLiteErrors
-from rowlock.store.dialects.time_columns import SQLiteAging, TimeColumns
+from rowlock.store.dialects.time_columns import SQLiteTimeColumns, TimeColumns
 from rowlock.store.types import (
     PARAMETERS,
     Candidate,
@@ -44,7 +44,7 @@ class SQLite(Dialect):
     max_batch: ClassVar[int] = 500
     one_writer: ClassVar[bool] = True
     begin: ClassVar[str] = "BEGIN IMMEDIATE"
-    aging: ClassVar[TimeColumns] = SQLiteAging()
+    time_columns: ClassVar[TimeColumns] = SQLiteTimeColumns()
     index_hints: ClassVar[IndexHints] = IndexHints(by_id="NOT INDEXED", repeats=True)
     row_locks: ClassVar[bool] = False
 

@@ -85,7 +85,7 @@ class Process:
         self.dead = dead
         self._socket, theirs = socket.socketpair()
         self._socket.setblocking(False)
-        self._heard = b""
+        self._received = b""
         id = secrets.token_hex(4)
         config = ChildConfig(theirs.fileno(), list(dead), max_jobs, max_mb)
         try:
@@ -131,9 +131,9 @@ class Process:
         """Return the complete lines received since the last call."""
         with suppress(OSError):  # no more data, or the socket is closed
             while chunk := self._socket.recv(65_536):
-                self._heard += chunk
+                self._received += chunk
             self._socket.close()
-        *lines, self._heard = self._heard.split(b"\n")
+        *lines, self._received = self._received.split(b"\n")
         return [line.decode() for line in lines]
 
     def let_read_backlog(self) -> None:
@@ -210,7 +210,7 @@ class Supervisor:
         self._reported_at = monotonic()
         self._code = 0
         self._endpoint: Endpoint | None = None
-        self._past = Families()
+        self._exited_counters = Families()
         """The counters of processes that have ended."""
         self._adding = threading.Lock()
 
@@ -223,7 +223,7 @@ class Supervisor:
             signal.signal(number, self._on_signal)
         while self._stopping is None or self._processes:
             self._start_missing()
-            for process in self._heard():
+            for process in self._wait_for_messages():
                 for line in process.read_lines():
                     self._on_line(process, line)
             for process in list(self._processes):
@@ -249,7 +249,7 @@ class Supervisor:
                 log.warning("worker process %d is replaced: it isn't ready after %.0f s", process.pid, start_s)
                 process.end()
                 process.abort()
-                self._start_s = 2 * start_s  # startup may just have become slower
+                self._start_s = 2 * start_s  # allow more time, in case startup has only become slower
 
     def _reap_orphans(self) -> None:
         """When running as PID 1 in a container, reap orphaned processes so that they don't remain zombies."""
@@ -270,9 +270,9 @@ class Supervisor:
         with self._adding:
             self._processes.remove(process)
             if process.report is not None:
-                self._past = added([self._past, counted(process.report.metrics)])
+                self._exited_counters = added([self._exited_counters, counted(process.report.metrics)])
 
-    def _heard(self) -> list[Process]:
+    def _wait_for_messages(self) -> list[Process]:
         """Return the processes with unread messages, waiting up to `TICK_S`."""
         return select([each for each in self._processes if each.fileno() >= 0], [], [], TICK_S)[0]
 
@@ -350,7 +350,7 @@ class Supervisor:
                 for each in self._processes
                 if each.report is not None
             }
-            return found or {"": NO_PROCESS.after(now - self._reported_at)}, self._past
+            return found or {"": NO_PROCESS.after(now - self._reported_at)}, self._exited_counters
 
     def _on_ready(self, process: Process, what: str) -> None:
         if self._endpoint is not None and not any(each.reads_backlog for each in self._processes):

@@ -28,7 +28,7 @@ class TableDialect:
         """Return a payload column as stored, without the conversion of the column's type."""
         return sa.type_coerce(column, AS_STORED)
 
-    def first_of_nulls(self, column: Column[Any]) -> ColumnElement[Any]:
+    def nulls_first(self, column: Column[Any]) -> ColumnElement[Any]:
         """Return the ascending order of a column, with NULL first."""
         return column.asc()
 

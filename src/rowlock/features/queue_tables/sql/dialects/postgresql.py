@@ -28,7 +28,7 @@ class PostgreSQLTables(TableDialect):
             return sa.cast(column, sa.Text())
         return super().as_stored(column)
 
-    def first_of_nulls(self, column: Column[Any]) -> ColumnElement[Any]:
+    def nulls_first(self, column: Column[Any]) -> ColumnElement[Any]:
         return column.asc().nulls_first() if column.nullable else column.asc()
 
     def key_name(self, conn: Connection, key: str) -> Any:
