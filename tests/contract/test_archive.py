@@ -198,7 +198,7 @@ def test_a_row_that_the_archive_refuses_blocks_no_other(case: Case) -> None:
     assert 5 not in values(target, old.c.id)
 
 
-def test_guards_are_asked_before_rows_move(case: Case) -> None:
+def test_retention_guards_run_before_rows_are_archived(case: Case) -> None:
     # contract: N6, N7
     t, source, target = case
     live, old = filled(case, [31 * DAY] * 4)
@@ -223,7 +223,7 @@ def test_a_target_that_does_not_fit_is_refused(app_factory: Callable[..., App]) 
         app.lifecycle(live, Lifecycle("audit", archive=Archive("old_deed", "1d")))
 
 
-def test_a_ttl_moves_rows_as_well(case: Case) -> None:
+def test_a_ttl_also_archives_rows(case: Case) -> None:
     # contract: N1, N7
     t, source, target = case
     live, old = table("deed", sa.Column("ends", MICROS)), table("old_deed", sa.Column("ends", MICROS))

@@ -364,7 +364,7 @@ def test_a_returned_value_is_ignored_unless_it_is_kept(case: TestApp, jobs: JobG
     assert kept.result(ids[-1]) == {"a": 1}
 
 
-def test_work_that_was_returned_and_not_done_is_a_failure(case: TestApp, jobs: JobGroup) -> None:
+def test_returning_an_unawaited_coroutine_or_a_generator_fails_the_attempt(case: TestApp, jobs: JobGroup) -> None:
     # contract: R6
     @jobs.job
     def mistaken(lazy):
@@ -422,7 +422,7 @@ def test_calls_of_several_jobs_are_written_together(app: App, jobs: JobGroup, pi
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="SQLite has one writer")
-def test_if_one_job_is_busy_none_is_written(
+def test_a_busy_key_rolls_back_the_whole_bulk_enqueue(
     app_factory: Any, database_url: str, jobs: JobGroup, engine: sa.Engine
 ) -> None:
     # contract: E1 E4

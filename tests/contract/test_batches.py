@@ -143,7 +143,7 @@ async def test_batches_work_in_coroutines(
 
 
 @pytest.mark.databases("sqlite", reason="only SQLite runs async calls on one thread")
-async def test_an_enqueue_in_a_transaction_does_not_queue_behind_a_write_that_waits_for_it(
+async def test_an_enqueue_does_not_deadlock_with_a_write_that_waits_for_its_transaction(
     app_factory: Callable[..., App], database: Database
 ) -> None:
     live = Live(app_factory, database)

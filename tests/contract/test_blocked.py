@@ -175,7 +175,7 @@ def test_old_names_and_inputs_still_run(post: Post) -> None:
     assert dict(post.got) == {by_alias: Letter("a"), by_old_input: Letter("b", 2), both: Letter("c", 2)}
 
 
-def test_what_an_upgrade_raises_is_a_failed_attempt_and_ends_nothing(post: Post) -> None:
+def test_an_upgrade_error_fails_the_attempt_and_the_worker_continues(post: Post) -> None:
     # contract: R4
     old_fingerprint = post.post.fingerprints[1]
     exits, corrupt, behind = post.enqueue(), post.enqueue(), post.enqueue()

@@ -126,7 +126,7 @@ def test_sqlite_traces_no_statement_but_reads_and_inserts(app: App, ping: Any, e
 # --- seen exactly when the caller's rows are --------------------------------------------------------------------------
 
 
-def test_a_handler_always_finds_what_was_committed_with_its_record(
+def test_a_handler_sees_the_rows_committed_with_its_job(
     app_factory: AppFactory, database: Database, engine: sa.Engine
 ) -> None:
     # contract: E2

@@ -162,7 +162,7 @@ def test_completed_work_keeps_its_outcome_despite_a_cancel(
     assert (jobs.row(hold.id), jobs.cancels()) == (row, {})
 
 
-def test_an_attempt_without_its_hold_cancels_nothing(jobs: JobTable) -> None:
+def test_an_attempt_that_lost_its_lease_does_not_apply_a_cancel(jobs: JobTable) -> None:
     # contract: L1, O4
     [hold] = jobs.running(lease=LEASE)
     cancel(jobs, hold.id)
@@ -208,7 +208,7 @@ def test_a_rescued_job_is_still_cancelled(jobs: JobTable, attempt: int) -> None:
 
 
 @pytest.mark.parametrize("limit", [1, 5])
-def test_a_claim_says_which_of_its_records_must_not_be_run(jobs: JobTable, limit: int) -> None:
+def test_a_claim_flags_jobs_that_have_a_cancel_request(jobs: JobTable, limit: int) -> None:
     # contract: O4
     [hold] = jobs.running()
     cancel(jobs, hold.id)

@@ -344,7 +344,9 @@ def test_run_waits_for_the_database_and_reports_it_once(
     assert "S3CR3T" not in worker.said
 
 
-def test_a_signal_ends_the_waiting(database: Database, folder: Path, run: Callable[..., Running]) -> None:
+def test_a_signal_stops_the_wait_for_the_database(
+    database: Database, folder: Path, run: Callable[..., Running]
+) -> None:
     # contract: M6
     worker = run(nowhere(database, folder), "news:app")
     worker.wait_for("waiting until it is available")

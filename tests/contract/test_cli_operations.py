@@ -230,7 +230,7 @@ def test_the_audit_is_filtered_and_paged(cli: Cli, table: JobTable) -> None:  # 
     assert cli("audit", "--action", "destroy").code == 2
 
 
-def test_show_answers_why_it_failed(cli: Cli, table: JobTable) -> None:
+def test_show_explains_why_a_job_failed(cli: Cli, table: JobTable) -> None:
     # contract: S6, S8, H4
     [hold] = table.running(claimed_by="host:1", max_attempts=1)
     failure = {

@@ -55,9 +55,7 @@ def case(engine: sa.Engine) -> Iterator[Case]:
 
 
 @all_on_sqlite("attempt", [2**31 - 2, 100, 2_000])
-def test_an_attempt_number_beyond_every_limit_runs_nothing_and_fails_nothing(
-    case: Case, engine: sa.Engine, attempt: int
-) -> None:
+def test_a_huge_attempt_number_is_not_claimed_and_causes_no_error(case: Case, engine: sa.Engine, attempt: int) -> None:
     # contract: C5, R1, R2
     @case.jobs.job(max_attempts=100, timeout=5, name="run")
     def run(ctx: Context) -> None:

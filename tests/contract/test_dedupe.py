@@ -104,7 +104,7 @@ AGES = {
 }
 
 
-async def test_the_documented_table_is_what_happens(case: Case) -> None:
+async def test_deduplication_matches_the_documented_table(case: Case) -> None:
     # contract: E5, E4
     cells = list(documented())
     assert {state for state, _, _ in cells} == {str(state) for state in State}
@@ -289,7 +289,7 @@ def test_the_age_is_by_the_databases_clock(
 # --- the window and the retention ------------------------------------------------------------------------------------
 
 
-def test_a_window_that_outlasts_the_records_is_refused(app_factory: AppFactory, database: Database) -> None:
+def test_dedupe_for_longer_than_retention_is_refused(app_factory: AppFactory, database: Database) -> None:
     # contract: E5, N4
     week = timedelta(days=7)
     for window, shown in (
@@ -312,7 +312,7 @@ def test_a_window_that_outlasts_the_records_is_refused(app_factory: AppFactory, 
         app.declare("too long", max_attempts=1, timeout=1, dedupe_for=timedelta(days=14, milliseconds=1))
 
 
-def test_an_override_below_a_window_is_rejected(app_factory: AppFactory, database: Database) -> None:
+def test_a_retention_override_shorter_than_dedupe_for_is_rejected(app_factory: AppFactory, database: Database) -> None:
     # contract: E5, N4, N5
     short = {"database": {"default": {"url": database.url}}, "retention": {"overrides": {"rowlock_job": "1h"}}}
     app = app_factory(settings=short, migrate=False)

@@ -279,7 +279,7 @@ def test_special_characters_round_trip(app: App, send: Any) -> None:
             assert send._parameters.decode(stored)["input"] == Text(text)
 
 
-def test_without_tables_it_says_so_and_creates_nothing(app_factory: AppFactory, engine: sa.Engine) -> None:
+def test_an_enqueue_without_tables_raises_and_creates_none(app_factory: AppFactory, engine: sa.Engine) -> None:
     # contract: S1
     app = app_factory(migrate=False)
 

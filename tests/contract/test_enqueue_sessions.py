@@ -104,7 +104,7 @@ def test_enqueue_works_in_any_session_time_zone(app: App, send: Any, engine: sa.
 
 
 @SERVERS
-def test_the_clients_clock_is_never_asked(
+def test_an_enqueue_never_uses_the_client_clock(
     app: App, send: Any, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: L2, E6
@@ -260,7 +260,7 @@ def test_ids_are_correct_in_autocommit_mode(app: App, send: Any, engine: sa.Engi
         ]
 
 
-def test_a_given_engine_stays_as_it_is(app_factory: AppFactory, database: Database) -> None:
+def test_the_applications_engine_is_not_modified(app_factory: AppFactory, database: Database) -> None:
     # contract: C8, E2
     given = sa.create_engine(database.sync_url)
     app = app_factory(url=given)

@@ -191,7 +191,7 @@ async def test_jobs_that_end_without_a_handler_emit_events(make: Callable[..., L
     assert counted["rowlock_blocked"].value() == 2
 
 
-async def test_a_lost_hold_is_emitted_and_counted_once(make: Callable[..., Live]) -> None:
+async def test_a_lost_lease_is_emitted_and_counted_once(make: Callable[..., Live]) -> None:
     # contract: H2, L3
     live, stop = make().check_leases_often(), asyncio.Event()
 
@@ -256,7 +256,7 @@ async def test_latency_is_from_due_to_claim_by_the_databases_clock(make: Callabl
     assert sample.buckets[-2:] == ((3_600.0, 0), (float("inf"), 1))
 
 
-async def test_latency_is_not_counted_from_before_the_record_could_be_seen(
+async def test_latency_excludes_the_time_before_the_commit(
     make: Callable[..., Live], database: Database, engine: sa.Engine
 ) -> None:
     # contract: H2
@@ -303,7 +303,7 @@ async def test_waiting_for_a_slot_counts_as_latency(make: Callable[..., Live]) -
 # --- what is read -----------------------------------------------------------------------------------------------------
 
 
-async def test_metrics_are_typed_whole_and_outlive_a_worker(make: Callable[..., Live]) -> None:
+async def test_metrics_are_typed_complete_and_outlive_a_worker(make: Callable[..., Live]) -> None:
     # contract: H2
     live, go = make(workers=3, queues={"mail": 2}), asyncio.Event()
 

@@ -66,12 +66,12 @@ def test_an_expired_lease_waits_for_its_rescue(table: JobTable, most: int, next_
     assert (found.reason, found.facts["next"]) == (Reason.LEASE_EXPIRED, next_)
 
 
-def test_attempts_used_up(table: JobTable) -> None:  # contract: H4, C5
+def test_explain_a_job_without_attempts_left(table: JobTable) -> None:  # contract: H4, C5
     [id_] = table.add(attempt=5)
     assert why(table, id_).reason is Reason.EXHAUSTED
 
 
-def test_due_and_waiting_for_a_slot(table: JobTable) -> None:  # contract: H4
+def test_explain_a_due_job_that_waits_for_a_slot(table: JobTable) -> None:  # contract: H4
     table.db.run(announce, {PAIR})
     table.add(3, priority=5)
     table.add(2, priority=5, run_at=table.now() + timedelta(hours=1))
@@ -124,7 +124,7 @@ def test_explain_reports_an_unknown_job(table: JobTable) -> None:  # contract: H
         ("corrupt_payload", "a", ["replay", "purge"]),
     ],
 )
-def test_blocked_says_what_to_do(table: JobTable, category: str, job: str, remedies: list[str]) -> None:
+def test_explain_gives_advice_for_a_blocked_job(table: JobTable, category: str, job: str, remedies: list[str]) -> None:
     # contract: H4, O3
     [id_] = table.add(state="blocked", error_category=category, job=job, finished_at=table.now())
     found = why(table, id_)
@@ -172,7 +172,7 @@ def cli(
         yield run
 
 
-async def test_sync_and_async_say_the_same(app_factory: Callable[..., App]) -> None:  # contract: H4
+async def test_explain_and_aexplain_agree(app_factory: Callable[..., App]) -> None:  # contract: H4
     app = app_factory()
 
     @app.job(name="work", max_attempts=3, timeout=5)

@@ -73,7 +73,7 @@ def test_only_unsuccessful_attempts_leave_a_row(table: JobTable) -> None:
     assert kept(table.db, late.id) == []
 
 
-def test_a_success_costs_nothing_more(table: JobTable) -> None:
+def test_a_success_writes_no_attempt_row(table: JobTable) -> None:
     # contract: S8
     holds = table.running(20)
     with statements(table.db.engine()) as sent:

@@ -28,7 +28,7 @@ LONG = {"postgresql": "3dUTC10", "mariadb": "259200 259200 259200", "mysql": "25
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="C6: a file has no sessions")
 @pytest.mark.core
-async def test_idle_session_timeouts_end_no_hold(database: Database, dialect: str) -> None:
+async def test_idle_session_timeouts_release_no_lock(database: Database, dialect: str) -> None:
     # contract: C1, C6, L3, L8
     db = Store("default", make_url(database.url).update_query_dict(LIMITED[dialect]))
     handlers, jobs = Handlers(db, 1), JobLeases(Source("default", (), "test"))

@@ -306,7 +306,7 @@ def test_outcomes_are_those_of_production(news: News, opened: Opened) -> None:
         assert t.failures == []
 
 
-def test_a_record_that_nobody_knows_is_blocked_at_once(news: News, opened: Opened) -> None:
+def test_an_unknown_job_is_blocked_immediately(news: News, opened: Opened) -> None:
     # contract: X1, S4, S7
     publish = declared(news)
     with opened() as t:
@@ -501,7 +501,7 @@ def test_a_connection_can_hold_the_tables_too(news: News, engine: sa.Engine) -> 
 
 
 @pytest.mark.databases("mariadb", "mysql", reason="S1: elsewhere DDL is part of the transaction")
-def test_a_connection_without_the_tables_is_refused_where_they_would_commit(news: News, engine: sa.Engine) -> None:
+def test_a_connection_without_tables_is_refused_if_ddl_would_commit(news: News, engine: sa.Engine) -> None:
     # contract: X1, S1
     declared(news)
     with engine.connect() as connection, pytest.raises(NotMigrated), news.case(connection=connection):

@@ -133,7 +133,7 @@ def test_an_async_handler_can_die_after_each_await(database_url: str) -> None:
     assert_idempotent(greet, None, lambda: set(observe()))
 
 
-def test_a_handler_that_always_fails_is_no_proof(shop: Shop) -> None:
+def test_assert_idempotent_refuses_a_handler_that_always_fails(shop: Shop) -> None:
     # contract: X6
     @shop.jobs.job(max_attempts=1, timeout=30, name="fails")
     def fails(order: int) -> None:

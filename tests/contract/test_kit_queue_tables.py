@@ -312,7 +312,7 @@ def test_a_transactional_handler_commits_with_its_row(post: Post, opened: Opened
 
 
 @everywhere("batch", file=[None, 3], engine=[3], connection=[None])
-def test_time_that_passes_in_a_handler_keeps_its_rows(post: Post, opened: Opened, batch: int | None) -> None:
+def test_advancing_the_clock_in_a_handler_renews_its_row_leases(post: Post, opened: Opened, batch: int | None) -> None:
     # contract: X1, L4
     def work() -> None:
         for _ in range(10):

@@ -110,7 +110,7 @@ def test_a_zero_window_blocks_unknown_jobs_immediately(
     assert app.jobs.get(later.id).state is State.PENDING
 
 
-def test_a_name_that_nobody_knows_is_warned_of_once(
+def test_an_unknown_job_name_logs_one_warning(
     app_factory: Callable[..., App], database_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:  # contract: S7
     app = app_factory(post(), settings=settings(database_url, unknown_ms=90))
@@ -154,7 +154,7 @@ def test_an_unknown_job_waits_a_full_window(database: Any) -> None:  # contract:
         assert [found.id for found in jobs.db.run(block_unknown, {JobVersion("ours", FINGERPRINT)}, HOUR_MS)] == [id_]
 
 
-def test_a_long_queue_alone_makes_nothing_unknown(database: Any) -> None:  # contract: S7
+def test_a_backlog_does_not_block_known_jobs(database: Any) -> None:  # contract: S7
     with table(database) as jobs:
         jobs.add(300, job="theirs", run_at=jobs.now() - timedelta(days=9))
         jobs.db.run(announce, {JobVersion("theirs", FINGERPRINT)})

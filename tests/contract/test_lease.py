@@ -118,7 +118,7 @@ def only_the_good_ones(jobs: JobTable, act: Act, good: list[LeaseRef], bad: list
 # --- L1: id, token, state, unexpired lease ----------------------------------------------------------------------------
 
 
-def test_a_wrong_token_owns_nothing(jobs: JobTable) -> None:
+def test_a_wrong_token_is_rejected(jobs: JobTable) -> None:
     # contract: L1
     for act in ACTS:
         good, others = jobs.running(2), jobs.running(2)
@@ -126,7 +126,7 @@ def test_a_wrong_token_owns_nothing(jobs: JobTable) -> None:
         only_the_good_ones(jobs, act, good, [LeaseRef(h.id, "nobody's", LEASE_MS) for h in others])
 
 
-def test_a_token_of_another_record_of_the_batch_owns_nothing(jobs: JobTable) -> None:
+def test_the_token_of_another_job_of_the_same_claim_is_rejected(jobs: JobTable) -> None:
     # contract: L1
     for act in ACTS:
         good, (first, second) = jobs.running(2), jobs.running(2)
@@ -135,7 +135,7 @@ def test_a_token_of_another_record_of_the_batch_owns_nothing(jobs: JobTable) -> 
         only_the_good_ones(jobs, act, good, swapped)
 
 
-def test_a_record_that_is_not_running_is_owned_by_nobody(jobs: JobTable) -> None:
+def test_the_token_of_a_job_that_is_not_running_is_rejected(jobs: JobTable) -> None:
     # contract: L1
     for act, state in itertools.product(ACTS, ["pending", *ENDED]):
         good, bad = jobs.running(1), jobs.running(1)
@@ -145,7 +145,7 @@ def test_a_record_that_is_not_running_is_owned_by_nobody(jobs: JobTable) -> None
 
 
 @pytest.mark.parametrize("late", [timedelta(0), timedelta(microseconds=1), timedelta(hours=1)])
-def test_an_expired_lease_owns_nothing_and_one_that_equals_now_is_expired(jobs: JobTable, late: timedelta) -> None:
+def test_a_lease_that_ends_now_or_earlier_is_rejected(jobs: JobTable, late: timedelta) -> None:
     # contract: L1
     for act in ACTS:
         good = jobs.running(1, lease=late + timedelta(seconds=30, microseconds=1))
@@ -162,7 +162,7 @@ def test_a_lease_includes_its_last_microsecond(jobs: JobTable) -> None:
         assert act(jobs, [hold]) == {hold.id}
 
 
-def test_an_unknown_id_owns_nothing(jobs: JobTable) -> None:
+def test_an_unknown_id_is_rejected(jobs: JobTable) -> None:
     # contract: L1
     for act in ACTS:
         good = jobs.running(1)
@@ -193,7 +193,7 @@ def test_a_repeated_settlement_recognises_its_own_effect(jobs: JobTable, singly:
         assert jobs.row(hold.id) == settled
 
 
-def test_a_repeated_settlement_does_not_take_anothers_effect_for_its_own(jobs: JobTable) -> None:
+def test_a_retried_settlement_does_not_mistake_another_attempts_for_its_own(jobs: JobTable) -> None:
     # contract: L1
     jobs.add()
     [first] = jobs.claim(1, lease_ms=1_000)
@@ -399,7 +399,7 @@ def test_cleanup_rechecks_rows_after_locking_them(jobs: JobTable, engine: sa.Eng
     assert jobs.row(changed).state == ("running" if step == "rescue" else "pending")
 
 
-def test_only_what_a_dead_worker_still_holds_is_freed_before_its_lease_ends(jobs: JobTable) -> None:
+def test_only_a_dead_workers_leases_are_expired_early(jobs: JobTable) -> None:
     # contract: K1, C4, L1
     dead, taken_over = jobs.running(2, claimed_by="host:1-a")
     other = jobs.running(1, claimed_by="host:1-b")[0]

@@ -96,7 +96,7 @@ def test_a_lock_and_a_limit_both_apply(case: TestApp, app: App, jobs: JobGroup) 
     assert case.jobs.explain(made[2].id).reason is Reason.LIMITED
 
 
-def test_the_last_job_of_a_batch_has_its_lock_and_limit(case: TestApp, app: App, jobs: JobGroup) -> None:
+def test_a_batch_callback_has_its_lock_and_limit(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F1, F2, P3
     app.limit("report", concurrency=1, per="{succeeded}")
 
@@ -114,7 +114,7 @@ def test_the_last_job_of_a_batch_has_its_lock_and_limit(case: TestApp, app: App,
     assert then.record.state is State.SUCCEEDED
 
 
-def test_the_last_job_of_a_batch_can_have_a_lock_without_a_value(case: TestApp, app: App, jobs: JobGroup) -> None:
+def test_a_batch_callback_can_have_a_lock_without_a_value(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F1, P3
     ran: list[int] = []
     app.limit("report", concurrency=1, per="{tenant}")
@@ -175,7 +175,9 @@ def test_a_rate_holds_in_every_window(case: TestApp, app: App, jobs: JobGroup) -
         assert len([one for one in started if at <= one < at + timedelta(minutes=1)]) <= 3
 
 
-async def test_a_full_window_lets_the_worker_sleep(app_factory: Callable[..., App], database: Database) -> None:
+async def test_a_worker_sleeps_while_the_rate_limit_is_reached(
+    app_factory: Callable[..., App], database: Database
+) -> None:
     # contract: F3
     live = Live(app_factory, database, poll_ms=30_000)
     live.app.limit("mail", rate=1, every=1)
@@ -207,7 +209,7 @@ def test_a_changed_period_starts_a_new_window(case: TestApp, app: App, jobs: Job
     assert case.drain() == 1
 
 
-async def test_the_limits_of_an_older_process_dont_stay(
+async def test_limits_stored_by_an_older_process_are_overwritten(
     app_factory: Callable[..., App], database: Database, engine: sa.Engine
 ) -> None:
     # contract: F2, F4
@@ -263,7 +265,7 @@ def test_an_operator_changes_a_limit_until_it_is_reset(case: TestApp, app: App, 
         case.limits.set("partner", rate=1)
 
 
-def test_a_rate_that_was_set_waits_for_a_window(case: TestApp, app: App, jobs: JobGroup) -> None:
+def test_a_rate_override_applies_only_with_a_declared_window(case: TestApp, app: App, jobs: JobGroup) -> None:
     # contract: F4
     app.limit("mail", rate=5, every="1m")
 

@@ -90,7 +90,7 @@ ENDS: dict[str, Callable[[Context], Any]] = {
 
 
 @KINDS
-async def test_nothing_is_held_when_the_work_is_over(live: Live, form: str, database: Database, kind: str) -> None:
+async def test_no_lock_remains_after_the_last_row(live: Live, form: str, database: Database, kind: str) -> None:
     # contract: C6, C8
     work = Work(live, form)
     acts = dict(enumerate(ENDS.values(), 1))
@@ -155,7 +155,7 @@ async def test_a_lost_session_stops_the_handler_and_drops_its_result(
 
 
 @pytest.mark.parametrize("what", ["deadlock", pytest.param("lock wait", marks=slow)])
-async def test_a_deadlock_at_each_statement_costs_no_record_and_no_second_run(
+async def test_a_deadlock_at_any_statement_loses_and_repeats_no_row(
     live: Live, form: str, what: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K2, C4, L6

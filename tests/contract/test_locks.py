@@ -298,7 +298,7 @@ def test_a_parked_job_keeps_its_fingerprint_and_no_plain_claim_takes_it(table: J
     assert table.row(second).wait_key == LIMITED
 
 
-def test_a_held_lock_hides_nobody_who_waits_for_the_same_limit(table: JobTable) -> None:
+def test_a_held_lock_does_not_block_other_jobs_of_the_same_limit(table: JobTable) -> None:
     # contract: F1, F2, C2
     table.db.run(lambda conn, _: conn.execute(schema.limit.insert().values(name="x", concurrency=2)))
     a, b = with_locks(table, "a", "b", limit_name="x")
@@ -336,7 +336,7 @@ def poll(table: JobTable, queue: str) -> list[int]:
 
 
 @pytest.mark.parametrize("shared", ["lock", "concurrency", "rate"])
-def test_every_queue_gets_its_turn(table: JobTable, shared: str) -> None:
+def test_queues_that_share_a_lock_or_limit_do_not_starve(table: JobTable, shared: str) -> None:
     # contract: F6
     values = {"rate": 1, "every_ms": 1_000} if shared == "rate" else {"concurrency": 1}
     table.db.run(lambda conn, _: conn.execute(schema.limit.insert().values(name="x", **values)))

@@ -115,7 +115,9 @@ def test_middleware_nests_in_order_and_sees_the_exception(
 
 @any_middleware
 @any_handler
-def test_the_exit_can_fail_or_suppress(app: App, async_middleware: bool, async_handler: bool) -> None:
+def test_middleware_exit_can_fail_the_attempt_or_suppress_its_error(
+    app: App, async_middleware: bool, async_handler: bool
+) -> None:
     # contract: H2
     @contextmanager
     def invert(ctx: Context) -> Iterator[None]:
@@ -192,7 +194,7 @@ def uses_state(ctx: Context) -> None:
 
 
 @any_handler
-def test_the_kit_withholds_what_a_worker_would(app: App, async_handler: bool) -> None:
+def test_the_test_kit_isolates_context_like_a_worker(app: App, async_handler: bool) -> None:
     # contract: X1
     seen = []
     job = declare(app, lambda: seen.append(tenant.get()), async_handler)

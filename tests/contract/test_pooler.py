@@ -235,7 +235,7 @@ async def test_a_given_engine_of_asyncpg_works_through_a_pooler(url: str, engine
 
 @POSTGRESQL
 @EACH
-async def test_nobody_listens_through_a_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
+async def test_listen_is_not_used_through_a_pooler(pooled_app: Callable[..., App], engine: sa.Engine) -> None:
     # contract: K4
     jobs = JobGroup()
 
@@ -324,7 +324,7 @@ def test_a_lock_that_belongs_to_a_session_is_refused_behind_a_pooler(database_ur
 
 
 @POSTGRESQL
-async def test_a_pooler_that_nobody_declared_is_found_at_start(url: str, engine: sa.Engine) -> None:
+async def test_an_undeclared_pooler_is_detected_at_startup(url: str, engine: sa.Engine) -> None:
     # contract: C6, J5
     jobs = JobGroup()
     table = sa.Table("mail", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))

@@ -76,7 +76,7 @@ async def test_the_status_column_records_the_outcome(live: Live, form: str, capl
         assert [record.attempt for record in hand.take(5)] == [1]
 
 
-async def test_a_row_of_a_fifo_that_is_dead_lets_the_next_one_go(live: Live, form: str) -> None:
+async def test_a_dead_row_unblocks_its_fifo_group(live: Live, form: str) -> None:
     # contract: Q9, Q12
     mail = Queue(live, form, "group", "status", "attempt", key="{id}")
     mail.add("a", "b", kind="x", status="waiting")

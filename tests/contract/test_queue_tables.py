@@ -82,7 +82,7 @@ async def test_all_claim_forms_give_the_same_result(live: Live, form: str) -> No
     assert {row.body: row.attempt for row in mail.rows(letters)} == dead
 
 
-async def test_a_finished_row_can_be_stamped_and_a_dead_one_change_its_group(live: Live, form: str) -> None:
+async def test_finished_rows_get_a_timestamp_and_dead_rows_change_group(live: Live, form: str) -> None:
     # contract: Q1, Q5, Q6, C4
     mail = Queue(live, form, "attempt", "run_at", "group", "processed_at", attempt_from=0)
     seen: list[tuple[str, int]] = []
@@ -302,9 +302,7 @@ async def test_a_dead_letter_that_can_take_no_row_stops_the_start(live: Live) ->
             pass
 
 
-async def test_a_row_that_is_given_up_leaves_its_reason_in_the_log(
-    live: Live, form: str, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_the_reason_for_a_dead_row_is_logged(live: Live, form: str, caplog: pytest.LogCaptureFixture) -> None:
     # contract: Q5, S6
     mail = Queue(live, form, "attempt", "run_at")
     letters = mail.letters()
@@ -353,7 +351,7 @@ async def test_a_start_waits_for_a_table_that_somebody_alters(
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="K2: a file has no sessions")
-async def test_a_start_whose_session_is_ended_begins_again(
+async def test_startup_is_retried_after_its_session_is_killed(
     live: Live, dialect: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K2, M5

@@ -104,7 +104,9 @@ def test_a_refused_release_gives_the_reason(app: App, table: JobTable) -> None: 
 
 
 @pytest.mark.parametrize("name", ["post", "mail"])
-def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: str) -> None:  # contract: O3, O2, E4
+def test_a_key_reused_by_another_job_is_a_conflict(
+    app: App, table: JobTable, name: str
+) -> None:  # contract: O3, O2, E4
     old = blocked(table, key="k", job=name)[0]
     free = blocked(table, key="free")[0]
     holder = post.using(key="k").enqueue(Letter("b"))

@@ -160,7 +160,7 @@ def test_the_oldest_first_up_to_the_limit(app: App, table: JobTable, what: str) 
     assert [id_ for id_ in ids if rows.get(id_) in {"dead", "blocked"}] == ids[10:]
 
 
-def test_many_and_none_at_once(app: App, table: JobTable) -> None:  # contract: O2
+def test_bulk_replay_of_many_jobs_and_of_none(app: App, table: JobTable) -> None:  # contract: O2
     ids = dead(table, 450)
     assert app.jobs.replay(state="dead", job="post") == BulkResult(450, 0)
     assert {row.state for row in table.rows(ids)} == {"pending"}
@@ -198,7 +198,7 @@ def test_an_invalid_selection_is_refused(app: App, table: JobTable, wanted: dict
 
 
 @pytest.mark.parametrize("name", ["post", "mail"])
-def test_a_key_taken_meanwhile_is_a_conflict(app: App, table: JobTable, name: str) -> None:  # contract: O2, E4
+def test_a_key_reused_by_another_job_is_a_conflict(app: App, table: JobTable, name: str) -> None:  # contract: O2, E4
     [first] = dead(table, key="k", job=name)
     holder = post.using(key="k").enqueue(Letter("b"))
     for dry_run in (True, False):

@@ -543,9 +543,7 @@ def test_finished_records_have_a_floor_as_well(app_factory: Callable[..., App], 
         with_override("13d").retention_floor("rowlock_job", at_least="14d", **texts)
 
 
-def test_an_override_below_a_floor_is_rejected_and_without_the_floor_it_is_not(
-    app_factory: Callable[..., App], database: Any
-) -> None:
+def test_only_an_override_below_a_floor_is_rejected(app_factory: Callable[..., App], database: Any) -> None:
     # contract: N5
     for floored in (True, False):
         settings = {"database": {"default": {"url": database.url}}, "retention": {"overrides": {"message": "23h"}}}

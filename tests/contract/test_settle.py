@@ -100,7 +100,7 @@ def test_retry_at_a_past_time_is_due_now(jobs: JobTable) -> None:
     assert [row.run_at for row in jobs.rows()] == [instants[0], NOON, NOON, instants[3]]
 
 
-def test_a_snooze_gives_the_attempt_back_and_keeps_the_earlier_error(jobs: JobTable) -> None:
+def test_a_snooze_refunds_the_attempt_and_keeps_the_earlier_error(jobs: JobTable) -> None:
     # contract: R6
     [hold] = jobs.running(error_category="failed", error_class="Old", error_summary="old")
     assert jobs.db.run(settle, [snooze(hold, 60_000)]) == [SETTLED]
@@ -233,7 +233,7 @@ def test_one_conflict_undoes_no_other_settlement(jobs: JobTable) -> None:
         assert row.attempt == (0 if one.refund else 1)
 
 
-def test_the_verdicts_come_in_the_order_of_the_settlements(jobs: JobTable) -> None:
+def test_results_are_in_the_order_of_the_settlements(jobs: JobTable) -> None:
     # contract: L6
     holds = jobs.running(9)
     for hold in holds[::3]:
@@ -257,7 +257,7 @@ def test_a_bulk_settlement_affects_only_held_jobs(jobs: JobTable, number: int) -
     assert [rows[hold.id] for hold in holds[-2:]] == [before[hold.id] for hold in holds[-2:]]
 
 
-def test_many_are_settled_with_one_statement_of_each_kind(jobs: JobTable) -> None:
+def test_bulk_settlement_uses_one_statement_per_outcome(jobs: JobTable) -> None:
     # contract: L6
     holds = jobs.running(150, token="same")
     batch = [

@@ -62,7 +62,7 @@ def kinds(app: App, **options: Any) -> dict[str, bool]:
     return {each.kind: each.needs_attention for each in app.status(**options).problems}
 
 
-async def test_an_outage_reads_the_same_everywhere(
+async def test_every_view_reports_an_outage_the_same_way(
     app: App, table: JobTable, database: Database, tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:  # contract: O8, D1
     (tmp_path / "bank.py").write_text(f"from rowlock import App\napp = App({database.url!r})")
@@ -104,7 +104,7 @@ def test_waiting_jobs_have_one_cause(app: App, table: JobTable) -> None:  # cont
         app.status(max_wait="soon")
 
 
-def test_a_few_failures_need_nobody(app: App, table: JobTable) -> None:  # contract: O8
+def test_a_few_failures_need_no_attention(app: App, table: JobTable) -> None:  # contract: O8
     heartbeat(app)
     table.add(9, **CHARGE, **TIMEOUT, run_at=ago(hours=-1))
     table.add(50, **CHARGE, run_at=ago(hours=-1))
@@ -143,7 +143,7 @@ def test_a_broken_database_hides_no_other(database: Database, table: JobTable, t
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_queue_tables_count_everywhere(app_factory: Any, database: Database, dialect: str, form: str) -> None:
+def test_queue_table_rows_are_in_every_count(app_factory: Any, database: Database, dialect: str, form: str) -> None:
     # contract: O8
     live, form = Live(app_factory, database), skip_missing(form, dialect)
     gone, mail = Queue(live, form, name="gone"), Queue(live, form, "status", "attempt", "run_at")
@@ -186,7 +186,7 @@ def test_queue_tables_count_everywhere(app_factory: Any, database: Database, dia
 
 
 @pytest.mark.rest
-def test_a_flood_hides_nothing_and_is_purged_with_progress(app: App, table: JobTable) -> None:  # contract: D2
+def test_many_dead_jobs_hide_no_problem_and_are_purged_with_progress(app: App, table: JobTable) -> None:  # contract: D2
     [late] = table.add(1, job="flood")
     table.dead(1, job="older")
     flood = table.dead(10_050, job="flood")

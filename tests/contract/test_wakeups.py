@@ -140,7 +140,9 @@ async def test_a_worker_of_another_process_starts_a_job_at_once(program: Callabl
         await there.until_ran(1)
 
 
-async def test_a_rollback_wakes_nobody_for_long(program: Callable[..., Program], engine: sa.Engine) -> None:
+async def test_a_rolled_back_enqueue_causes_only_brief_polling(
+    program: Callable[..., Program], engine: sa.Engine
+) -> None:
     # contract: K4
     own = program(notify=False)
     async with own.resting_worker():
@@ -179,7 +181,7 @@ async def test_a_worker_listens_and_polls_again_after_a_lost_connection(
 
 
 @POSTGRESQL
-async def test_a_worker_listens_again_after_others_have_fallen_silent(
+async def test_the_listener_reconnects_after_other_connections_time_out(
     program: Callable[..., Program], engine: sa.Engine
 ) -> None:
     # contract: K4
@@ -235,9 +237,7 @@ def test_a_stop_closes_a_connection_that_is_being_opened(
 
 
 @POSTGRESQL
-def test_a_notification_names_each_queue_once_and_nothing_else(
-    program: Callable[..., Program], database: Database
-) -> None:
+def test_a_notification_contains_only_the_queue_name_once(program: Callable[..., Program], database: Database) -> None:
     # contract: K4
     here, longest = program(), "\N{HORSE}" * 32
     with psycopg.connect(plain(sa.make_url(database.url)), autocommit=True) as conn:

@@ -436,7 +436,7 @@ async def test_the_applications_traffic_cannot_starve_the_worker(
 
 @pytest.mark.parametrize("kind", ["async", "sync"])
 @pytest.mark.core
-async def test_a_handler_that_lost_its_hold_is_stopped_and_changes_nothing(
+async def test_a_handler_that_lost_its_lease_is_stopped_and_changes_nothing(
     make: Callable[..., Live], kind: str
 ) -> None:
     # contract: L3

@@ -72,7 +72,7 @@ async def test_a_worker_does_not_restart_a_job_that_it_still_runs(make: Callable
 
 
 @pytest.mark.parametrize("what", ["deadlock", "lock wait"])
-async def test_a_deadlock_at_each_statement_under_load_costs_no_record_and_no_loop(
+async def test_a_deadlock_at_any_statement_loses_no_job_and_crashes_no_service(
     make: Callable[..., Live], what: str, dialect: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     # contract: K2, C4, L1

@@ -82,9 +82,7 @@ jobs.job(name="other", max_attempts=3, {limits})(work)
 
 # contract: O4, L7
 @mostly_slow("mariadb")
-def test_a_worker_that_dies_with_cancels_unseen_leaves_them_cancelled(
-    kill_kit, engine: sa.Engine, dialect: str
-) -> None:
+def test_cancel_requests_survive_the_death_of_the_worker(kill_kit, engine: sa.Engine, dialect: str) -> None:
     kit = kill_kit(SOURCE.format(limits=limits(dialect)), job=FAST)
     more, last, other = kit.module.jobs.jobs
     done = {job.name: job.using(key="k").enqueue() for job in (more, last, other)}

@@ -87,7 +87,7 @@ def test_the_last_committed_call_runs_and_runs_never_overlap(kill_kit: Any, engi
 
 # contract: E10
 @mostly_slow("mariadb")
-def test_a_stream_without_a_pause_does_not_starve_its_job(kill_kit: Any, engine: sa.Engine) -> None:
+def test_continuous_debounced_calls_do_not_starve_the_job(kill_kit: Any, engine: sa.Engine) -> None:
     kit = kill_kit('@jobs.job(max_attempts=9, timeout=30)\ndef reindex(ctx: Context): note("run", ctx)', job=SETTINGS)
     reindex, done = kit.module.reindex.using(key="doc", debounce=0.5, debounce_max=0.5), threading.Event()
     kit.start().ready()

@@ -50,7 +50,9 @@ def test_only_a_free_lock_proves_that_a_worker_is_dead(tmp_path: Path, monkeypat
 
 
 # contract: K9
-async def test_an_invisible_worker_isnt_dead(app_factory: Callable[..., App], database: Database) -> None:
+async def test_a_worker_with_a_hidden_pid_is_not_considered_dead(
+    app_factory: Callable[..., App], database: Database
+) -> None:
     live = Live(app_factory, database)
 
     @live.jobs.job(max_attempts=1, timeout=30, name="pay")

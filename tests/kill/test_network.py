@@ -72,7 +72,7 @@ def test_a_settlement_whose_response_is_lost_recognises_its_own_effect(
 # contract: C4, L7, K2
 @pytest.mark.core
 @pytest.mark.parametrize("then", LOST)
-def test_a_claim_whose_response_is_lost_costs_an_attempt_and_no_record(
+def test_a_lost_claim_response_spends_an_attempt_but_loses_no_job(
     kill_kit, database: Database, engine: sa.Engine, then: str
 ) -> None:
     kit = kill_kit(
@@ -103,7 +103,7 @@ def test_a_claim_whose_response_is_lost_costs_an_attempt_and_no_record(
 
 
 # contract: L3, L7, K2
-def test_a_partitioned_worker_loses_its_hold_and_another_takes_over(
+def test_a_partitioned_worker_loses_its_lease_and_another_takes_over(
     kill_kit, database: Database, engine: sa.Engine
 ) -> None:
     """The network swallows everything: no error, no answer. The lease ends on the worker's own clock."""

@@ -106,7 +106,7 @@ def status(port: int, path: str) -> int | None:
 
 
 @pytest.mark.parametrize(("dialect", "server"), CASES)
-def test_requests_enqueue(app: App, database: Database, engine: sa.Engine, tmp_path: Path, server: str) -> None:
+def test_web_requests_can_enqueue(app: App, database: Database, engine: sa.Engine, tmp_path: Path, server: str) -> None:
     # contract: E8 E2 K4
     if server.startswith("uwsgi") and os.environ.get("CI") != "true" and not importlib.util.find_spec("pyuwsgi"):
         pytest.skip("uWSGI isn't installed; it is in the extra dev-compiled")

@@ -29,7 +29,7 @@ def fill(mail: Queue, **columns: str) -> None:
     mail.execute(f"INSERT INTO mail (id, {names}) SELECT ({base}) + {number}, {values} FROM {joined}")
 
 
-def test_what_is_not_due_yet_costs_nothing(app_factory: Callable[..., App], database: Database) -> None:
+def test_a_claim_does_not_read_future_rows(app_factory: Callable[..., App], database: Database) -> None:
     # contract: C2, K3, S5
     live = Live(app_factory, database)
     mail = Queue(live, "lease", "group", "priority", "run_at", "attempt", "processed_at")

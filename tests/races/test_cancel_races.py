@@ -132,9 +132,7 @@ def test_a_cancel_does_not_wait_for_a_row_that_is_held_past_its_lease(
 
 
 @SERVERS
-def test_a_cancel_that_is_not_committed_hides_its_record_only(
-    jobs: JobTable, database: Database, engine: sa.Engine
-) -> None:
+def test_an_uncommitted_cancel_blocks_only_its_own_job(jobs: JobTable, database: Database, engine: sa.Engine) -> None:
     # contract: O4, C2
     first, second = jobs.add(2)
     with Session(engine) as session:
@@ -201,7 +199,7 @@ def replay(jobs: JobTable, id_: int) -> None:
 
 
 @pytest.mark.parametrize("category", ["failed", "rejected"])
-def test_a_replay_takes_a_cancel_back_that_came_too_late(jobs: JobTable, category: str) -> None:
+def test_a_replay_deletes_a_stale_cancel_request(jobs: JobTable, category: str) -> None:
     # contract: O4, O2
     [hold] = jobs.running()
     cancel(jobs, hold.id)

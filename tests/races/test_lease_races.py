@@ -143,7 +143,7 @@ def test_no_plan_lets_the_clock_be_read_before_the_lock(
 
 
 @pytest.mark.parametrize("how", ["changes it", "only locks it", "rolls back"])
-def test_a_renewal_that_waited_gives_the_whole_lease_from_its_end(jobs: JobTable, database: Database, how: str) -> None:
+def test_a_renewal_counts_the_lease_from_the_end_of_the_lock_wait(jobs: JobTable, database: Database, how: str) -> None:
     # contract: L2
     [hold] = jobs.running(lease=timedelta(minutes=1))
     hold = hold._replace(lease_ms=5_000)
@@ -159,7 +159,7 @@ def test_a_renewal_that_waited_gives_the_whole_lease_from_its_end(jobs: JobTable
 
 
 @pytest.mark.parametrize("act", ACTS)
-def test_a_lease_that_was_renewed_during_the_wait_stands(
+def test_a_lease_renewed_during_the_lock_wait_stays_valid(
     jobs: JobTable, database: Database, act: Callable[[JobTable, LeaseRef], bool]
 ) -> None:
     # contract: L2
@@ -220,7 +220,7 @@ def drained(jobs: JobTable, db: Store, limit: int) -> list[int]:
     return mine
 
 
-def test_many_claimers_get_each_record_once_and_nobody_an_error(jobs: JobTable) -> None:
+def test_concurrent_claims_take_each_job_once_without_errors(jobs: JobTable) -> None:
     # contract: C4
     ids = jobs.add(250) + jobs.add(150, job="b", priority=7)
     claimers = [jobs.another() for _ in range(8)]

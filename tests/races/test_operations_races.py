@@ -32,7 +32,7 @@ def app(app_factory: Callable[..., App]) -> App:
     return app_factory(jobs)
 
 
-def test_replays_of_the_same_records_share_them(app: App, table: JobTable) -> None:  # contract: O2, O6
+def test_concurrent_replays_change_each_job_once(app: App, table: JobTable) -> None:  # contract: O2, O6
     ids = table.dead(600)
     start = barrier(4)
 
@@ -49,7 +49,7 @@ def test_replays_of_the_same_records_share_them(app: App, table: JobTable) -> No
     assert sum(entry.count for entry in app.audit.list().items) == 600
 
 
-def test_a_replay_and_a_purge_of_the_same_records_share_them(app: App, table: JobTable) -> None:  # contract: O2
+def test_a_concurrent_replay_and_purge_change_each_job_once(app: App, table: JobTable) -> None:  # contract: O2
     table.dead(600)
     start = barrier(2)
 

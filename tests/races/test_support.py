@@ -39,7 +39,9 @@ def append(engine: sa.Engine) -> None:
 @pytest.mark.parametrize(
     ("how", "expected"), [("change", "new+late"), ("only lock", "old+late"), ("roll back", "old+late")]
 )
-def test_a_blocker_decides_who_comes_first(database: Database, rows: sa.Engine, how: str, expected: str) -> None:
+def test_a_blocker_forces_the_order_of_two_sessions(
+    database: Database, rows: sa.Engine, how: str, expected: str
+) -> None:
     with Blocker(database) as blocker:
         assert blocker.lock_row("thing", id=1).word == "old"
         late = in_background(lambda: append(rows))

@@ -327,14 +327,14 @@ def test_a_pool_that_is_too_small_is_refused_with_the_calculation() -> None:
     assert [finding.code for finding in app.findings() if finding.code != "not-included"] == ["pool"]
 
 
-def test_a_secret_that_is_not_there_is_a_finding() -> None:
+def test_a_missing_secret_is_a_finding() -> None:
     # contract: J5 M1
     app = App(settings={"database": {"default": {"url": {"env": "ROWLOCK_NOT_SET"}}}})
     with pytest.raises(StartRefused, match="ROWLOCK_NOT_SET, which is not set"):
         app.validate()
 
 
-def test_a_group_that_nobody_includes_is_a_finding_of_check_and_no_refusal(news: News) -> None:
+def test_a_group_that_is_not_included_fails_check_but_not_startup(news: News) -> None:
     # contract: J11
     gc.collect()  # groups of other tests
     forgotten = JobGroup()
@@ -393,7 +393,7 @@ def test_subscription_slots_are_configured_like_queue_slots() -> None:
 # --- hooks (H2) ------------------------------------------------------------------------------------------------
 
 
-def test_hooks_are_collected_and_given_back() -> None:
+def test_hook_decorators_register_and_return_the_function() -> None:
     # contract: H2 S6
     app = App()
 
@@ -606,7 +606,7 @@ def test_a_session_without_an_engine_is_refused(news: News) -> None:
         news.publish.using(session).enqueue(Publish(1))
 
 
-def test_sync_and_async_do_not_mix(news: News) -> None:
+def test_sync_and_async_connections_are_not_interchangeable(news: News) -> None:
     # contract: E2
     async def scenario() -> None:
         async with AsyncSession() as async_session:

@@ -214,7 +214,7 @@ async def test_an_overrun_attempt_is_settled_and_keeps_its_slot(caplog: pytest.L
     harness.close()
 
 
-async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
+async def test_a_lost_lease_cancels_the_handler_and_discards_its_result() -> None:
     """contract: L3"""
     jobs, started, reasons = JobGroup(), asyncio.Event(), list[Any]()
 
@@ -237,7 +237,7 @@ async def test_a_lost_hold_cancels_and_drops_what_is_done_afterwards() -> None:
     assert harness.lost == 1
 
 
-async def test_the_first_check_after_a_freeze_reports_the_lost_hold(
+async def test_the_first_check_after_a_freeze_reports_the_lost_lease(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """contract: L3"""
@@ -373,7 +373,7 @@ async def test_middleware_runs_on_the_handlers_thread() -> None:
     harness.close()
 
 
-async def test_a_handover_that_fails_gives_every_record_back_unspent() -> None:
+async def test_a_failed_dispatch_requeues_every_job_and_refunds_its_attempt() -> None:
     """contract: C3"""
     jobs = JobGroup()
 

@@ -55,7 +55,7 @@ def test_another_kind_of_duration_is_a_type_error(wrong: Any) -> None:
 
 
 @pytest.mark.parametrize("form", [Lease(), Lease(5), AdvisoryLock("a-{b}")])
-def test_a_form_is_a_frozen_value(form: Any) -> None:
+def test_a_claim_form_is_immutable(form: Any) -> None:
     # contract: C1
     assert pickle.loads(pickle.dumps(form)) == copy.deepcopy(form) == form
     assert hash(copy.copy(form)) == hash(form)
@@ -63,7 +63,7 @@ def test_a_form_is_a_frozen_value(form: Any) -> None:
         setattr(form, fields(form)[0].name, 1)
 
 
-def test_forms_show_how_they_were_made() -> None:
+def test_claim_forms_have_a_readable_repr() -> None:
     # contract: Z1
     assert [repr(Lease()), repr(Lease(5)), repr(AdvisoryLock("{a}"))] == ["Lease()", "Lease(5)", "AdvisoryLock('{a}')"]
     assert Lease() != Lease(30)
@@ -175,7 +175,7 @@ def test_a_value_has_one_canonical_string(value: object, text: str) -> None:
     assert type(key) is str
 
 
-def test_a_null_takes_no_key() -> None:
+def test_a_null_column_gives_no_lock_key() -> None:
     # contract: C6
     assert AdvisoryLock("{a}-{b}").render(["x", None]) is None
     assert AdvisoryLock("one for all").render([]) == "one for all"

@@ -92,7 +92,7 @@ def test_a_drain_sets_stopping_without_a_reason() -> None:
     assert ctx.stop_reason is StopReason.SHUTDOWN
 
 
-def test_the_first_reason_stays_except_for_a_lost_hold() -> None:
+def test_only_a_lost_lease_overrides_the_first_stop_reason() -> None:
     # contract: R7, L3
     ctx = context()
     ctx._stop(StopReason.DEADLINE)
@@ -122,7 +122,7 @@ def test_a_sync_handler_sees_the_stop_on_its_thread() -> None:
     assert seen == [StopReason.CANCELLED]
 
 
-def test_a_lost_hold_can_be_asked_for() -> None:
+def test_raise_if_lost_raises_after_a_lost_lease() -> None:
     # contract: L3
     ctx = context()
     ctx.raise_if_lost()

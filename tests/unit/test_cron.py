@@ -405,7 +405,7 @@ def test_other_time_zones_are_brought_to_utc_and_naive_ones_refused() -> None:
             ask("2026-03-29")  # pyright: ignore[reportArgumentType]
 
 
-def test_the_calendar_ends() -> None:
+def test_there_is_no_occurrence_after_year_9999() -> None:
     # contract: T1 (no overflow, whatever the instant)
     every = Cron("* * * * *")
     last = datetime.max.replace(tzinfo=UTC)
@@ -578,7 +578,7 @@ def test_an_unknown_zone_is_refused(zone: Any, says: str) -> None:
         Cron("0 9 * * *", timezone=zone)
 
 
-def test_the_calendar_ends_in_zones_too() -> None:
+def test_there_is_no_occurrence_after_year_9999_in_any_time_zone() -> None:
     # contract: T1
     for zone in ("Asia/Tokyo", "America/New_York"):
         every = Cron("* * * * *", timezone=zone)

@@ -138,7 +138,7 @@ def test_a_violated_guarantee_is_detected(proven: Callable[[str], dict[str, bool
     assert not after[claim]
 
 
-def test_a_page_that_was_changed_is_seen(tmp_path: Path) -> None:
+def test_a_modified_page_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "a.html"
     page.write(path, "A", page.rendered("# A"), record=7, attempt=2, note="")
     assert page.evidence(path) == (7, 2, True)

@@ -86,7 +86,7 @@ async def test_no_query_runs_when_nothing_is_held() -> None:
     await holds.end()
 
 
-async def test_a_hold_that_the_database_does_not_confirm_is_reported_at_once() -> None:
+async def test_a_lease_that_the_database_does_not_confirm_is_lost_immediately() -> None:
     """contract: L3"""
     holds = Holds(
         renew=lambda asked: Renewal(set(), {hold.id for hold in asked}, set()),

@@ -33,7 +33,7 @@ class Transaction:
 
 
 @pytest.mark.parametrize("seen_by", ["the renewal", "the settlement", "nobody"])
-async def test_with_one_record_lost_nothing_is_committed_and_the_others_go_back(seen_by: str) -> None:
+async def test_one_lost_row_rolls_back_the_batch_and_requeues_the_others(seen_by: str) -> None:
     jobs = JobGroup()
 
     @jobs.job(max_attempts=2, timeout=5, transactional=True)

@@ -193,7 +193,7 @@ def test_anything_else_that_is_returned_is_a_failure(value: object) -> None:
     )
 
 
-def test_a_proxy_that_is_not_bound_is_a_failure() -> None:
+def test_returning_an_unbound_proxy_fails_the_attempt() -> None:
     # contract: R6, R4
     assert settle(Returned(Proxy())).error_class == "rowlock.errors.OutcomeError"
 
@@ -293,7 +293,7 @@ def test_whatever_is_raised_is_a_failure_of_its_class(error: BaseException, path
 
 
 @pytest.mark.parametrize("category", list(ErrorCategory)[-4:])
-def test_blocked_gives_the_attempt_back(category: ErrorCategory) -> None:
+def test_a_blocked_job_is_refunded_its_attempt(category: ErrorCategory) -> None:
     # contract: S4
     assert settle(Blocked(category), 3) == Settlement(7, "t", State.BLOCKED, "blocked", refund=True, category=category)
 

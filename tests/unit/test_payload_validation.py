@@ -141,7 +141,7 @@ def test_refused_when_declared(annotation: Any, part: str, rule: str) -> None:  
     assert rule in message
 
 
-def test_a_refusal_of_a_kind_is_a_type_error() -> None:  # contract: Z1
+def test_an_unsupported_field_type_is_refused() -> None:  # contract: Z1
     with pytest.raises(err.DeclarationError):
         wire_type(dataclasses.make_dataclass("P", [("x", complex)]), where=WHERE)
 

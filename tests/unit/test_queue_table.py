@@ -80,7 +80,7 @@ def test_every_role_can_be_given_in_each_way() -> None:
         assert all(column is c[column.key] for column in each.roles.values())
 
 
-def test_a_description_says_what_it_is() -> None:
+def test_a_queue_table_has_a_readable_repr() -> None:
     # contract: Q1 C1
     mail = QueueTable(Mail, id="id")
     assert (mail.table, mail.model, mail.name, mail.attempt_from) == (Mail.__table__, Mail, "mail", 1)
@@ -156,7 +156,7 @@ def test_custom_column_types_are_trusted() -> None:
         [Column("no", Integer), Column("id", Integer)],  # described in passing, says nothing of keys
     ],
 )
-def test_an_id_is_unique_as_far_as_the_table_says(columns: list[Any]) -> None:
+def test_an_id_column_must_be_unique_in_the_declared_table(columns: list[Any]) -> None:
     # contract: Q1
     assert QueueTable(table(*columns), id="id").roles["id"].name == "id"
 

@@ -162,7 +162,7 @@ def test_only_when_selects_rows() -> None:
         Retention("7d", only_when="status")  # type: ignore[arg-type]
 
 
-def test_rows_leave_by_the_archive_no_later_than_by_the_retention() -> None:
+def test_the_archive_age_cannot_exceed_the_retention() -> None:
     # contract: N7
     both = Lifecycle("audit", retention=Retention("90d"), archive=Archive("old", "30d", "1y"))
     assert both.window == 30 * DAY
@@ -225,7 +225,7 @@ def test_an_override_is_taken_or_rejected_and_never_clamped(text: str | None, ru
         assert "the declared 7 d apply" in violation
 
 
-def test_a_record_has_no_window_to_override() -> None:
+def test_a_record_lifecycle_cannot_be_overridden() -> None:
     # contract: N5
     span, violation = overridden("account", None, "7d", [])
     assert span is None

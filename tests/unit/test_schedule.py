@@ -98,7 +98,7 @@ def test_a_job_with_an_input_has_no_schedule() -> None:
         def job(input: Input) -> None: ...
 
 
-def test_a_schedule_stands_beside_the_handler() -> None:
+def test_a_schedule_needs_a_job_with_a_handler() -> None:
     # contract: T3, J8
     with pytest.raises(DeclarationError, match="handler lives in another program; declare the schedule there"):
         App().declare("elsewhere", **POLICY, schedule="* * * * *")  # pyright: ignore[reportCallIssue]

@@ -458,7 +458,7 @@ keys = st.sampled_from(
 
 
 @given(st.recursive(leaves, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(keys, inner, max_size=3)))
-def test_anything_is_read_or_refused(source: object) -> None:
+def test_arbitrary_settings_load_or_raise_a_settings_error(source: object) -> None:
     # contract: M1
     if isinstance(source, str):
         return

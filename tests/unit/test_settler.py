@@ -69,7 +69,7 @@ async def test_settlements_queued_during_a_statement_share_the_next() -> None:
         assert harness.outcomes["succeeded"] == 701
 
 
-async def test_a_lost_verdict_is_reported_for_that_record_alone() -> None:
+async def test_a_lost_lease_is_reported_only_for_its_job() -> None:
     """contract: L6, L3"""
 
     def second_is_lost(settlements: Sequence[Settlement], **_: Any) -> list[SettleResult]:
@@ -148,7 +148,7 @@ async def test_a_locked_row_delays_only_its_own_settlement() -> None:
         assert harness.outcomes["succeeded"] == 7
 
 
-async def test_a_settlement_waiting_for_a_lock_is_dropped_when_its_hold_is_lost() -> None:
+async def test_a_settlement_waiting_for_a_lock_is_dropped_when_its_lease_is_lost() -> None:
     """contract: L3"""
 
     async def unlimited_retries(*_: Any, **__: Any) -> SettleResult:

@@ -372,14 +372,14 @@ def test_fifo_needs_groups_and_goes_one_by_one() -> None:
     assert taking(list[Mail], GROUPED, fifo=True, batch_size=1).fifo
 
 
-def test_a_group_needs_its_role() -> None:
+def test_a_group_needs_a_group_column() -> None:
     # contract: Q1
     with pytest.raises(DeclarationError, match=r"group is 'a', but no column of the table plays the role group"):
         subscribed(PAYLOAD, group="a")
 
 
 @pytest.mark.parametrize("wrong", [MailJob, MailJob.__table__, None, "mail"])
-def test_only_a_described_table_is_subscribed_to(jobs: JobGroup, wrong: Any) -> None:
+def test_subscribe_requires_a_queue_table(jobs: JobGroup, wrong: Any) -> None:
     # contract: Q1 Z1
     with pytest.raises(DeclarationError, match=r"subscribe \(.*:\d+\): .* isn't a QueueTable; describe"):
         jobs.subscribe(wrong)
@@ -556,7 +556,7 @@ def test_a_row_has_the_types_that_a_query_returns(engine: sa.Engine) -> None:
         assert merged.extra == {"n": 2}
 
 
-def test_a_row_is_of_the_class_that_its_table_says(engine: sa.Engine) -> None:
+def test_a_row_has_the_mapped_class_of_its_table(engine: sa.Engine) -> None:
     # contract: Q4
     class Task(Base):
         __tablename__ = "task"

@@ -197,7 +197,7 @@ def test_many_records_are_not_all_shown(t: TestApp) -> None:
         t.refute_enqueued(notify)
 
 
-def test_a_payload_that_cannot_be_read_is_a_miss(t: TestApp) -> None:
+def test_an_undecodable_payload_does_not_match(t: TestApp) -> None:
     # contract: X1, W5
     notify.enqueue(Notify(1))
     with t.engine().begin() as connection:

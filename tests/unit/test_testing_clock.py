@@ -27,7 +27,7 @@ def test_starts_at_the_real_or_given_time() -> None:
     assert FrozenClock(there).now().tzinfo is UTC
 
 
-def test_stands_still(t: TestApp) -> None:
+def test_the_clock_is_frozen(t: TestApp) -> None:
     # contract: X1
     assert t.now == t.now == NOON
 
@@ -79,7 +79,7 @@ def test_ends_with_year_9999() -> None:
         TestApp(App(), now=datetime(9999, 12, 31, tzinfo=UTC)).advance(days=1)
 
 
-def test_does_not_go_back() -> None:
+def test_the_clock_cannot_move_backwards() -> None:
     # contract: X1
     clock = FrozenClock(NOON)
     with pytest.raises(KitError, match="forward"):

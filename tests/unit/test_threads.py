@@ -10,7 +10,7 @@ from rowlock.worker.threads import ThreadCall, Threads
 
 
 @pytest.mark.parametrize("came", ["before the cancel", "after the cancel"])
-async def test_a_cancelled_call_gives_its_result_back_once(came: str) -> None:
+async def test_a_cancelled_call_passes_its_result_to_the_cleanup_once(came: str) -> None:
     threads = Threads(asyncio.get_running_loop(), 1)
     given_back: list[str] = []
     call = ThreadCall(threads, lambda: "a connection", unwanted=given_back.append)

@@ -203,7 +203,7 @@ def test_health_says_when_a_loop_is_late_or_fails() -> None:
     assert health.loops()[1]["claim:default"]["beat"] is not None
 
 
-def test_a_failing_listener_is_logged_once_and_hurts_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failing_listener_is_logged_once_and_affects_no_other(caplog: pytest.LogCaptureFixture) -> None:
     """contract: H2"""
     told = list[Any]()
 
@@ -227,7 +227,7 @@ def test_a_foreign_error_is_described_without_its_message() -> None:
     assert "secret" not in said
 
 
-async def test_the_task_factory_is_chained_counted_and_taken_away() -> None:
+async def test_the_task_factory_is_chained_reference_counted_and_uninstalled() -> None:
     """contract: R4"""
     loop = asyncio.get_running_loop()
     made = list[Any]()

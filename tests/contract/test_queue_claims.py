@@ -86,7 +86,7 @@ def test_a_claim_locks_only_the_rows_that_it_returns(
         assert bodies((hand if hand.is_all else other).take(100)) == [str(n) for n in range(3, 40)]
 
 
-def test_a_late_holder_changes_nothing(live: Live, form: str, database: Database) -> None:
+def test_a_stale_settlement_changes_nothing(live: Live, form: str, database: Database) -> None:
     # contract: L1, L3, L7, Q6
     mail = Queue(live, form, "attempt", "run_at", seconds=0.1 if form == "lease" else None)
     letters = mail.letters()
@@ -119,7 +119,7 @@ def test_a_late_holder_changes_nothing(live: Live, form: str, database: Database
     assert (mail.bodies(), mail.bodies(letters)) == (["c"], ["b"])
 
 
-def test_a_row_at_its_last_attempt_is_not_set_aside_while_it_is_running(live: Live, form: str) -> None:
+def test_a_row_on_its_last_attempt_is_not_dead_lettered_while_running(live: Live, form: str) -> None:
     # contract: C5, L7
     mail = Queue(live, form, "attempt", "run_at")
     letters = mail.letters()
@@ -191,7 +191,9 @@ def test_rows_of_one_partition_do_not_overlap_in_a_process(live: Live, form: str
 
 
 @pytest.mark.parametrize("token", [False, True], ids=["the deadline is the token", "token"])
-def test_a_lease_of_whole_seconds_tells_its_holders_apart(live: Live, database: Database, token: bool) -> None:
+def test_a_lease_column_with_second_precision_distinguishes_holders(
+    live: Live, database: Database, token: bool
+) -> None:
     # contract: Q8, L1, L7
     whole = WHOLE_SECONDS[database.dialect]
     mail = Queue(live, "lease", *(["token"] if token else []), types={"lease": whole}, seconds=1.5)
@@ -234,7 +236,7 @@ def test_the_latest_holder_owns_a_lease_with_an_equal_deadline(live: Live, datab
     assert mail.rows() == []
 
 
-def test_a_retry_goes_behind_those_that_wait_longer(live: Live, form: str) -> None:
+def test_a_retried_row_sorts_after_older_due_rows(live: Live, form: str) -> None:
     # contract: C2, Q5, R6
     mail = Queue(live, form, "run_at", "attempt")
     now = datetime.now(UTC)
@@ -245,7 +247,7 @@ def test_a_retry_goes_behind_those_that_wait_longer(live: Live, form: str) -> No
         assert bodies(hand.take()) == ["a"]
 
 
-def test_each_row_by_lease_costs_the_same_few_statements(
+def test_statements_per_leased_row_are_constant(
     live: Live, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # contract: C4, L6

@@ -226,7 +226,7 @@ class Letter(Base):
     until: Mapped[datetime | None] = mapped_column(Instant)
 
 
-async def test_a_table_without_payload_hands_its_rows_over(live: Live, form: str) -> None:
+async def test_a_table_without_payload_passes_the_row_to_the_handler(live: Live, form: str) -> None:
     # contract: Q4, Q1, L8
     with live.store.engine().connect() as connection:
         Base.metadata.create_all(connection)
@@ -274,7 +274,7 @@ async def test_a_table_without_payload_hands_its_rows_over(live: Live, form: str
 
 
 @pytest.mark.databases("postgresql", "mariadb", "mysql", reason="Q1: every integer of SQLite has 64 bits")
-async def test_a_key_may_be_wider_than_it_is_described(live: Live, form: str, dialect: str) -> None:
+async def test_an_id_column_may_be_wider_than_its_declared_type(live: Live, form: str, dialect: str) -> None:
     # contract: Q1, Q2
     mail = Queue(live, form, key="one at a time")
     mail.execute(f"ALTER TABLE mail {'ALTER id TYPE BIGINT' if dialect == 'postgresql' else 'MODIFY id BIGINT'}")

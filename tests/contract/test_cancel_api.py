@@ -166,7 +166,7 @@ def test_cancel_from_a_stale_snapshot_sees_running_jobs(app: App, table: JobTabl
 
 
 @pytest.mark.databases("mariadb", "mysql", reason="E4: elsewhere a statement sees what is committed before it")
-def test_a_replay_takes_a_cancel_back_that_its_snapshot_does_not_show(
+def test_a_replay_deletes_a_cancel_request_that_its_snapshot_hides(
     app: App, table: JobTable, engine: sa.Engine
 ) -> None:
     # contract: O4, O2
