@@ -20,8 +20,9 @@ def remember(raw: Any) -> None:
 def _socket_of(raw: Any) -> Generator[socket.socket]:
     """Yield the socket of a driver's connection. Raises if the connection is closed."""
     if remembered := getattr(raw, "rowlock_socket", None):
-        descriptor = os.dup(remembered[0])
-        if not os.path.samestat(os.fstat(descriptor), remembered[1]):
+        fileno, stat = remembered
+        descriptor = os.dup(fileno)
+        if not os.path.samestat(os.fstat(descriptor), stat):
             os.close(descriptor)
             raise ConnectionError("the connection is closed, and its descriptor was reused")
         with socket.socket(fileno=descriptor) as copy:

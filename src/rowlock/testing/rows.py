@@ -67,9 +67,8 @@ def failed_row(
     """Describe a row whose handler failed as a `JobRecord`."""
     queue = _queue(db, subscription)
     run_at = queue.column("run_at")
-    found = conn.execute(
-        sa.select(queue.id, sa.null() if run_at is None else run_at).where(queue.id == context.id, *queue.open)
-    ).first()
+    due = (sa.null() if run_at is None else run_at).label("rl_run_at")
+    found = conn.execute(sa.select(queue.id, due).where(queue.id == context.id, *queue.open)).first()
     return JobRecord(
         id=context.id,
         job=context.job,
@@ -78,7 +77,7 @@ def failed_row(
         queue=context.queue,
         priority=0,
         state=State.DEAD if found is None else State.PENDING,
-        run_at=(None if found is None else aware(found[1])) or context.run_at,
+        run_at=(None if found is None else aware(found.rl_run_at)) or context.run_at,
         attempt=context.attempt,
         max_attempts=context.max_attempts,
         timeout_ms=whole_ms(subscription.timeout),

@@ -51,11 +51,11 @@ class PooledSource(RecordSource, Protocol):
 class LeaseSource(PooledSource, Protocol):
     """A source whose records are claimed with leases."""
 
-    def renew(self, conn: Connection, db: SqlContext, holds: Sequence[LeaseRef]) -> Renewal:
+    def renew(self, conn: Connection, db: SqlContext, leases: Sequence[LeaseRef]) -> Renewal:
         """Extend all leases that are still valid. Don't wait for locked rows."""
         ...
 
-    def renew_one(self, conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
+    def renew_one(self, conn: Connection, db: SqlContext, lease: LeaseRef) -> bool:
         """Extend one lease, waiting for the row lock if necessary. Return False if the lease is lost."""
         ...
 

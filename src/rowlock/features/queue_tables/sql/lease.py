@@ -119,26 +119,26 @@ class LeasedRows:
         for token in tokens:
             self._deadlines.pop(token, None)
 
-    def renew(self, conn: Connection, db: SqlContext, holds: Sequence[LeaseRef], *, wait: bool = False) -> Renewal:
+    def renew(self, conn: Connection, db: SqlContext, leases: Sequence[LeaseRef], *, wait: bool = False) -> Renewal:
         """Extend all leases that are still valid."""
         with db.transaction(conn):
-            renewed = self._held(conn, db, [(hold.id, hold.token) for hold in holds], wait=wait)
-            if mine := [hold for hold in holds if hold.id in renewed]:
+            renewed = self._held(conn, db, [(lease.id, lease.token) for lease in leases], wait=wait)
+            if mine := [lease for lease in leases if lease.id in renewed]:
                 # All leases of a subscription have the same length.
                 deadline = self._deadline(conn, db, database_now(conn, db), mine[0].lease_ms)
                 self._expect(mine, deadline)
                 conn.execute(
                     sa.update(self.queue.table)
-                    .where(candidates.by_ids(db, self.queue, [hold.id for hold in mine]))
+                    .where(candidates.by_ids(db, self.queue, [lease.id for lease in mine]))
                     .values({self._lease: accepted(self._lease, deadline)})
                 )
-        rest = [(hold.id, hold.token) for hold in holds if hold.id not in renewed]
+        rest = [(lease.id, lease.token) for lease in leases if lease.id not in renewed]
         busy = self._valid_leases(conn, db, rest) if rest else set[Any]()
         return Renewal(renewed, {id_ for id_, _ in rest} - busy, busy)
 
-    def renew_one(self, conn: Connection, db: SqlContext, hold: LeaseRef) -> bool:
+    def renew_one(self, conn: Connection, db: SqlContext, lease: LeaseRef) -> bool:
         """Extend one lease, waiting for the row lock if necessary. Return False if the lease is lost."""
-        return hold.id in self.renew(conn, db, [hold], wait=True).renewed
+        return lease.id in self.renew(conn, db, [lease], wait=True).renewed
 
     def verify_holds(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]]) -> set[Any]:
         """Return the ids of the (id, token) pairs that have lost their lease."""
@@ -155,12 +155,12 @@ class LeasedRows:
         """Return the end of a lease, rounded up to what the column can store, so that no lease is too short."""
         return rounded_up(now + timedelta(milliseconds=lease_ms), self.queue.unit(conn, db, self._lease))
 
-    def _expect(self, holds: Sequence[LeaseRef], deadline: datetime) -> None:
+    def _expect(self, leases: Sequence[LeaseRef], deadline: datetime) -> None:
         """Remember a new expiry before writing it, because a settlement may run before the write returns."""
         if self._token is None:
-            for hold in holds:
-                if (own := self._deadlines.get(hold.token)) is not None:
-                    self._deadlines[hold.token] = own._replace(deadlines=(*own.deadlines[-1:], deadline))
+            for lease in leases:
+                if (own := self._deadlines.get(lease.token)) is not None:
+                    self._deadlines[lease.token] = own._replace(deadlines=(*own.deadlines[-1:], deadline))
 
     def _held(self, conn: Connection, db: SqlContext, pairs: Sequence[tuple[Any, str]], *, wait: bool) -> set[Any]:
         """Lock the rows whose lease is still valid, and return their ids. The clock is read after the locks."""
