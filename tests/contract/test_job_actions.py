@@ -21,9 +21,13 @@ from support.cli import commands
 jobs = JobGroup()
 calls: list[str] = []
 STATES = {
-    "run_now": "pending", "cancel": "pending", "restore": "cancelled", "rerun": "succeeded",
-    "replay": "dead", "purge": "dead",
-}  # fmt: skip
+    "run_now": "pending",
+    "cancel": "pending",
+    "restore": "cancelled",
+    "rerun": "succeeded",
+    "replay": "dead",
+    "purge": "dead",
+}
 
 
 @jobs.job(name="send", max_attempts=3, timeout=5, dedupe_for="1h")

@@ -80,8 +80,11 @@ async def test_every_view_reports_an_outage_the_same_way(
     problems = (await app.astatus()).problems
     await app.aclose()
     assert [(each.kind, each.count) for each in problems if each.needs_attention] == [
-        ("unserved_queue", 20), ("failure_rate", 30), ("retrying", 30), ("dead", 1)
-    ]  # fmt: skip
+        ("unserved_queue", 20),
+        ("failure_rate", 30),
+        ("retrying", 30),
+        ("dead", 1),
+    ]
     assert "typo of 'billing'" in problems[0].advice
     ada = Visitor(app.dashboard(authorize=by_name))
     overview = ada.text("/")
@@ -129,8 +132,9 @@ def test_a_held_lock_and_an_unknown_signature_name_a_job(app: App, table: JobTab
     [old] = table.add(1, **CHARGE | {"fingerprint": "old"}, run_at=ago(minutes=1))
     problems = app.status().problems
     assert [(each.kind, each.job_id, each.count, each.needs_attention) for each in problems] == [
-        ("unknown_job", old, 1, True), ("held_lock", holder.id, 3, True)
-    ]  # fmt: skip
+        ("unknown_job", old, 1, True),
+        ("held_lock", holder.id, 3, True),
+    ]
     assert "ann@" not in repr(problems)
 
 
@@ -172,9 +176,14 @@ def test_queue_table_rows_are_in_every_count(app_factory: Any, database: Databas
     assert (found.due, found.retrying, found.scheduled, found.dead) == (3, 1, 1, 5)
     assert found.running == (form != "row lock")
     assert {(each.kind, each.table) for each in found.problems} == {
-        ("unreadable", "gone"), ("unserved_queue", "bare"), ("backlog", "mail"), ("retrying", "mail"),
-        ("dead", "mail"), ("dead", "bare"), ("dead", "kinded"),
-    }  # fmt: skip
+        ("unreadable", "gone"),
+        ("unserved_queue", "bare"),
+        ("backlog", "mail"),
+        ("retrying", "mail"),
+        ("dead", "mail"),
+        ("dead", "bare"),
+        ("dead", "kinded"),
+    }
     backlog = Backlog(live.app)
     samples = {
         tuple(each.labels.values()): each.value for metric in wait_until(backlog.read) for each in metric.samples
