@@ -22,7 +22,7 @@ jobs:
       image: python:3.11-bookworm
       # Tests kill process trees, keep throw-away servers in /dev/shm, and create namespaces and mounts.
       options: --init --shm-size=4g --privileged
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
