@@ -95,7 +95,7 @@ def check_span(
             return span
         raise error_class(f"{what} is {shown(value)}, which is out of bounds; {bounds}")
     if isinstance(value, timedelta):
-        # A subclass (pandas has one) may compare and print in its own way.
+        # Convert to a plain timedelta, because a subclass (pandas has one) may compare and print differently.
         span = timedelta(value.days, value.seconds, value.microseconds)
         if low <= span <= high:
             return span

@@ -42,8 +42,8 @@ class SlotPool:
     def reserve(self, member: Member, limit: int, wake: Callable[[], None]) -> Generator[int]:
         """Reserve at most `limit` slots for the claim in the block, and yield their number.
 
-        If it yields 0, the member joins the wait list. `wake` is called on the member's turn, and the member must then
-        call `reserve` again, or `withdraw`.
+        `member` is one schema's `Slots`. If this yields 0, that schema is queued for the next free slot. `wake` is then
+        called, and the schema must call `reserve` again, or `withdraw`.
         """
         self._waiting[member] = wake
         if self._next() is not member:
