@@ -15,7 +15,7 @@ from rowlock.store.admin.records import JobRecord
 SHOWN = 100_000
 """The maximum length of a payload or result that a page shows."""
 STATES = (*Phase, State.RUNNING, State.SUCCEEDED, State.DEAD, State.BLOCKED, State.CANCELLED)
-CATEGORIES = {
+CATEGORIES: dict[str, str] = {
     ErrorCategory.FAILED: "failed",
     ErrorCategory.TIMED_OUT: "took too long",
     ErrorCategory.ATTEMPTS_EXHAUSTED: "its worker died, or it asked for one more attempt",
@@ -107,9 +107,8 @@ def explained(why: Explanation, record: JobRecord) -> tuple[str, str]:
         how = "It failed" if record.max_attempts == 1 else f"It failed {record.attempt} of {record.max_attempts} times"
         if record.error_category not in {ErrorCategory.FAILED, ErrorCategory.TIMED_OUT}:
             how = f"It ended at attempt {record.attempt} of {record.max_attempts}"
-        cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES[
-            ErrorCategory(record.error_category or "failed")
-        ]
+        category = record.error_category or "failed"
+        cause = (record.error_class or "").rpartition(".")[2] or CATEGORIES.get(category, category)
         frame = innermost_frame(record.error_location)
         last = f"The last time: {cause}{f' in {frame}' if frame else ''}"
         return f"{how}, and won't run again by itself.", ": ".join(filter(None, (last, record.error_summary)))

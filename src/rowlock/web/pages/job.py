@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 
 from starlette.exceptions import HTTPException
 from starlette.responses import Response
 
 from rowlock.admin.filters import checked_by
 from rowlock.features.batches import sql as batch_store
-from rowlock.model.settlement import State
+from rowlock.model.settlement import Phase, State
 from rowlock.store.admin import audit
 from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.db import database_now
@@ -61,10 +61,11 @@ def job(page: Page) -> Response:
         stored["Arguments"] = readable(records.payload(id, database=page.database))
         if (result := records.result(id, database=page.database)) is not None:
             stored["Result"] = readable(result)
+    phase = phase_of(record, page.db.run(database_now))
     return page.draw(
         "job.html",
         record=record,
-        phase=phase_of(record, page.db.run(database_now)),
+        phase=phase,
         said=said,
         more=more,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
@@ -72,5 +73,5 @@ def job(page: Page) -> Response:
         limit=timedelta(milliseconds=record.timeout_ms),
         headers=headers(record),
         batches=page.db.run(batch_store.of_record, id),
-        actions=actions_for(record.state, is_due=record.run_at <= datetime.now(UTC)),
+        actions=actions_for(record.state, is_due=phase is Phase.DUE),
     )
