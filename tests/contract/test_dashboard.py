@@ -8,6 +8,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from typing import Any
+from urllib.parse import urlencode
 
 import pytest
 from starlette.exceptions import HTTPException
@@ -421,6 +422,29 @@ def test_purging_a_group_without_an_error_spares_the_other_groups(
     paths = re.findall(r'href="(/change\?action=purge[^"]*)"', ada.get("/failures").text)
     previews = " ".join(ada.text(path.replace("&amp;", "&")) for path in paths)
     assert sorted(re.findall(r"Purge (\d+) jobs\?", previews)) == ["2", "3"]
+
+
+@pytest.mark.rest
+@pytest.mark.parametrize("category", ["failed", "of_a_newer_version"])
+def test_others_that_failed_like_this_have_the_same_error(
+    shop: App, eve: Visitor, table: JobTable, category: str
+) -> None:
+    # contract: D1
+    letters(shop, table, 3)
+    [id] = letters(shop, table, error_class=None, error_category=category)
+    [path] = re.findall(r'href="([^"]*)">Others that failed like this', eve.get(f"/jobs/{id}").text)
+    assert "Dead 1 " in eve.text(path.replace("&amp;", "&"))
+
+
+def test_a_stray_space_in_a_name_selects_no_other_jobs(shop: App, ada: Visitor, table: JobTable) -> None:
+    # contract: D2
+    typo = "default "
+    table.add(3)
+    table.add(2, queue=typo, lock_name=typo)
+    for filter in ({"queue": typo}, {"lock": typo}):
+        assert "Cancel 2 jobs?" in ada.text(f"/change?action=cancel&state=due&{urlencode(filter)}")
+    ada.post("/queues", action="pause", name=typo)
+    assert [queue.name for queue in shop.queues.list() if queue.paused_at] == [typo]
 
 
 def test_bulk_actions_show_a_count_first(shop: App, ada: Visitor, table: JobTable) -> None:

@@ -73,10 +73,14 @@ class Page:
         """The name of the database that the page is about."""
         return self.path.get("database") or main_database(self.views.app)
 
-    def asked(self, name: str, *, strip: bool = True) -> str | None:
+    def asked(self, name: str) -> str | None:
         """Return a request parameter from the form, or else from the URL. Blank values count as missing."""
+        return (self.asked_name(name) or "").strip() or None
+
+    def asked_name(self, name: str) -> str | None:
+        """Return a parameter that names something, with its spaces. "mail " and "mail" are different queues."""
         found = self._form.get(name) or self._request.query_params.getlist(name)
-        return ((found[0].strip() if strip else found[0]) or None) if found else None
+        return (found[0] or None) if found else None
 
     def asked_ids(self) -> list[int]:
         """Return the ids of the jobs that the form selects individually, if any. Raises HTTPException."""

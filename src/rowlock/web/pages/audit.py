@@ -10,5 +10,5 @@ from rowlock.web.pages.parameters import whole_number
 
 def audit(page: Page) -> Response:
     """List what operators did."""
-    by, after = page.asked("by"), whole_number(page.asked("after"))
+    by, after = page.asked_name("by"), whole_number(page.asked("after"))
     return page.draw("audit.html", found=page.views.audit.list(by=by, after=after, database=page.database), by=by)

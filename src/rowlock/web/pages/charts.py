@@ -17,7 +17,8 @@ PERIODS = {"6h": ("6 hours", 24), "24h": ("24 hours", 96), "7d": ("7 days", 672)
 
 def charts(page: Page) -> Response:
     """Show throughput, failures, run time and waiting time, and their totals for each job."""
-    wanted, period = checked_filter(job=page.asked("job"), queue=page.asked("queue")), page.asked("period") or "24h"
+    wanted = checked_filter(job=page.asked_name("job"), queue=page.asked_name("queue"))
+    period = page.asked("period") or "24h"
     if period not in PERIODS:
         raise HTTPException(400, f"The period must be one of {', '.join(PERIODS)}.")
     _, quarters = PERIODS[period]

@@ -16,7 +16,7 @@ def limits(page: Page) -> Response:
 
 def change_limit(page: Page) -> Response:
     """Override a limit, or reset it to its declared values."""
-    name, does = page.asked("name") or "", page.views.limits
+    name, does = page.asked_name("name") or "", page.views.limits
     if page.asked("action") == "reset":
         does.reset(name, by=page.by, database=page.database)
         return page.back("/limits", f"Limit {name} is as the program declares it.")

@@ -11,25 +11,14 @@ from rowlock.web.page import Page
 
 PAGE = 50
 """The maximum number of rows of a list."""
-FILTERS = (
-    "state",
-    "job",
-    "queue",
-    "category",
-    "error",
-    "key",
-    "older_than",
-    "since",
-    "lock",
-    "worker",
-    "batch",
-    "search",
-)
+_NAMES = ("job", "queue", "key", "lock", "worker")
+_FILTERS = ("state", *_NAMES, "category", "error", "older_than", "since", "batch", "search")
 
 
 def job_filter(page: Page) -> JobFilter:
     """Return the job filter that the request specifies. It matches only fields that the user may see."""
-    given: dict[str, object] = {name: value for name in FILTERS if (value := page.asked(name))}
+    asked = {name: page.asked_name(name) if name in _NAMES else page.asked(name) for name in _FILTERS}
+    given: dict[str, object] = {name: value for name, value in asked.items() if value}
     if "batch" in given:
         given["batch"] = whole_number(page.asked("batch"))
     if "lock" in given and not page.access.payloads:

@@ -25,7 +25,7 @@ def queues(page: Page) -> Response:
 
 def change_queue(page: Page) -> Response:
     """Pause or resume a queue."""
-    name, pausing = page.asked("name") or "", page.asked("action") == "pause"
+    name, pausing = page.asked_name("name") or "", page.asked("action") == "pause"
     change = page.views.queues.pause if pausing else page.views.queues.resume
     change(name, by=page.by, database=page.database)
     message = "is paused. Running jobs will finish" if pausing else "goes on"

@@ -42,7 +42,7 @@ def schedule(page: Page) -> Response:
 
 
 def _name(page: Page) -> str:
-    if (name := page.asked("name", strip=False)) is None:
+    if (name := page.asked_name("name")) is None:
         raise HTTPException(400, "The schedule's name is missing.")
     return name
 
