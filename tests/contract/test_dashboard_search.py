@@ -69,9 +69,9 @@ def test_search_matches_only_what_the_reader_may_see(app: App, ada: Visitor) -> 
 def test_a_scan_continues_without_gaps_or_repeats(app: App, table: JobTable) -> None:  # contract: O1
     for n in range(40):
         name = "hit" if n % 11 < 4 else "miss"
-        table.add(job=name, lock_name=name, state=("pending", "dead", "succeeded")[n % 3])
+        table.add(job=name, lock_name=name, error_class=name, state=("pending", "dead", "succeeded")[n % 3])
     filters: list[Any] = [{"search": "HIT", "state": each} for each in (None, "due", "dead", "succeeded")]
-    for filter in (*filters, {"job": "hit"}, {"state": "due", "lock": "hit"}):
+    for filter in (*filters, {"job": "hit"}, {"state": "due", "lock": "hit"}, {"state": "due", "error": "hit"}):
         for timeout, limit in ((0, 2), (0, 50), (600, 3)):
             pages = [app.jobs.list(timeout=timeout, limit=limit, **filter)]
             while pages[-1].next:

@@ -45,7 +45,7 @@ class Matches(NamedTuple):
 
 
 def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after: int | None, timeout_s: float) -> Page:
-    """Return a page as `list_` does, but stop at the time limit. Every call reads at least one window of jobs."""
+    """Return a page as `list_` does, but stop before the time limit. Every call reads at least one window of jobs."""
     if _is_indexed(db, filter):
         return list_(conn, db, filter, limit=limit, after=after)
     c, deadline = schema.job.c, monotonic() + timeout_s
@@ -55,6 +55,7 @@ def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after:
         size = SEARCH_WINDOW
     items: list[JobRecord] = []
     while True:
+        begun = monotonic()
         if state is None:
             floor, started = _window_floor(conn, before, size), monotonic()
             page = list_(conn, db, filter, limit=limit - len(items), after=before, above=floor)
@@ -69,7 +70,7 @@ def scan(conn: Connection, db: SqlContext, filter: Filter, *, limit: int, after:
         before = floor + 1
         if len(items) == limit:
             return Page(items, before)
-        if monotonic() >= deadline:
+        if monotonic() + (monotonic() - begun) >= deadline:  # another window wouldn't fit
             reached = conn.scalar(select(c.created_at).where(c.id >= before).order_by(c.id).limit(1))
             return Page(items, before, searched_to=reached or database_now(conn, db))
         if filter.search is not None or state is not None:
@@ -83,7 +84,9 @@ def _is_indexed(db: SqlContext, filter: Filter) -> bool:
         return False
     if filter.job_set(db) is not None or filter == Filter(filter.state):
         return True
-    unindexed = (filter.key, filter.lock, filter.worker, filter.since)
+    unindexed: list[object] = [filter.key, filter.lock, filter.worker, filter.since]
+    if filter.state is State.PENDING and filter.phase is not Phase.RETRYING:  # each of their rows would be read
+        unindexed += [filter.error, filter.category, filter.older_than]
     return filter.state not in {None, State.SUCCEEDED} and all(each is None for each in unindexed)
 
 
