@@ -23,7 +23,7 @@ MAX_CHANGED = 10_000
 """The maximum number of jobs that one request changes. A larger purge continues with further requests."""
 TRIED = 1_000
 """Up to this many jobs, a preview uses an exact dry run. For more, that would be too slow."""
-ACTIONS = {
+_OFFERED = {
     State.PENDING: ("run_now", "cancel"),
     State.SUCCEEDED: ("rerun",),
     State.CANCELLED: ("restore",),
@@ -45,7 +45,7 @@ DONE = {
 
 def actions_for(state: State | None, *, is_due: bool) -> list[str]:
     """Return the actions to offer for jobs in this state."""
-    return [] if state is None else [each for each in ACTIONS[state] if not (is_due and each == "run_now")]
+    return [] if state is None else [each for each in _OFFERED[state] if not (is_due and each == "run_now")]
 
 
 def _action(page: Page) -> str:
@@ -61,16 +61,15 @@ def preview(page: Page) -> Response:
         raise HTTPException(403, f"{page.access.name} may read the dashboard, but not change anything.")
     action, ids, filter = _action(page), page.asked_ids(), job_filter(page)
     most = MAX_IDS if action == "purge" else MAX_CHANGED
-    wanted, found, conflicts = checked_filter(**filter), list[int](), 0
+    wanted, conflicts = checked_filter(**filter), 0
+    found = ids or None
     # For these two actions, the state alone doesn't say whether a job can be changed.
     is_selective = action == "release" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
-    if not ids and wanted.state is not None and action in ACTIONS[wanted.state] and not is_selective:
+    if not ids and wanted.state is not None and action in _OFFERED[wanted.state] and not is_selective:
         found = page.db.run(matching, wanted, wanted.state, most + 1)
-    if len(found) <= TRIED:
+    if ids or found is None or len(found) <= TRIED:
         method = _method(page, action)
-        dry: BulkResult = method(
-            ids=ids or found or None, dry_run=True, limit=most + 1, database=page.database, **filter
-        )
+        dry: BulkResult = method(ids=found, dry_run=True, limit=most + 1, database=page.database, **filter)
         found, conflicts = list(dry.ids), dry.conflicts
     return page.draw(
         "change.html",
