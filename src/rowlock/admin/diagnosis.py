@@ -45,7 +45,8 @@ class Diagnosis:
             self._totals = history.totals(conn, db, QUARTERS)
         self.queues += table_queues(conn, db, app, tuple(State))
         self._now = database_now(conn, db)
-        self._served = {queue for each in self.workers for queue in each.queues}
+        self.slots = workers.live_slots(self.workers)
+        self._served = set(self.slots)
 
     def problems(self) -> Iterator[Problem]:
         """Apply all rules."""
@@ -109,7 +110,7 @@ class Diagnosis:
                 count=due,
             )
         elif name in self._served and oldest is not None and self._older(oldest, self._max_wait):
-            slots = sum(each.queues.get(name, 0) for each in self.workers)
+            slots = self.slots[name]
             advice = "Add workers or raise the queue's concurrency, and check for slow handlers."
             if not queue.table and queue.running < slots / 2:
                 advice = f"It uses {queue.running} of {counted(slots, 'slot')}, so check for a lock or a limit."

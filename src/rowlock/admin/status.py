@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
@@ -34,6 +34,8 @@ class DatabaseStatus:
     problems: tuple[Problem, ...]
     workers: int
     """The number of live worker processes."""
+    slots: Mapping[str, int]
+    """The total concurrency of the live workers, for each queue that they serve."""
     due: int
     running: int
     retrying: int
@@ -94,6 +96,7 @@ def database_status(conn: Connection, db: Database, app: AppView, max_wait: time
         db.name,
         _by_urgency(replace(each, database=db.name) for each in problems),
         workers=len(diagnosis.workers),
+        slots=diagnosis.slots,
         due=sum(each.pending.due for each in queues),
         running=sum(each.running for each in queues),
         retrying=sum(each.pending.retrying for each in queues),

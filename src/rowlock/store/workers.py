@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
@@ -96,6 +97,15 @@ def list_(conn: Connection, db: SqlContext) -> list[WorkerInfo]:
         )
         for row in found
     ]
+
+
+def live_slots(workers: Iterable[WorkerInfo]) -> Counter[str]:
+    """Return the total concurrency of the live workers, for each queue that one of them serves."""
+    slots = Counter[str]()
+    for worker in workers:
+        if worker.is_alive:
+            slots.update(worker.queues)
+    return slots
 
 
 def serving(conn: Connection, db: SqlContext, queue: str) -> list[WorkerInfo] | None:

@@ -81,7 +81,7 @@ def counts(conn: Connection, db: SqlContext, states: Collection[State] = tuple(S
 def total(conn: Connection, db: SqlContext, state: State) -> tuple[int, bool]:
     """Return the number of jobs in a state across all queues, and whether that number is an estimate."""
     if state in {State.SUCCEEDED, State.CANCELLED} and not _few(conn, db, state):
-        return sum(each.count for each in _estimated(conn, db, state)), True
+        return round(_sample(conn, db, state)[0]), True
     return conn.exec_driver_sql(f"SELECT COUNT(*) FROM {table_of(db, state)}").scalar_one(), False
 
 
@@ -116,10 +116,21 @@ def _few(conn: Connection, db: SqlContext, state: State) -> bool:
 
 
 def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
-    """Estimate the counts from `RUNS` samples of consecutive ids, spread evenly from the oldest to the newest job."""
+    total, found = _sample(conn, db, state)
+    if found.total() < _FEW:  # the sample is too small; use the newest jobs' queue distribution
+        found = _of_newest(conn, db, state)
+    each = total / max(found.total(), 1)
+    return [Count(queue, state, round(count * each), 0, estimated=True) for queue, count in found.items()]
+
+
+def _sample(conn: Connection, db: SqlContext, state: State) -> tuple[float, Counter[str]]:
+    """Return the estimated number of jobs in a state, and the sampled jobs by queue.
+
+    The sample is `RUNS` ranges of consecutive ids, spread evenly from the oldest to the newest job.
+    """
     ends = [*_end(conn, db, state, "ASC"), *_end(conn, db, state, "DESC")]
     if not ends:  # the jobs were deleted meanwhile
-        return []
+        return 0, Counter()
     low, high = min(ends), max(ends)
     size = high - low + 1
     chance = random.Random(high)  # noqa: S311 - seeded, so that the estimate is repeatable
@@ -131,11 +142,7 @@ def _estimated(conn: Connection, db: SqlContext, state: State) -> list[Count]:
         f" WHERE {db.dialect.is_still(state)} GROUP BY queue"
     )
     found = Counter[str]({row.queue: int(row.n) for row in rows})
-    total = size * found.total() / sum(map(len, runs))
-    if found.total() < _FEW:  # the sample is too small; use the newest jobs' queue distribution
-        found = _of_newest(conn, db, state)
-    each = max(total, EXACT + 1) / max(found.total(), 1)
-    return [Count(queue, state, round(count * each), 0, estimated=True) for queue, count in found.items()]
+    return max(size * found.total() / sum(map(len, runs)), EXACT + 1), found
 
 
 def _end(conn: Connection, db: SqlContext, state: State, order: str) -> list[int]:

@@ -9,7 +9,6 @@ from rowlock.model.problems import Problem, ProblemKind
 from rowlock.store.history import history
 from rowlock.web.chart import throughput
 from rowlock.web.page import Page
-from rowlock.web.pages.queues import live_slots
 from rowlock.web.redaction import visible_failure
 
 QUARTERS = 96
@@ -28,7 +27,7 @@ def overview(page: Page) -> Response:
         elsewhere=_problems_elsewhere(page),
         failures=[visible_failure(page.access, each) for each in found.failures],
         queues=found.queues,
-        slots=live_slots(page),
+        slots=found.slots,
         oldest=min((each.pending.oldest for each in found.queues if each.pending.oldest), default=None),
         due_rows=sum(each.pending.due for each in found.queues if each.table),
         badge=found.dead + found.blocked,

@@ -2,25 +2,19 @@
 
 from __future__ import annotations
 
-from collections import Counter
-
 from starlette.responses import Response
 
 from rowlock.model.settlement import State
+from rowlock.store.workers import live_slots
 from rowlock.web.page import FAILED, Page
-
-
-def live_slots(page: Page) -> Counter[str]:
-    """Return the slots that the running workers have for each queue."""
-    workers = page.views.workers.list(database=page.database)
-    return sum((Counter(each.queues) for each in workers if each.is_alive), Counter[str]())
 
 
 def queues(page: Page) -> Response:
     """List the queues."""
     found = page.views.queues.list(states=(State.PENDING, State.RUNNING, *FAILED), database=page.database)
     failed = sum(count.count for each in found for count in each.counts if count.state in FAILED)
-    return page.draw("queues.html", queues=found, slots=live_slots(page), badge=failed)
+    slots = live_slots(page.views.workers.list(database=page.database))
+    return page.draw("queues.html", queues=found, slots=slots, badge=failed)
 
 
 def change_queue(page: Page) -> Response:
