@@ -104,6 +104,8 @@ def test_tab_counts_follow_the_filter(ada: Visitor, table: JobTable) -> None:  #
         table.dead(4, job=name, queue=name)
     for query in ("job=hit", "queue=hit", "search=HIT", "search=hit&state=retrying", "job=hit&since=1d&state=running"):
         assert "Due 60 Retrying 2 Scheduled 3 Running Succeeded Dead 4 Blocked" in ada.text(f"/jobs?{query}")
+    assert "Filters need the whole name" in ada.text("/jobs?job=hi&state=blocked")
+    assert "Filters need the whole name" not in ada.text("/jobs?job=hit&state=blocked")
 
 
 @pytest.mark.rest
