@@ -147,8 +147,9 @@ def test_router_places_the_tables(tmp_path: Path) -> None:  # contract: G3, G5
         import pytest
         from rowlock.django.testing import drain
         assert "rowlock_job" not in connection.introspection.table_names()
-        with pytest.raises(Exception, match="manage.py migrate"):
-            tasks.echo.enqueue()
+        for call in (tasks.echo.enqueue, app.jobs.list):
+            with pytest.raises(Exception, match="manage.py migrate --database jobs"):
+                call()
         call_command("migrate", database="jobs")
         result = tasks.echo.enqueue()
         call_command("flush", database="jobs", interactive=False)

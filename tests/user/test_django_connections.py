@@ -138,15 +138,57 @@ def test_run_after_overrides_the_declared_delay(tmp_path: Path) -> None:  # cont
     )
 
 
-def test_package_for_another_version_of_a_library_is_skipped(tmp_path: Path) -> None:  # contract: G5
+def test_modules_of_a_package_that_cannot_be_imported_are_skipped(tmp_path: Path) -> None:  # contract: G5
     site = Site(tmp_path, "sqlite:///site.db")
-    package = tmp_path / "site-packages/legacy"
+    package = tmp_path / "site-packages/legacy/tasks"
     package.mkdir(parents=True)
-    (package / "tasks.py").write_text("from json import removed_name")
-    site.configure(f"sys.path.append({str(package.parent)!r}); INSTALLED_APPS += ['legacy']")
-    output = site.manage("check", "--deploy", "--tag", "rowlock")
-    assert "rowlock.W007" in output
-    assert "removed_name" in output
+    (package / "__init__.py").touch()
+    (package / "celery.py").write_text("from json import removed_name")
+    (package / "huey.py").write_text("import django.core.exceptions as e; raise e.ImproperlyConfigured('set HUEY')")
+    (package / "native.py").write_text("from shop.tasks import task\n@task\ndef works(): pass")
+    site.configure(f"sys.path.append({str(package.parents[1])!r}); INSTALLED_APPS += ['legacy']")
+    output = site.run("""
+        from django.core.management import call_command
+        call_command("check", deploy=True, tags=["rowlock"])
+        app.validate()
+        assert "legacy.tasks.native.works" in app.declared_jobs
+    """)
+    assert output.count("rowlock.W007") == 2
+    assert output.count("removed_name") == output.count("set HUEY") == 2  # in the check, and at the worker's start
+
+
+def test_logging_setting_does_not_silence_the_worker(tmp_path: Path) -> None:  # contract: G1
+    settings = "from rowlock import Cron; LOGGING = {'version': 1}"  # this disables all loggers that exist by then
+    site = Site(tmp_path, "sqlite:///site.db", settings=settings)
+    assert "the job is dead" in site.run(
+        """
+        with app.worker_thread():
+            finished(tasks.not_json.enqueue())
+        """,
+        migrate=True,
+    )
+
+
+def test_warnings_outside_of_tests(tmp_path: Path) -> None:  # contract: G5
+    Site(tmp_path, "sqlite:///site.db", settings="DB['NAME'] = ':memory:'; OPTIONS['INLINE'] = True").run("""
+        from django.core.checks import run_checks
+        from django.test import modify_settings, override_settings
+
+        def found():
+            return {message.id for message in run_checks(tags=["rowlock"]) if message.hint}
+
+        assert found() == {"rowlock.W002", "rowlock.W005"}, found()
+        connection.settings_dict["NAME"] = "site.db"
+        connection.settings_dict["OPTIONS"]["pool"] = {"max_size": 2}
+        assert found() == {"rowlock.W005", "rowlock.W006"}, found()
+        backend = tasks.echo.get_backend()
+        with modify_settings(INSTALLED_APPS={"remove": "rowlock.django"}):
+            assert [message.id for message in backend.check()] == ["rowlock.E001"]
+        del connection.settings_dict["OPTIONS"]["pool"]
+        with override_settings(TASKS={"default": {"BACKEND": "rowlock.django.Backend", "OPTIONS": {"URL": "mysql://"}}}):
+            [message] = run_checks(tags=["rowlock"])
+        assert (message.id, "option URL" in message.msg) == ("rowlock.E002", True), message
+    """)
 
 
 def test_unlisted_queue_is_a_system_check(tmp_path: Path) -> None:  # contract: G5

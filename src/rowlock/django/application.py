@@ -36,6 +36,7 @@ from rowlock.model.job import Call, Job
 from rowlock.model.settings.settings import Settings
 from rowlock.store.process_lock import ProcessLock
 from rowlock.store.targets import Target
+from rowlock.worker.monitoring.error_log import log
 
 _lock = ProcessLock()
 _app: DjangoApp | None = None
@@ -184,6 +185,8 @@ class DjangoApp(App):
                 "rowlock.django.testing.drain() in the test"
             )
         self.load_tasks()
+        for module, reason in registry.discover().items():
+            log.warning("the tasks in %s don't run here, because that module can't be imported: %s", module, reason)
         super().validate(queues=queues)
         self.configure_for_worker()
 

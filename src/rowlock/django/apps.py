@@ -1,5 +1,7 @@
 """The entry in `INSTALLED_APPS`."""
 
+import logging
+
 from django.apps import AppConfig
 from django.core import checks
 from django.db.backends.signals import connection_created
@@ -14,10 +16,12 @@ class RowlockConfig(AppConfig):
     verbose_name = "Rowlock"
 
     def ready(self) -> None:
-        """Register the system checks and the hooks of `migrate` and `flush`."""
+        """Enable Rowlock's logger, and register the system checks and the hooks of `migrate` and `flush`."""
         from rowlock.django import tables
         from rowlock.django.checks import check_configuration, check_deployment
 
+        # If settings.py imports Rowlock, for example for a `Cron`, then LOGGING disables its logger by default.
+        logging.getLogger("rowlock").disabled = False
         checks.register(check_configuration, "rowlock")
         checks.register(check_deployment, "rowlock", deploy=True)
         pre_migrate.connect(tables.before_migrate, sender=self)

@@ -31,7 +31,7 @@ def check_configuration(**_kwargs: object) -> list[Any]:
         return [checks.Error(str(error), "Correct TASKS or DATABASES.", id="rowlock.E002")]
     try:
         registry.discover()
-    except ImportError as error:
+    except (ImportError, ImproperlyConfigured) as error:
         hint = "Fix the module, or its name in OPTIONS['IMPORTS']."
         return [checks.Error(f"A module with tasks can't be imported: {error}", hint, id="rowlock.E003")]
     except InvalidTask as error:
@@ -45,14 +45,8 @@ def check_deployment(**_kwargs: object) -> list[Any]:
     """Check what only matters in production, for `check --deploy`."""
     try:
         db, skipped = get_app().database, registry.discover()
-    except (
-        RowlockError,
-        ImproperlyConfigured,
-        TypeError,
-        ImportError,
-        InvalidTask,
-    ):  # `check_configuration` reports it
-        return []
+    except (RowlockError, ImproperlyConfigured, TypeError, ImportError, InvalidTask):
+        return []  # `check_configuration` reports it
     messages = [
         checks.Warning(
             f"Workers skip {module}, because it can't be imported: {reason}",

@@ -9,7 +9,7 @@ from typing import Any, ParamSpec, TypeVar
 
 import django.db
 from asgiref.sync import sync_to_async
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.transaction import atomic
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
@@ -19,12 +19,12 @@ from rowlock.django.connection import BorrowedConnection, django_errors
 from rowlock.django.dialects import vendor_of
 from rowlock.django.middleware import async_connections, atomic_guard, sync_connections
 from rowlock.django.transaction import AtomicTransaction
-from rowlock.errors import NotMigrated, SettingsError
+from rowlock.errors import SettingsError
 from rowlock.features.installed import FEATURES
 from rowlock.model.settings.settings import Settings
 from rowlock.store import migrations
 from rowlock.store.database import Database, StoreFunction
-from rowlock.store.dialects import DIALECTS
+from rowlock.store.dialects import DIALECTS, dialect_for
 from rowlock.store.driver_errors import translated
 from rowlock.store.installation import TRUSTED
 from rowlock.store.qualify import qualifying
@@ -43,6 +43,8 @@ class DjangoDatabase(Database):
     def __init__(self, alias: str, settings: Settings, url: str | None = None) -> None:
         self.alias = alias
         self.vendor = vendor_of(self.wrapper)
+        option = "" if alias == DEFAULT_DB_ALIAS else f" --database {alias}"
+        self.migrate_advice = f"run `manage.py migrate{option}`"
         self._has_own_url = url is not None
         self._borrowing_engine: Engine | None = None
         entry = settings.database["default"]
@@ -56,6 +58,10 @@ class DjangoDatabase(Database):
             features=FEATURES,
             schema=entry.schema,
         )
+        if not isinstance(self.dialect, type(dialect_for(self.vendor.url(self.wrapper)))):
+            raise SettingsError(
+                f"{self.wrong_database_advice}, but it names {self.dialect.label}; correct or remove it"
+            )
         supported = {
             "schema": self.dialect.catalog.has_schemas,
             "pooler": self.dialect.connector.has_transaction_poolers,
@@ -99,22 +105,14 @@ class DjangoDatabase(Database):
         with django_errors(self.wrapper):
             conn = self.borrow()
             if self.installation is None and not self._has_own_url:
-                self._verify(conn)
+                with qualifying(conn, self):
+                    self.remember_installation(migrations.verify(conn, self))
             yield conn
 
     def read(self, function: StoreFunction[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a store function on Django's connection, where it sees the caller's uncommitted jobs."""
         with self.joined() as conn, qualifying(conn, self):
             return function(conn, self, *args, **kwargs)
-
-    def _verify(self, conn: Connection) -> None:
-        try:
-            with qualifying(conn, self):
-                self.remember_installation(migrations.verify(conn, self))
-        except NotMigrated as error:
-            raise NotMigrated(
-                f"Rowlock's tables in DATABASES[{self.alias!r}] are missing or outdated; run `manage.py migrate`"
-            ) from error
 
     def install(self) -> None:
         """Create or upgrade the tables on Django's connection, so that they have the same owner as Django's tables."""

@@ -7,9 +7,11 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import module_has_submodule
 
 from rowlock.django.compat import InvalidTask, Task
@@ -37,19 +39,30 @@ def register(task: Any) -> None:
 def discover() -> dict[str, str]:
     """Import the `tasks` module of each app, and the modules of `IMPORTS`.
 
-    Return the third-party modules that were skipped, each with its import error. Many apps ship a `tasks` module that
-    needs Celery, which may be missing or a different version. Raises ImportError and `InvalidTask`.
+    Return the third-party modules that were skipped, each with its error. Many apps ship a `tasks` module that needs
+    another queue, such as Celery, which may be missing, a different version or not configured.
+
+    Raises ImportError and `ImproperlyConfigured` for the project's own modules, and `InvalidTask` for any.
     """
     skipped: dict[str, str] = {}
-    for name, is_optional in _roots():
+
+    def load(name: str, is_optional: bool) -> ModuleType | None:
         try:
-            _import_with_submodules(name)
+            module = import_module(name)
         except InvalidTask as error:
             raise InvalidTask(f"A task in {name} is invalid: {error}") from error
-        except ImportError as error:
+        except (ImportError, ImproperlyConfigured) as error:
             if not is_optional:
                 raise
             skipped[name] = str(error)
+            return None
+        _register_all(module)
+        return module
+
+    for root, is_optional in _roots():
+        if module := load(root, is_optional):
+            for name in _submodules(module):
+                load(f"{root}.{name}", is_optional)
     return skipped
 
 
@@ -70,13 +83,13 @@ def _roots() -> Iterator[tuple[str, bool]]:
         yield name, False
 
 
-def _import_with_submodules(name: str) -> None:
-    root = import_module(name)
-    children = [each.name for each in pkgutil.iter_modules(getattr(root, "__path__", ()))]
-    children = [child for child in children if not child.startswith(("test_", "tests", "conftest", "__"))]
-    for module in (root, *(import_module(f"{name}.{child}") for child in children)):
-        for value in list(vars(module).values()):
-            # Include other backends' tasks, because `using(backend=…)` can send them to Rowlock. Avoid `isinstance`,
-            # which would evaluate lazy objects.
-            if issubclass(type(value), Task):
-                tasks.setdefault(value.module_path, value)
+def _submodules(module: ModuleType) -> list[str]:
+    names = [each.name for each in pkgutil.iter_modules(getattr(module, "__path__", ()))]
+    return [name for name in names if not name.startswith(("test_", "tests", "conftest", "__"))]
+
+
+def _register_all(module: ModuleType) -> None:
+    """Remember other backends' tasks too, because `using(backend=…)` can send them to Rowlock."""
+    for value in list(vars(module).values()):
+        if issubclass(type(value), Task):  # `isinstance` would evaluate lazy objects
+            tasks.setdefault(value.module_path, value)

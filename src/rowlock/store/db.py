@@ -31,6 +31,8 @@ class SqlContext:
     PgBouncer. Raises `UnsupportedDatabase`.
     """
 
+    migrate_advice = "run `rowlock migrate`, or app.migrate()"
+
     def __init__(
         self, name: str, url: URL, *, clock: Clock = SYSTEM, wait_ms: int = 2_000, pooler: bool = False
     ) -> None:

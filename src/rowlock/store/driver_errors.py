@@ -137,9 +137,7 @@ def _is_from_driver(db: SqlContext, error: Exception) -> bool:
 
 def not_migrated(db: SqlContext) -> NotMigrated:
     """Return the error for a database without Rowlock's tables."""
-    return NotMigrated(
-        f"database {db.name!r} ({where(db)}) doesn't have Rowlock's tables; run `rowlock migrate`, or app.migrate()"
-    )
+    return NotMigrated(f"database {db.name!r} ({where(db)}) doesn't have Rowlock's tables; {db.migrate_advice}")
 
 
 def unavailable(db: SqlContext, error: BaseException, reason: str = "") -> DatabaseUnavailable:
