@@ -144,6 +144,12 @@ def test_a_missing_app_reference_explains_where_to_set_it(cli: Cli) -> None:
     assert "give APP" in said
     assert "$ROWLOCK_APP" in said
     assert "[tool.rowlock] in pyproject.toml" in said
+    assert "manage.py" not in said
+
+
+def test_a_missing_app_reference_in_a_django_project_names_its_command(cli: Cli, folder: Path) -> None:
+    (folder / "manage.py").touch()
+    assert "python manage.py rowlock" in cli("jobs", "counts").sentence
 
 
 @pytest.mark.parametrize(

@@ -97,9 +97,10 @@ def _chosen(argument: str | None) -> Reference:
 
 
 def _of_pyproject(path: Path) -> Reference:
+    django = "in a Django project, type `python manage.py rowlock …`; else " if Path("manage.py").exists() else ""
     nothing = CommandError(
-        f'no application is named; give APP, {_REMEDY}, or set ${VARIABLE}, or write app = "…" under [tool.rowlock] '
-        f"in pyproject.toml of {Path.cwd()}"
+        f'no application is named; {django}give APP, {_REMEDY}, or set ${VARIABLE}, or write app = "…" under '
+        f"[tool.rowlock] in pyproject.toml of {Path.cwd()}"
     )
     try:
         read: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
