@@ -16,7 +16,7 @@ _ADVICE = {
 
 def strict_findings(app: AppView) -> Iterator[Finding]:
     """Yield untyped parameters, unions other than optional, and what the features find."""
-    for job in dict.fromkeys(app.declared_jobs.values()):
+    for job in dict.fromkeys(job for job in app.declared_jobs.values() if job._can_be_typed):
         for code, path in job._parameters.loosely_typed:
             yield Finding(job.file, job.line, code, f"job {job.name!r}: {path} {_ADVICE[code]}")
         for feature in features_of(app):

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from django.conf import settings
@@ -36,11 +36,11 @@ _ZERO_PRIORITY = 100
 class CallInfo(msgspec.Struct, omit_defaults=True):
     """The parts of a `TaskResult` that a claim doesn't return. They travel in a header, which saves a query."""
 
-    enqueued_at: datetime | None = None
-    run_after: datetime | None = None
+    enqueued_at: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
+    run_after: Annotated[datetime, msgspec.Meta(tz=True)] | None = None
     backend: str | None = None
-    priority: int | None = None
-    positional: int | None = None
+    priority: Annotated[int, msgspec.Meta(ge=-100, le=100)] | None = None
+    positional: Annotated[int, msgspec.Meta(ge=0)] | None = None
 
     @classmethod
     def read(cls, headers: Mapping[str, str]) -> CallInfo:
@@ -82,6 +82,7 @@ class TaskJob:
         except ValueError as error:
             raise DeclarationError(f"{where}: {error}") from None
         self.job = group._add_job(where, name, parameters, declared, {}, handler_of(self), site)
+        self.job._can_be_typed = False
 
     def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: datetime | None) -> Call:
         """Return a call of `task`, which may differ from the declared one by `using`. The arguments must be JSON."""

@@ -436,6 +436,8 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self._versions = versions
         self._kept_result = result
         """The codec of the job's results. None without `keep_result`."""
+        self._can_be_typed = True
+        """False for Django's tasks, where annotations have no effect. `rowlock check --strict` skips those."""
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} ({PurePath(self.file).name}:{self.line})>"

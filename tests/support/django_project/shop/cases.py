@@ -1,6 +1,7 @@
 """Tests that run inside the project, under Django's test runner and under pytest-django."""
 
 import io
+import json
 import sys
 from contextlib import suppress
 from datetime import date, timedelta
@@ -14,6 +15,7 @@ from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_
 from django.utils import timezone
 
 from rowlock import Every
+from rowlock.declare.strict import strict_findings
 from rowlock.django import app
 from rowlock.django.compat import TaskResultDoesNotExist, signals
 from rowlock.django.testing import aadvance, adrain, advance, drain, enqueued
@@ -183,6 +185,13 @@ class Tasks(TestCase):  # contract: G1
             forged.refresh()
         assert "this" not in sys.modules
 
+    def test_invalid_header_is_ignored(self):
+        for header in ('{"positional": -1}', '{"enqueued_at": "2020-01-01T00:00:00"}', '{"priority": 101}', "["):
+            result = tasks.echo.enqueue(1, other=2)
+            with connection.cursor() as cursor:
+                cursor.execute("UPDATE rowlock_job SET headers = %s", [json.dumps({"django": header})])
+            assert (finished(result).return_value, tasks.echo.get_result(result.id).task.priority) == (1, 0)
+
     def test_warnings_for_unserved_tasks(self):
         any_queue = override_settings(TASKS={"default": {"BACKEND": "rowlock.django.Backend", "QUEUES": []}})
         with any_queue, self.assertLogs("rowlock") as logs:
@@ -262,6 +271,10 @@ class WithoutDatabase(SimpleTestCase):  # contract: G4, G5
                 call()
         with pytest.raises(StartRefused, match="drain"):
             app.validate()
+
+    def test_strict_check_skips_tasks(self):
+        app.load_tasks()
+        assert [finding.message for finding in strict_findings(app)] == []
 
     def test_checks(self):
         def echo(**options):
