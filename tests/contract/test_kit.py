@@ -14,13 +14,14 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
 from rowlock import App, Backoff, Context, Dead, JobGroup, Retry, Snooze, State, StopReason
 from rowlock.errors import DirectCall, EncodeError, NotMigrated, WrongDatabase
 from rowlock.store.database import Database
 from rowlock.store.jobs.claim import claim
-from rowlock.testing import KitError, TestApp, fault
+from rowlock.testing import KitError, TestApp, fault, servers
 from rowlock.worker.registry import JobRegistry
 from support import middleware
 
@@ -458,6 +459,30 @@ async def test_the_kit_accepts_an_async_engine(news: News, async_engine: Any) ->
             await publish.using(connection).aenqueue(Article(1))
         await publish.aenqueue(Article(2))
         assert await t.adrain() == 2
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+async def test_an_async_transaction_enqueues_with_a_key(
+    news: News, engine: sa.Engine, async_engine: Any, kind: str
+) -> None:
+    # contract: X1
+    publish = declared(news)
+    async with async_engine() as other, news.case(engine=engine if kind == "sync" else other) as t:
+        for created in (True, False):
+            async with other.begin() as connection:
+                assert (await publish.using(connection, key="k").aenqueue(Article(1))).created is created
+        assert await t.adrain() == 1
+
+
+@pytest.mark.databases("postgresql", reason="X1: only asyncpg refuses the sync driver's options")
+async def test_the_url_suits_an_async_engine(news: News, database: Any) -> None:
+    # contract: X1
+    engine = servers.engine_for(sa.make_url(database.url))  # as the pytest marker does
+    async with news.case(engine=engine) as t:
+        other = create_async_engine(t.url().set(drivername="postgresql+asyncpg"), poolclass=sa.NullPool)
+        async with other.connect() as connection:
+            assert await connection.scalar(sa.text("SELECT count(*) FROM rowlock_job")) == 0
+    engine.dispose()
 
 
 def test_the_kit_leaves_nothing_on_a_given_connection(news: News, engine: sa.Engine, database_url: str) -> None:

@@ -180,7 +180,8 @@ class TestApp:
         `name` is optional for the only or the default database. An unknown one raises `KitValueError`.
         """
         db = self._one(name)
-        return db.url.set(drivername=db.url.get_backend_name())
+        # Rowlock adds `connect_timeout` for its sync driver, but asyncpg refuses it.
+        return db.url.set(drivername=db.url.get_backend_name()).difference_update_query(["connect_timeout"])
 
     # --- time ---------------------------------------------------------------------------------------------
 

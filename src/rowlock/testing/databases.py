@@ -1,7 +1,7 @@
 """The databases of a test case: SQLite files, the test's own engine, or the transaction of one connection.
 
-They use no event loop. Async calls run their statements on one of Rowlock's threads, as on SQLite. So nothing is
-bound to a loop that may close before the test ends.
+They keep no connection on an event loop. Async calls run their statements on one of Rowlock's threads, as on SQLite.
+So nothing is bound to a loop that may close before the test ends.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from rowlock.errors import KitError, KitValueError, NotMigrated
 from rowlock.features.installed import FEATURES
 from rowlock.model.settings.settings import Settings
-from rowlock.store import schema
+from rowlock.store import engines, schema
 from rowlock.store.database import Arguments, Database, StoreFunction
 from rowlock.store.dialects import DIALECTS
 from rowlock.store.dialects.enqueue import driver_autocommits
 from rowlock.store.driver_errors import translated
+from rowlock.store.loop_engine import LoopEngine
 from rowlock.store.migrations import migrate, verify
 from rowlock.store.qualify import qualifying
 from rowlock.store.sessions.handler_pool import Handlers
@@ -97,7 +98,15 @@ class CaseDatabase(Database):
 
     async def _arun(self, kind: Kind, function: Callable[..., T], args: Arguments, kwargs: Mapping[str, Any]) -> T:
         with translated(self):
-            return await self._writer_thread().submit(kind, function, args, kwargs)
+            if kind is not Kind.CONCURRENT_READ or not self.dialect.enqueue.checks_keys_on_own_connection:
+                return await self._writer_thread().submit(kind, function, args, kwargs)
+            # The function also uses the caller's async connection, which only works on the caller's loop.
+            self.engine()
+            own = LoopEngine(engines.async_engine(self, self.target, 1))
+            try:
+                return await self._on_connection(own.engine, function, args, kwargs)
+            finally:
+                await own.dispose()
 
 
 class ConnectionDatabase(Database):
