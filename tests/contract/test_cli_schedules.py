@@ -153,7 +153,9 @@ def test_put_show_and_delete(cli: Cli, seen: datetime) -> None:
     # contract: T8 T10
     put = ("schedules", "put", "digest:1", "digest")
     for wrong in ("{}", '{"user": "x"}', "[", '{"user": 1, "langauge": "de"}'):
-        assert "--arguments" in cli(*put, "10s", "--arguments", wrong).sentence
+        refusal = cli(*put, "10s", "--arguments", wrong).sentence
+        assert "--arguments" in refusal
+        assert "purge" not in refusal  # the advice for a stored payload
     assert cli(*put, "@daily", "--arguments", '{"user": 1}').out == "digest:1: created\n"
     assert cli(*put, "90s", "--arguments", '{"user": 4750}').out == "digest:1: replaced\n"
     id = cli("schedules", "run", "digest:1", "--json").json["id"]

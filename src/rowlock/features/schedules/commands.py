@@ -144,7 +144,7 @@ def put(
         try:
             encoded = target._parameters.encode(target._parameters.decode(arguments), loaded_app._payload_max)
         except CorruptPayload as error:
-            raise CommandError(f"--arguments don't fit job {job!r}: {error}") from None
+            raise CommandError(f"job {job!r}: --arguments {error.problem}") from None
         db = pick(loaded_app.databases, database or target.database)
         if db.declared_name != target.database:
             raise CommandError(f"job {job!r} is in database {target.database!r}, not {db.name!r}; correct --database")
