@@ -13,7 +13,8 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Context, Cron, Dead, Every, RowlockError
 from rowlock.errors import DeclarationError, InvalidState
-from rowlock.features.schedules import catch_up, dispatch, heartbeats, inspection, sql
+from rowlock.features.schedules import catch_up, changes, dispatch, heartbeats, inspection, sql
+from rowlock.features.schedules.feature import SchedulesFeature
 from rowlock.store import schema
 from rowlock.store.jobs.known_jobs import announce
 from rowlock.store.types import JobVersion
@@ -307,6 +308,30 @@ async def test_a_followed_change_waits_for_old_workers_and_rolls_back(shop: Shop
     assert await shop.step(20, back) == []  # the new worker was killed, and its heartbeat hasn't expired
     assert await shop.step(11, back) == [44, 48, 52, 56, 60, 64, 68, 72]
     assert await shop.step(18, new, back, new) == [80, 90]  # it was only frozen
+
+
+@pytest.mark.databases("sqlite", reason="T13: the rule doesn't depend on the database")
+@pytest.mark.parametrize("policy", ["follow", "refuse"])
+async def test_a_declaration_replaces_a_run_time_schedule_only_when_accepted(
+    shop: Shop, policy: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: T7 T13
+    shop.put("tick", shop.digest.prepare("mine"), Every(10))
+    app = new_app(schedule_changes=policy)
+    app.job(nothing, name="tick", schedule=Every(4))
+    app.job(shop.digest.handler, name="digest")
+    old, new = schedulers.scheduler(shop.db, shop.app), schedulers.scheduler(shop.db, app)
+    assert await shop.step(11, new, old) == [10]
+    assert await shop.step(10, new, old) == [20]
+    assert [row.job for row in shop.rows()] == ["digest", "digest"]
+    [problem] = shop.db.run(inspection.problems, app)
+    refusals = shop.db.run(SchedulesFeature().check_database, app)
+    assert len(refusals) == (policy == "refuse")
+    for text in (problem.summary, shop.db.run(inspection.get, app, "tick").problem, caplog.text, *refusals):
+        assert "a run-time schedule has the same name" in text
+    with shop.engine.begin() as conn:
+        assert changes.accept(conn, shop.db, app._schedules.get("tick"), None)
+    assert await shop.step(4, new, old) == [24]
 
 
 @rest

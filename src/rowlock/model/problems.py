@@ -13,7 +13,7 @@ class ProblemKind(StrEnum):
     UNREADABLE = "unreadable"
     """A database or a queue table can't be read."""
     CHANGED_SCHEDULE = "changed_schedule"
-    """Workers refuse to start until a changed schedule is accepted."""
+    """A declared schedule doesn't run until it is accepted. By default, workers refuse to start."""
     NO_WORKERS = "no_workers"
     """Jobs are due, and no worker is running."""
     UNSERVED_QUEUE = "unserved_queue"

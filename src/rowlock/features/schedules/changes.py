@@ -13,7 +13,7 @@ from rowlock.features.schedules import heartbeats, sql
 from rowlock.features.schedules.calls import encode_call
 from rowlock.features.schedules.catch_up import plan, with_backlog
 from rowlock.features.schedules.declarations import Definition
-from rowlock.features.schedules.resolver import is_changed, rows_of
+from rowlock.features.schedules.resolver import is_changed, is_name_taken, rows_of
 from rowlock.features.schedules.schedule import decode_schedule
 from rowlock.features.schedules.sql import Row
 from rowlock.store.admin import audit
@@ -139,6 +139,8 @@ def _take_over(conn: Connection, db: Database, definition: Definition, expected_
     """Store the new times, unless a live worker still declares the old times. Return True on success."""
     with db.transaction(conn):
         rows = sql.lock(conn, definition.names, skip_locked=True)
+        if is_name_taken(rows):  # no rollback could bring a run-time schedule back
+            return False
         old = {heartbeats.version(row.name, row.fingerprint) for row in rows if is_changed(definition, [row])}
         if len(rows) < expected_rows or old & heartbeats.live_versions(conn, database_now(conn, db)):
             return False

@@ -9,8 +9,10 @@ from sqlalchemy.engine import Connection
 from typing_extensions import override
 
 from rowlock.features.schedules import inspection
-from rowlock.features.schedules.declarations import declared_schedules
+from rowlock.features.schedules.declarations import Definition, declared_schedules
+from rowlock.features.schedules.resolver import NAME_TAKEN, NAME_TAKEN_ADVICE, is_name_taken
 from rowlock.features.schedules.scheduler import Scheduler
+from rowlock.features.schedules.sql import Row
 from rowlock.model.problems import Problem
 from rowlock.store import schema
 from rowlock.store.database import Database
@@ -30,13 +32,7 @@ class SchedulesFeature(Feature):
     def check_database(self, conn: Connection, db: Database, app: AppView) -> Sequence[str]:
         if declared_schedules(app).follow:
             return ()
-        return [
-            f"{each.where}: schedule={str(each.schedule)!r} differs from the schedule that database {db.name!r} knows, "
-            f"so no worker starts; run `rowlock schedules accept {shlex.quote(each.name)}`, or in the deploy's own "
-            f"step `rowlock migrate --accept-schedules`, to use the new one from then on, or restore the old one. With "
-            f'App(schedule_changes="follow"), changes and rollbacks need no command'
-            for each in inspection.changed(conn, db, app)
-        ]
+        return [_refusal(db, each, rows) for each, rows in inspection.changed(conn, db, app).items()]
 
     @override
     def problems(self, conn: Connection, db: Database, app: AppView) -> Sequence[Problem]:
@@ -45,3 +41,15 @@ class SchedulesFeature(Feature):
     @override
     def job_services(self, context: ServiceContext) -> Sequence[Service]:
         return [Scheduler(context)] if context.jobs else ()
+
+
+def _refusal(db: Database, own: Definition, rows: Sequence[Row]) -> str:
+    accept = f"`rowlock schedules accept {shlex.quote(own.name)}`"
+    if is_name_taken(rows):
+        return f"{own.where}: in database {db.name!r}, {NAME_TAKEN}, so no worker starts; {NAME_TAKEN_ADVICE}: {accept}"
+    return (
+        f"{own.where}: schedule={str(own.schedule)!r} differs from the schedule that database {db.name!r} knows, "
+        f"so no worker starts; run {accept}, or in the deploy's own "
+        f"step `rowlock migrate --accept-schedules`, to use the new one from then on, or restore the old one. With "
+        f'App(schedule_changes="follow"), changes and rollbacks need no command'
+    )

@@ -15,7 +15,16 @@ from rowlock.features.schedules import sql
 from rowlock.features.schedules.calls import decode_call
 from rowlock.features.schedules.changes import not_found
 from rowlock.features.schedules.declarations import Definition
-from rowlock.features.schedules.resolver import ADVICE, Resolver, is_changed, reason, rows_of
+from rowlock.features.schedules.resolver import (
+    ADVICE,
+    NAME_TAKEN,
+    NAME_TAKEN_ADVICE,
+    Resolver,
+    is_changed,
+    is_name_taken,
+    reason,
+    rows_of,
+)
 from rowlock.features.schedules.schedule import decode_schedule
 from rowlock.features.schedules.sql import Fault, Row
 from rowlock.model.durations import about
@@ -147,6 +156,8 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[Row]) -> t
     if not rows:
         return ScheduleState.NEW, None
     if own and is_changed(own, rows):
+        if is_name_taken(rows):
+            return ScheduleState.CHANGED, f"{NAME_TAKEN}; {NAME_TAKEN_ADVICE}"
         if resolver.follow:
             return ScheduleState.CHANGED, "these new times take over once no live worker declares the old ones"
         return ScheduleState.CHANGED, "no worker starts before these new times are accepted"
@@ -159,25 +170,20 @@ def _state(resolver: Resolver, own: Definition | None, rows: Sequence[Row]) -> t
     return ScheduleState.PAUSED if any(each.paused_at for each in rows) else ScheduleState.OK, None
 
 
-def changed(conn: Connection, db: Database, app: AppView) -> list[Definition]:
-    """Return the declared schedules whose stored times differ."""
+def changed(conn: Connection, db: Database, app: AppView) -> dict[Definition, list[Row]]:
+    """Return the declared schedules whose stored times differ, with their rows."""
     resolver = Resolver(app, db)
     stored = sql.read(conn, db, resolver.by_name)
-    return [each for each in resolver.declared if is_changed(each, rows_of(each, stored))]
+    return {each: rows for each in resolver.declared if is_changed(each, rows := rows_of(each, stored))}
 
 
 def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
     """Return the changed, broken and late schedules. Those with the same cause are one problem."""
     resolver, now = Resolver(app, db), database_now(conn, db)
     found = [
-        Problem(
-            ProblemKind.CHANGED_SCHEDULE,
-            f"Schedule {each.name!r} has changed, so no worker can start",
-            "Accept the new times, or restore the old ones.",
-            ("schedules", "accept", each.name),
-            count=1,
-        )
-        for each in (() if resolver.follow else changed(conn, db, app))
+        _change_problem(each.name, rows)
+        for each, rows in changed(conn, db, app).items()
+        if is_name_taken(rows) or not resolver.follow
     ]
     groups = sql.versions(conn, suspended=False)
     payload_schemas.load(conn, db, {version.fingerprint for _, version in groups})
@@ -197,6 +203,15 @@ def problems(conn: Connection, db: Database, app: AppView) -> list[Problem]:
         advice = f"Start a worker that has job {row.job!r}. If one is running, check its log."
         found.append(_problem(db, ProblemKind.LATE_SCHEDULE, row, count, summary, advice))
     return found
+
+
+def _change_problem(name: str, rows: Sequence[Row]) -> Problem:
+    if is_name_taken(rows):
+        summary, advice = f"can't run, because {NAME_TAKEN}", f"{NAME_TAKEN_ADVICE.capitalize()}."
+    else:
+        summary, advice = "has changed, so no worker can start", "Accept the new times, or restore the old ones."
+    command = ("schedules", "accept", name)
+    return Problem(ProblemKind.CHANGED_SCHEDULE, f"Schedule {name!r} {summary}", advice, command, count=1)
 
 
 def _problem(db: Database, kind: ProblemKind, example: Row, count: int, summary: str, advice: str) -> Problem:

@@ -13,6 +13,8 @@ from rowlock.store.database import Database
 from rowlock.worker.application import AppView
 
 ADVICE = "restore the job (aliases= keeps a name, accepts= a signature), put the schedule again, or delete it"
+NAME_TAKEN = "a run-time schedule has the same name"
+NAME_TAKEN_ADVICE = "rename the declared schedule, or accept it to replace the run-time one"
 _REASONS: Mapping[str, str] = {
     Fault.UNDECLARED: "this application doesn't declare this schedule of job {job!r}",
     Fault.UNKNOWN_JOB: "this application has no job {job!r}",
@@ -29,6 +31,11 @@ def reason(problem: str, job: str) -> str:
 def is_changed(definition: Definition, rows: Iterable[Row]) -> bool:
     """Return whether the stored times differ from the declared ones."""
     return any(row.fingerprint != definition.schedule.fingerprint for row in rows)
+
+
+def is_name_taken(rows: Iterable[Row]) -> bool:
+    """Return whether a declared schedule's name or alias belongs to a run-time schedule."""
+    return any(not row.declared for row in rows)
 
 
 def rows_of(definition: Definition, rows: Mapping[str, Row]) -> list[Row]:

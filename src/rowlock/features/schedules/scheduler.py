@@ -14,7 +14,7 @@ from sqlalchemy.engine import Connection
 from rowlock.features.schedules import changes, heartbeats, sql
 from rowlock.features.schedules.declarations import Definition
 from rowlock.features.schedules.dispatch import Dispatched, Dispatcher, InsertError
-from rowlock.features.schedules.resolver import ADVICE, Resolver, reason
+from rowlock.features.schedules.resolver import ADVICE, NAME_TAKEN, NAME_TAKEN_ADVICE, Resolver, is_name_taken, reason
 from rowlock.features.schedules.sql import Fault, Position
 from rowlock.model.validation import counted
 from rowlock.store import payload_schemas
@@ -119,7 +119,9 @@ class Scheduler(Service):
         for each in changed:
             if each in self._changed:
                 continue
-            if follow:
+            if is_name_taken((await self.query(self.db.aread(sql.read, each.names))).values()):
+                log.warning("schedule %r can't run, because %s; %s", each.name, NAME_TAKEN, NAME_TAKEN_ADVICE)
+            elif follow:
                 log.info("schedule %r has changed; it takes over once no live worker declares the old one", each.name)
             else:
                 log.warning(
