@@ -5,6 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from sqlalchemy import BigInteger, Integer, String, Text
+
+from rowlock.store import schema
+from rowlock.store.utc_datetime import Instant
+
 ROOT = Path(__file__).parents[2]
 SOURCE = sorted((ROOT / "src").rglob("*.py"))
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
@@ -43,3 +48,10 @@ def test_tests_wait_for_facts_and_do_not_sleep() -> None:
     me = Path(__file__).relative_to(ROOT).as_posix()
     sleeping = r"(?<![\w`])((asyncio|time)\.)?sleep\((?!0\))"
     assert offending(TESTS, sleeping, (*MAY_SLEEP, me)) == []
+
+
+def test_tables_use_only_the_column_types_that_the_ddl_supports() -> None:
+    # `store/dialects/ddl.py` would write any other type as text, and MySQL can't index Text.
+    columns = [column for table in schema.metadata.tables.values() for column in table.columns]
+    assert [str(each) for each in columns if type(each.type) not in (Integer, BigInteger, String, Text, Instant)] == []
+    assert [str(each) for each in columns if each.primary_key and isinstance(each.type, Text)] == []
