@@ -60,6 +60,7 @@ from rowlock.store.database import Database
 from rowlock.store.jobs.enqueue import enqueue
 from rowlock.store.operation import Operation
 from rowlock.store.targets import Target
+from rowlock.store.tenant_database import tenant_name
 from rowlock.web.access import Authorize
 from rowlock.worker.attempts.transactional import open_here
 from rowlock.worker.findings import Finding, not_configured
@@ -151,8 +152,10 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._schedules = DeclaredSchedules(schedule_changes, lambda: self.declared_jobs)
         self._subscriptions = DeclaredSubscriptions()
         self._own_group = JobGroup()
-        self._hooks = Hooks()
-        if any(loaded.tenants(name) for name in loaded.database):
+        self._hooks = Hooks(
+            schemas={tenant_name(db, name): name for db in loaded.database for name in loaded.tenants(db)}
+        )
+        if self._hooks.schemas:
             self._hooks.middleware.append(_in_schema_of_job)
         self._events = Events(self._hooks)
         self._results = Results(self)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from types import MappingProxyType
+from typing import NamedTuple
 
 from rowlock.errors import DeclarationError, SettingsError, WrongDatabase
 from rowlock.model.job import Call
@@ -19,7 +20,15 @@ from rowlock.store.targets import Target, is_target
 from rowlock.store.telemetry import attach_telemetry
 from rowlock.store.tenant_database import TenantDatabase, tenant_name
 
-_current_schema: ContextVar[str | None] = ContextVar("rowlock_schema", default=None)
+
+class _SchemaBlock(NamedTuple):
+    """One `current_schema` block. Its identity tells it from another block with the same schema."""
+
+    schema: str | None
+
+
+_NO_BLOCK = _SchemaBlock(None)
+_current_block = ContextVar("rowlock_schema", default=_NO_BLOCK)
 
 
 class Databases:
@@ -92,6 +101,9 @@ def pick(databases: Mapping[str, Database], name: str | None) -> Database:
     if name not in databases:
         if len(found := [db for db in databases.values() if name in (db.tenant, db.configured_schema)]) == 1:
             return found[0]
+        if tenants := [db.tenant for db in databases.values() if db.tenant is not None]:  # too many to list
+            similar = did_you_mean(str(name), [*tenants, *databases])
+            raise DeclarationError(f"no database or schema {shown(name)} is configured{similar}")
         there = ", ".join(map(repr, databases)) or "none"
         raise DeclarationError(f"no database {shown(name)} is configured; there is {there}")
     return databases[name]
@@ -101,19 +113,22 @@ def pick_all(databases: Mapping[str, Database], name: str | None) -> list[Databa
     """Return the database with this name. Without a name, return all, but only the current schema if one is set."""
     if name is not None:
         return [pick(databases, name)]
-    schema = _current_schema.get()
+    schema = _current_block.get().schema
     return [db for db in databases.values() if schema is None or schema in (db.tenant, db.configured_schema)]
 
 
 @contextmanager
 def current_schema(schema: str | None) -> Generator[None]:
     """Make a tenant schema the default during the block. None is the main schema."""
-    outer = _current_schema.get()
-    _current_schema.set(schema)
+    outer, block = _current_block.get(), _SchemaBlock(schema)
+    _current_block.set(block)
     try:
         yield
     finally:
-        _current_schema.set(outer)  # not `reset`, because a fixture may exit in a copy of its context
+        # Avoid `ContextVar.reset`, because a fixture may exit in a copy of its context. Also, the garbage collector can
+        # close a generator inside another block, whose schema must stay.
+        if _current_block.get() is block:
+            _current_block.set(outer)
 
 
 def in_current_schema(databases: Mapping[str, Database], name: str) -> Database:
@@ -121,7 +136,7 @@ def in_current_schema(databases: Mapping[str, Database], name: str) -> Database:
 
     A database without tenant schemas ignores that schema. Raises WrongDatabase if it isn't one of the database's.
     """
-    schema = _current_schema.get()
+    schema = _current_block.get().schema
     if schema is None or not any(db.tenant and db.declared_name == name for db in databases.values()):
         return pick(databases, name)
     return _in_schema(databases, name, schema)

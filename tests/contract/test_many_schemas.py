@@ -7,8 +7,9 @@ import logging
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
+from contextvars import copy_context
 from enum import Enum
 from pathlib import Path
 from types import SimpleNamespace
@@ -277,6 +278,10 @@ def test_commands_and_the_dashboard_cover_the_schemas(
         assert ["of-b" in cli("jobs", "list", "--json", "--schema", name).out for name in "ab"] == [False, True]
         assert cli("schedules", "put", "nightly", "record", "@daily", "--schema", "b").code == 0
         assert [each.database for each in app.schedules.list()] == ["default.b"]
+        for command in ("jobs", "list"), ("jobs", "replay", "--state", "dead"), ("queues", "pause", "default"):
+            assert "only the main schema" in cli(*command).err
+            assert "only the main schema" not in cli(*command, "--schema", "default").err
+        assert "no database or schema 'bb' is configured; did you mean b?" in cli("jobs", "list", "--schema", "bb").err
     visitor = Visitor(app.dashboard(authorize=by_name))
     monkeypatch.setattr("rowlock.web.status_cache.WAIT_S", 600)  # the diagnosis must not outlive the test
     assert "/in/default.b/" in visitor.get("/").text
@@ -357,6 +362,43 @@ def test_lists_in_a_schema_show_no_other(kit_app: App) -> None:
             t.advance("2d")
             hints = [each.command for each in app.status().problems]
             assert ("schedules", "show", "of-b", "--database", "default.b") in hints
+
+
+# contract: V3
+@pytest.mark.rest
+def test_event_listeners_run_in_the_schema_of_their_job(kit_app: App) -> None:
+    app, (record, seen) = kit_app, recorder(kit_app)
+    app.on("dead")(lambda _: record.enqueue())
+
+    @app.job(name="pay")
+    def pay() -> None:
+        raise ConnectionError
+
+    with TestApp(app, allow_failures=True) as t, app.in_schema("a"):
+        pay.using(schema="b").enqueue()
+        pay.using(schema="main").enqueue()
+        t.drain()
+    assert Counter(seen) == {"b": 1, None: 1}
+
+
+# contract: V3
+@pytest.mark.rest
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_an_abandoned_generator_leaves_the_current_schema_alone(kit_app: App, name: str) -> None:
+    record, seen = recorder(kit_app)
+
+    def stream() -> Generator[None]:
+        with kit_app.in_schema("a"):
+            yield
+
+    with TestApp(kit_app) as t:
+        abandoned = stream()
+        copy_context().run(next, abandoned)
+        with kit_app.in_schema(name):
+            abandoned.close()  # as the garbage collector would, during another request
+            record.enqueue()
+        t.drain()
+    assert seen == [name]
 
 
 # contract: V3

@@ -10,7 +10,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.records import After, Limit
 
@@ -54,7 +54,7 @@ def audit(
       rowlock audit newsroom.main:app
       rowlock audit --action purge --by ann --json
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         page = loaded_app.audit.list(action=action, by=by, limit=limit, after=after, database=database)
     if json:
         output.document({"items": [asdict(entry) for entry in page.items], "next": page.next})

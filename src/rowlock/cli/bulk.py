@@ -13,7 +13,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.records import (
     MAX_BIGINT,
@@ -99,7 +99,7 @@ def _command(verb: str, done: str, help: str) -> Callable[..., None]:
         if id is None and not filtered and verb != "release":
             raise CommandError("neither an ID nor a filter is given; give one, for example --job NAME")
 
-        with closing(application(app)) as loaded_app:
+        with closing(application_for(app, database)) as loaded_app:
             method: Callable[..., Any] = getattr(loaded_app.jobs, verb)
 
             run = partial(method, id, limit=limit, by=by, database=database, **filter)

@@ -10,7 +10,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The limit's name.", show_default=False)]
@@ -37,7 +37,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock limits list newsroom.main:app
       rowlock limits list --json
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         found = loaded_app.limits.list(database=database)
     if json:
         output.document([asdict(each) | {"every": each.every and each.every.total_seconds()} for each in found])
@@ -75,7 +75,7 @@ def set_(
       rowlock limits set partner newsroom.main:app --concurrency 3
       rowlock limits set mail --rate 30 --by ann
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         loaded_app.limits.set(name, concurrency=concurrency, rate=rate, by=by, database=database)
     output.answer(f"limit {name!r} is changed, until you reset it", {"limit": name, "changed": True}, json=json)
 
@@ -90,7 +90,7 @@ def reset(
     Example:
       rowlock limits reset partner newsroom.main:app
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         loaded_app.limits.reset(name, by=by, database=database)
     message = f"limit {name!r} is as the program has declared it"
     output.answer(message, {"limit": name, "changed": True}, json=json)

@@ -14,6 +14,7 @@ from traceback import walk_tb
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
+from rowlock.cli import output
 from rowlock.cli.failing import CommandError
 from rowlock.errors import CronError, DeclarationError, DirectCall, RowlockError, SettingsError
 from rowlock.model.error_text import is_library
@@ -85,6 +86,14 @@ def application(argument: str | None) -> App:
         kind = f"{type(found).__module__}.{type(found).__qualname__}"
         raise CommandError(f"{reference} is of type {kind}, not a rowlock.App; name the App, {_REMEDY}")
     found._loaded_as(reference.text)
+    return found
+
+
+def application_for(argument: str | None, database: str | None) -> App:
+    """Import the application for a command that covers one schema. Warn if it has several and none was chosen."""
+    found = application(argument)
+    if database is None and found.schemas:
+        output.note("note: this command covers only the main schema; choose another with --schema NAME")
     return found
 
 

@@ -10,7 +10,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, By, DatabaseOption, Json
 from rowlock.cli.records import count_as_json
 
@@ -31,7 +31,7 @@ def list_(app: Application = None, database: DatabaseOption = None, json: Json =
       rowlock queues list newsroom.main:app
       rowlock queues list --json
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         found = loaded_app.queues.list(database=database)
     if json:
         output.document([asdict(queue) | {"counts": list(map(count_as_json, queue.counts))} for queue in found])
@@ -50,7 +50,7 @@ def pause(
       rowlock queues pause billing newsroom.main:app
       rowlock queues pause billing --by ann --json
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         changed = loaded_app.queues.pause(name, by=by, database=database)
         there = [each.name for each in loaded_app.queues.list(database=database) if each.counts or each.workers]
     message = f"queue {name!r} is paused{'' if changed else ', as it was before'}"
@@ -74,7 +74,7 @@ def resume(
     Example:
       rowlock queues resume billing newsroom.main:app
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         changed = loaded_app.queues.resume(name, by=by, database=database)
     message = (
         f"queue {name!r} is resumed, and workers claim from it again" if changed else f"queue {name!r} wasn't paused"

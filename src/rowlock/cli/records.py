@@ -12,7 +12,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import CommandError, exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.output import instant, shortened
 from rowlock.model.durations import SPANS, parsed
@@ -122,7 +122,7 @@ def list_(
       rowlock jobs list --job news.publish --older-than 1d --json
       rowlock jobs list --search "order 4750" --since 7d
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         page = loaded_app.jobs.list(
             state=state,
             job=job,
@@ -167,7 +167,7 @@ def show(
       rowlock jobs show 42 newsroom.main:app
       rowlock jobs show 42 --payload --json
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         record = loaded_app.jobs.get(id, database=database)
         why = loaded_app.jobs.explain(id, database=database)
         attempts = loaded_app.jobs.attempts(id, database=database)
@@ -207,7 +207,7 @@ def counts(app: Application = None, database: DatabaseOption = None, json: Json 
     Example:
       rowlock jobs counts newsroom.main:app
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         found = loaded_app.jobs.counts(database=database)
     if json:
         output.document(list(map(count_as_json, found)))
@@ -226,7 +226,7 @@ def explain(id: Id, app: Application = None, database: DatabaseOption = None, js
       rowlock jobs explain 42 newsroom.main:app
       rowlock jobs explain 42 --json
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         found = loaded_app.jobs.explain(id, database=database)
     output.answer(f"job {found.id} is {found.state}: {found.sentence}", asdict(found), json=json)
 

@@ -60,7 +60,9 @@ class SchemaGroup:
         """Return the connections for the transactional handlers of a schema."""
         if isinstance(db, TenantDatabase):
             return self._handlers.shared_with(db)
-        return self._handlers if db is self._db else self._create_handlers(db, db.for_handlers)
+        if db is self._db:
+            return self._handlers
+        return self._create_handlers(db, db.for_handlers)  # in the test kit, a schema can be a separate database
 
     def idle_poll_s(self, db: Database) -> float:
         """Return the poll interval of a schema that hasn't had jobs for a while."""

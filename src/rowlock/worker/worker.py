@@ -248,14 +248,13 @@ class Worker:
             DatabaseWorker(
                 app,
                 self._resources,
-                registry,
+                self.jobs[name],
                 queues[name],
                 consumed[name],
-                groups[registry.db.declared_name],
+                groups[app.databases[name].declared_name],
                 suffix="" if len(names) == 1 else f"@{name}",
             )
             for name in names
-            for registry in (self.jobs[name],)
         ]
 
     def _stuck(self, why: str) -> None:

@@ -10,7 +10,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application_for
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.records import MAX_BIGINT, cell
 from rowlock.model.problems import command_hint
@@ -30,7 +30,7 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
       rowlock batches show 7 newsroom.main:app
       rowlock batches show 7 --json
     """
-    with closing(application(app)) as loaded_app:
+    with closing(application_for(app, database)) as loaded_app:
         batch = loaded_app.batches.get(id, database=database)
     if json:
         output.document(asdict(batch))

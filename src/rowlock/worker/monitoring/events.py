@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from rowlock.databases import current_schema
 from rowlock.model.context import Context, Middleware, headers_of
 from rowlock.model.enqueue_options import Enqueued, EnqueueRequest, with_headers
 from rowlock.model.job import Call
@@ -43,6 +44,8 @@ class Hooks:
         default_factory=list[Callable[[BaseException, Context], object]]
     )
     events: dict[str, list[Callable[[Any], object]]] = field(default_factory=dict[str, list[Callable[[Any], object]]])
+    schemas: dict[str | None, str] = field(default_factory=dict[str | None, str])
+    """Maps a database name such as "default.t7" to the tenant schema in which the listeners of its events run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +98,8 @@ class Events:
         """Call each listener of the event, in the order in which they were declared."""
         for listener in tuple(self.hooks.events.get(event.name, ())):
             try:
-                listener(event)
+                with current_schema(self.hooks.schemas.get(event.database)):
+                    listener(event)
             except BaseException as error:  # noqa: BLE001 - a failing listener never fails the record
                 self.log_once(listener, error, f"listener of {event.name!r}")
 
