@@ -8,6 +8,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
 from enum import Enum
@@ -233,6 +234,26 @@ def test_a_broken_schema_hides_no_other_from_metrics_and_status(make_app: MakeAp
     assert [metrics["rowlock_schema_readable"].value(database=f"default.{name}") for name in "ab"] == [0, 1]
     assert metrics["rowlock_schema_due_jobs"].value(database="default.b") == metrics["rowlock_jobs"].value() == 1
     assert [each.due for each in app.status().databases] == [0, 1]
+
+
+# contract: V4
+@SERVERS
+@pytest.mark.rest
+def test_a_locked_schema_hides_no_other_from_metrics_and_status(
+    make_app: MakeApp, names: list[str], engine: sa.Engine
+) -> None:
+    app, (a, b) = make_app(job={"enqueue_wait_ms": 100}), names
+    with ThreadPoolExecutor() as threads, engine.connect() as conn:
+        conn.exec_driver_sql(f"LOCK TABLE {a}.rowlock_job" + ("" if engine.name == "postgresql" else " WRITE"))
+        try:
+            diagnosis = threads.submit(app.status)
+            metrics = {each.name: each for each in wait_until(Backlog(app).read)}
+            status = diagnosis.result(BOUND)
+        finally:
+            conn.invalidate()
+    assert [metrics["rowlock_schema_readable"].value(database=f"default.{name}") for name in names] == [0, 1]
+    assert [each.name for each in status.databases] == ["default", f"default.{b}"]
+    assert ["has locked" in each.advice for each in status.problems if each.database == f"default.{a}"] == [True]
 
 
 # contract: V4

@@ -19,6 +19,7 @@ from rowlock.model.settlement import State
 from rowlock.model.validation import check_span
 from rowlock.store.admin.failures import Failure
 from rowlock.store.database import Database
+from rowlock.store.db import with_lock_timeout
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
 from rowlock.worker.monitoring.error_log import describe_error
@@ -68,7 +69,7 @@ def status(app: AppView, database: str | None, max_wait: Duration) -> Status:
     limit, results = _checked(max_wait), _Results()
     for db in results.databases_to_read(app, database):
         try:
-            results.add(db.run(database_status, app, limit))
+            results.add(db.run(with_lock_timeout(database_status), app, limit))
         except (RowlockError, DBAPIError) as error:
             results.add_error(db, error)
     return results.status()
@@ -79,7 +80,7 @@ async def astatus(app: AppView, database: str | None, max_wait: Duration) -> Sta
     limit, results = _checked(max_wait), _Results()
     for db in results.databases_to_read(app, database):
         try:
-            results.add(await db.aread(database_status, app, limit))
+            results.add(await db.aread(with_lock_timeout(database_status), app, limit))
         except (RowlockError, DBAPIError) as error:
             results.add_error(db, error)
     return results.status()
@@ -133,7 +134,10 @@ class _Results:
         if isinstance(error, DatabaseUnavailable):
             self._unavailable.add(db.name)
         summary = f"Database {db.name!r} can't be read"
-        advice = f"Check that it is reachable and migrated. The error was: {describe_error(error)}"
+        if isinstance(error, DBAPIError) and db.dialect.errors.is_lock_timeout(error):
+            advice = "Another session has locked one of its tables. Wait for that session, or end it."
+        else:
+            advice = f"Check that it is reachable and migrated. The error was: {describe_error(error)}"
         self._problems.append(Problem(ProblemKind.UNREADABLE, summary, advice, database=db.name))
 
     def status(self) -> Status:

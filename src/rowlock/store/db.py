@@ -210,6 +210,16 @@ def in_snapshot(read: Callable[Concatenate[Connection, D, P], T]) -> Callable[Co
     return wrapped
 
 
+def with_lock_timeout(read: Callable[Concatenate[Connection, D, P], T]) -> Callable[Concatenate[Connection, D, P], T]:
+    """Wrap a store function so that it times out on a locked table, instead of hanging a report on all schemas."""
+
+    def wrapped(conn: Connection, db: D, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        with db.dialect.connector.table_lock_timeout(conn, db):
+            return read(conn, db, *args, **kwargs)
+
+    return wrapped
+
+
 def database_now(conn: Connection, db: SqlContext) -> datetime:
     """Return the database's current time, or the test clock's. This also works on a caller's connection."""
     if db.clock.bound is not None:

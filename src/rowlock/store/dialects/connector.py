@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
@@ -66,6 +67,11 @@ class ConnectorHooks(ABC):
     @abstractmethod
     def on_handler_connect(self, connection: Any, db: DialectContext) -> None:
         """Configure a handler's session, with only the settings that settling its job needs."""
+
+    @contextmanager
+    def table_lock_timeout(self, conn: Connection, db: DialectContext) -> Generator[None]:
+        """Apply the lock timeout to table locks during the block, if the session's settings don't already."""
+        yield
 
     def after_begin(self, conn: Connection, db: DialectContext, *, own: bool) -> None:  # noqa: B027 - optional hook
         """Prepare a new transaction for locking rows. `own` is False if a handler may use the transaction."""

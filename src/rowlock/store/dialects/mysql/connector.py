@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from sqlalchemy.engine import Connection
@@ -14,6 +16,11 @@ from rowlock.store.dialects.session_state import MySQLSessionState, SessionState
 
 if TYPE_CHECKING:
     from rowlock.store.types import DialectContext
+
+
+def _wait_s(db: DialectContext) -> int:
+    """Return the lock timeout, rounded up to whole seconds."""
+    return max(1, -(-db.wait_ms // 1000))
 
 
 class MySQLConnector(DialectPart, ConnectorHooks):
@@ -51,9 +58,19 @@ class MySQLConnector(DialectPart, ConnectorHooks):
             "SET SESSION time_zone = '+00:00', sql_mode = 'STRICT_TRANS_TABLES,NO_ENGINE_SUBSTITUTION'"
             # MySQL warns if strict mode is set without these three modes. MariaDB ignores this comment.
             " /*!80000 ',NO_ZERO_DATE,NO_ZERO_IN_DATE,ERROR_FOR_DIVISION_BY_ZERO' */, "
-            f"innodb_lock_wait_timeout = {max(1, -(-db.wait_ms // 1000))}"
+            f"innodb_lock_wait_timeout = {_wait_s(db)}"
         )
         cursor.close()
+
+    @contextmanager
+    def table_lock_timeout(self, conn: Connection, db: DialectContext) -> Generator[None]:
+        # The default is a day or more. Don't lower it for the whole session, or commits could fail during a backup.
+        conn.exec_driver_sql(f"SET SESSION lock_wait_timeout = {_wait_s(db)}")
+        try:
+            yield
+        finally:
+            if not conn.invalidated:
+                conn.exec_driver_sql("SET SESSION lock_wait_timeout = DEFAULT")
 
     session_state: ClassVar[type[SessionState]] = MySQLSessionState
 

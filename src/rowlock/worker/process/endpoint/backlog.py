@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from rowlock.model.settlement import State
 from rowlock.store.admin.counts import Count, counts
+from rowlock.store.db import with_lock_timeout
 from rowlock.worker.feature import consumed_tables
 from rowlock.worker.monitoring.error_log import log_failure
 from rowlock.worker.monitoring.metrics import Metric, Sample, gauge
@@ -80,7 +81,7 @@ class Backlog:
 
 def _count_tenant(db: Database) -> Collection[Count] | None:
     try:
-        return db.run(counts, STATES)
+        return db.run(with_lock_timeout(counts), STATES)
     except DATABASE_FAILURES:  # one broken schema must not hide the others
         return None
 
