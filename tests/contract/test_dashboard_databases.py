@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rowlock import App
+from rowlock.testing import TestApp
 from rowlock.web import status_cache
 from support.visitor import Visitor, by_name
 from support.waiting import wait_until
@@ -88,3 +89,12 @@ def test_a_shared_audit_log_links_to_the_database_of_each_job(create: Create) ->
     id = app.declared_jobs["send"].enqueue().id
     app.jobs.cancel(id, database="west")
     assert f'"/in/west/jobs/{id}"' in Visitor(app.dashboard(authorize=by_name)).get("/audit").text
+
+
+def test_a_late_schedule_in_another_database_links_to_its_page(create: Create) -> None:  # contract: D1
+    app = create("default")
+    with TestApp(app) as t:
+        app.schedules.put("digest", app.declared_jobs["send"].prepare(), "0 8 * * *")
+        t.advance("2d")
+        page = Visitor(app.dashboard(authorize=by_name)).get("/in/west/schedules").text
+    assert """href="/in/west/schedule?name=digest">Schedule &#39;digest&#39; is""" in page
