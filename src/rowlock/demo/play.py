@@ -17,7 +17,8 @@ from rowlock.demo.reading import DemoError, Story
 from rowlock.demo.screen import Screen
 from rowlock.demo.workers import Worker
 
-LONGEST_S = 28.0
+LONGEST_S = 120.0
+"""When the demo gives up. On a busy machine, the workers' start alone can take half a minute."""
 EMBARGOES_S = (3.0, 4.0, 5.0)
 """The articles' publication delays, from the demo's start. Even on a slow machine, the workers are ready earlier."""
 POLL_S = 0.02
