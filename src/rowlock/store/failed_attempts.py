@@ -83,7 +83,8 @@ def save(
         f" FROM rowlock_job WHERE id {db.dialect.in_ids(ids)}"
     )
     failure = {"outcome": outcome, "category": category, "class": error_class, "place": place, "kept": kept}
-    conn.execute(statement, failure | db.now_params())
+    # The ids make each statement unique, so caching it would only evict statements that are used again.
+    conn.execute(statement, failure | db.now_params(), execution_options={"compiled_cache": None})
 
 
 def delete_of(conn: Connection, db: SqlContext, records: Sequence[int]) -> None:

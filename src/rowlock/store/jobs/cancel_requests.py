@@ -41,8 +41,8 @@ class CancelledPage(NamedTuple):
 
 def cancel_requested(conn: Connection, db: SqlContext, ids: Collection[int]) -> set[int]:
     """Return the ids that have a cancel request. Takes no lock."""
-    statement = text(f"SELECT id FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}")
-    return {row.id for row in fetch(conn, statement)}
+    statement = f"SELECT id FROM rowlock_cancel WHERE id {db.dialect.in_ids(sorted(ids))}"
+    return set(conn.exec_driver_sql(statement).scalars())  # not `text`, which would cache each list of ids
 
 
 def forget(conn: Connection, db: SqlContext, ids: Collection[int]) -> None:
