@@ -20,7 +20,7 @@ from rowlock import RowlockError
 from rowlock.testing.servers import engine_for
 from support import own
 from support.disk import CannotMount, RamDisk
-from support.proxy import Proxy
+from support.proxy import LOOPBACK, Proxy
 
 TARGETS = {
     "sqlite": "chaos.targets:SQLite",
@@ -236,7 +236,7 @@ class ExternalServer(Target):
         url = self._url
         # The proxy turns off MySQL's optional TLS, which is only acceptable on this machine.
         downgrades = not self._is_postgresql and "ssl" not in " ".join(url.query)
-        if not url.host or "host" in url.query or (downgrades and url.host not in {"localhost", "127.0.0.1", "::1"}):
+        if not url.host or "host" in url.query or (downgrades and url.host not in LOOPBACK):
             return False
         with Proxy(url) as proxy:
             try:

@@ -24,6 +24,9 @@ from support.waiting import BOUND, Signal
 
 Mode = Literal["pass", "refuse", "reset", "delay", "blackhole"]
 T = TypeVar("T")
+LOOPBACK = frozenset({"localhost", "127.0.0.1", "::1"})
+SSL_REQUEST = struct.pack("!ii", 8, 80877103)
+"""The message with which a PostgreSQL client asks for TLS."""
 
 
 class _Link:
@@ -186,7 +189,12 @@ class Proxy:
         return await asyncio.open_connection(self._target.host, self._target.port)
 
     async def _up(self, link: _Link, reader: asyncio.StreamReader) -> None:
+        # PostgreSQL's drivers take TLS if it is offered, as by Citus. Decline it, but only on this machine.
+        hide_tls = self._target.host in LOOPBACK and "ssl" not in " ".join(self._target.query)
         async for data in self._chunks(reader):
+            if hide_tls and data == SSL_REQUEST:
+                _write(link.client, b"N")
+                continue
             if (armed := self._armed) and armed[0].search(data):
                 self._skip -= 1
             if armed and self._skip < 0:
