@@ -12,9 +12,13 @@ SCHEMA = "main"
 """The default schema of a test database, because Citus can't distribute `public`."""
 
 
+def _connect(url: sa.URL) -> sa.Connection:
+    return sa.create_engine(sync_url(url), isolation_level="AUTOCOMMIT", poolclass=sa.NullPool).connect()
+
+
 def run(url: sa.URL, *statements: str) -> list[sa.Row]:
     """Run statements in autocommit. Return the rows of the last."""
-    with sa.create_engine(sync_url(url), isolation_level="AUTOCOMMIT", poolclass=sa.NullPool).connect() as conn:
+    with _connect(url) as conn:
         results = [conn.execute(sa.text(statement)) for statement in statements]
         return list(results[-1]) if results[-1].returns_rows else []
 
@@ -31,11 +35,14 @@ def create_database(url: sa.URL, name: str) -> sa.URL:
         run(node, f"CREATE DATABASE {name} TEMPLATE template0 ENCODING 'UTF8'")
         run(node.set(database=name), "CREATE EXTENSION citus")
     created = url.set(database=name)
-    run(
-        created,
-        f"SELECT citus_set_coordinator_host('{url.host}', {url.port or 5432})",
-        *(f"SELECT citus_add_node('{node.host}', {node.port})" for node in nodes(url)[1:]),
-    )
+    # Adding a node updates its roles, which fails if another test process does the same.
+    with _connect(url) as lock:
+        lock.exec_driver_sql("SELECT pg_advisory_lock(hashtext('citus_add_node'))")
+        run(
+            created,
+            f"SELECT citus_set_coordinator_host('{url.host}', {url.port or 5432})",
+            *(f"SELECT citus_add_node('{node.host}', {node.port})" for node in nodes(url)[1:]),
+        )
     reset(created)
     return created
 
