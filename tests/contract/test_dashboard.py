@@ -486,7 +486,7 @@ def test_a_preview_of_many_records_counts_those_that_match(
     shop.declared_jobs["post"].using(key="one").enqueue("b")
     path = "/change?action=replay&state=dead&error=mail.Refused"
     assert "Replay 4 jobs?" in ada.text(path)
-    monkeypatch.setattr("rowlock.web.pages.actions.TRIED", 3)
+    monkeypatch.setattr("rowlock.web.pages.actions.MAX_DRY_RUN", 3)
     assert "Replay 5 jobs?" in ada.text(path)  # to look at each key would take too long
     monkeypatch.setattr("rowlock.web.pages.actions.MAX_CHANGED", 4)
     assert "Replay the oldest 4 jobs?" in ada.text("/change?action=replay&state=dead")

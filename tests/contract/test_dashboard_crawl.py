@@ -186,7 +186,7 @@ def test_no_parameter_causes_a_server_error(app: App, values: tuple[str, ...]) -
 def test_no_header_body_or_login_causes_a_server_error(app: App) -> None:  # contract: D3
     names = (b"host", b"origin", b"range", b"if-modified-since", b"x-forwarded-for", b"x-forwarded-proto")
     odd = [{name: value} for name in names for value in (b"[", b"http://[", b"\xff:x")]
-    odd += [{b"cookie": b"rowlock_%s=\xff.%%ff" % name} for name in (b"login", b"device", b"token", b"said")]
+    odd += [{b"cookie": b"rowlock_%s=\xff.%%ff" % name} for name in (b"login", b"device", b"token", b"notice")]
     with Visitor(app.dashboard()).client as stranger, client_of(app) as admin:
         for client in (stranger, admin):
             for method, path, _ in (each for each in routes(client.app) if not each.path.startswith("/in/")):

@@ -28,7 +28,7 @@ from rowlock.web import words
 from rowlock.web.access import Access, Authorize
 from rowlock.web.errors import check_request, report
 from rowlock.web.guards import LOGIN, MAX_AGE_S, PasswordGuard, TokenGuard, check_sender
-from rowlock.web.page import Page, Views
+from rowlock.web.page import PageContext, Views
 from rowlock.web.pages import (
     actions,
     audit,
@@ -57,7 +57,7 @@ _HEADERS = {
     "Referrer-Policy": "same-origin",  # with no-referrer, browsers would send forms with `Origin: null`
     "Cross-Origin-Opener-Policy": "same-origin",
 }
-Show = Callable[[Page], Response]
+Show = Callable[[PageContext], Response]
 
 
 def dashboard(app: AppView, authorize: Authorize | None = None) -> Starlette:
@@ -143,11 +143,11 @@ class _Dashboard:
             if (name := request.path_params.get("database")) and name not in self._views.app.databases:
                 raise HTTPException(404, f"There is no database {name!r}.")
             if request.method != "POST" or do is None:
-                return await run_in_threadpool(show, Page(self._views, request, access))
+                return await run_in_threadpool(show, PageContext(self._views, request, access))
             form = await _form_of(request)
             if not access.act:
                 raise HTTPException(403, f"{access.name} may read the dashboard, but not change anything.")
-            return await run_in_threadpool(do, Page(self._views, request, access, form))
+            return await run_in_threadpool(do, PageContext(self._views, request, access, form))
 
         return answer
 
@@ -160,7 +160,7 @@ class _Dashboard:
 
     def _store_token(self, request: Request, guard: TokenGuard) -> Response:
         """Move the token from the URL into a cookie, so that it isn't in links that people copy."""
-        page = Page(self._views, request)
+        page = PageContext(self._views, request)
         response = RedirectResponse(page.url(), 303)
         page.set_cookie(response, guard.cookie, guard.token, None)
         return response
@@ -176,26 +176,26 @@ class _Dashboard:
             raise HTTPException(403, "You may not open this dashboard. Its program decides who may.")
         if "hx-request" in request.headers:  # the login has expired, so reload the whole page
             return Response(status_code=204, headers={"HX-Refresh": "true"})
-        page = Page(self._views, request)
+        page = PageContext(self._views, request)
         here = request.url.path.removeprefix(page.base)
         query = urlencode({"then": f"{here}?{request.url.query}".rstrip("?")})
         return RedirectResponse(f"{page.base}/login?{query}", 303)  # all databases share one login
 
     async def _login(self, request: Request) -> Response:
-        guard, page = self._authorize, Page(self._views, request)
+        guard, page = self._authorize, PageContext(self._views, request)
         if not isinstance(guard, PasswordGuard):
             raise HTTPException(404, "This dashboard has no login of its own.")
         then = "/" + request.query_params.get("then", "").lstrip("/\\")  # prevents an open redirect
         if request.method != "POST":
-            return page.draw("login.html", then=then, wrong=None)
+            return page.render("login.html", then=then, wrong=None)
         form = await _form_of(request)
         name, password = form.get("name", [""])[0].strip()[:60], form.get("password", [""])[0]
         if not name:
-            return page.draw("login.html", 400, then=then, wrong="Enter your name, too. The audit log records it.")
+            return page.render("login.html", 400, then=then, wrong="Enter your name, too. The audit log records it.")
         try:
             cookies = await run_in_threadpool(guard.log_in, request, name, password)
         except HTTPException as error:
-            return page.draw("login.html", error.status_code, then=then, wrong=error.detail)
+            return page.render("login.html", error.status_code, then=then, wrong=error.detail)
         response = RedirectResponse(page.base + then, 303)
         for kind, cookie in cookies.items():
             page.set_cookie(response, kind, cookie, MAX_AGE_S[kind])
@@ -205,17 +205,17 @@ class _Dashboard:
         await _form_of(request)
         if isinstance(self._authorize, PasswordGuard):
             await run_in_threadpool(self._authorize.log_out, request)
-        page = Page(self._views, request)
+        page = PageContext(self._views, request)
         response = RedirectResponse(page.url("/login"), 303)
         page.set_cookie(response, LOGIN, "", 0)
         return response
 
     def _failed(self, request: Request, error: Exception) -> Response:
         """Show an error as a page. An automatic refresh leaves the current page in place."""
-        status, said = report(request, error)
+        status, message = report(request, error)
         if "hx-request" in request.headers:
             return Response(status_code=204, headers={"X-Status": str(status)})
-        response = Page(self._views, request).draw("error.html", status, said=said)
+        response = PageContext(self._views, request).render("error.html", status, message=message)
         if isinstance(error, HTTPException) and error.headers:  # `authorize` may redirect to its own login page
             response.headers.update(error.headers)
         return response

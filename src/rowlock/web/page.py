@@ -27,7 +27,7 @@ from rowlock.web.guards import TOKEN, is_https, main_database, token_of
 from rowlock.web.status_cache import StatusCache
 from rowlock.worker.application import AppView
 
-NOTICE_COOKIE = "rowlock_said"
+NOTICE_COOKIE = "rowlock_notice"
 FAILED = (State.DEAD, State.BLOCKED)
 
 
@@ -50,7 +50,7 @@ class Views:
         self.status = StatusCache(app)
 
 
-class Page:
+class PageContext:
     """A request, with helpers to render its response. `access` is None before authentication."""
 
     def __init__(
@@ -73,19 +73,19 @@ class Page:
         """The name of the database that the page is about."""
         return self.path.get("database") or main_database(self.views.app)
 
-    def asked(self, name: str) -> str | None:
+    def param(self, name: str) -> str | None:
         """Return a request parameter from the form, or else from the URL. Blank values count as missing."""
-        return (self.asked_name(name) or "").strip() or None
+        return (self.raw_param(name) or "").strip() or None
 
-    def asked_name(self, name: str) -> str | None:
+    def raw_param(self, name: str) -> str | None:
         """Return a parameter that names something, with its spaces. "mail " and "mail" are different queues."""
         found = self._form.get(name) or self._request.query_params.getlist(name)
         return (found[0] or None) if found else None
 
-    def asked_ids(self) -> list[int]:
+    def selected_ids(self) -> list[int]:
         """Return the ids of the jobs that the form selects individually, if any. Raises HTTPException."""
         found = self._form.get("id") or self._request.query_params.getlist("id")
-        if self.asked("chosen") and not found:
+        if self.param("chosen") and not found:
             raise HTTPException(400, "Choose the jobs first.")
         return _as_ids(found)
 
@@ -100,7 +100,7 @@ class Page:
 
     # --- responses ----------------------------------------------------------------------------------------
 
-    def draw(self, template: str, status: int = 200, **values: Any) -> Response:
+    def render(self, template: str, status: int = 200, **values: Any) -> Response:
         """Render a template as the response."""
         token = token_of(self._request)
         notice = self._request.cookies.get(NOTICE_COOKIE)
@@ -113,7 +113,7 @@ class Page:
             self.set_cookie(response, NOTICE_COOKIE, "", 0)
         return response
 
-    def back(self, path: str, notice: str, **query: Any) -> Response:
+    def redirect(self, path: str, notice: str, **query: Any) -> Response:
         """Redirect after a change, with a flash message."""
         response = RedirectResponse(self.url(path, **query), 303)
         self.set_cookie(response, NOTICE_COOKIE, quote(notice), 60)

@@ -34,7 +34,7 @@ class Cursor(NamedTuple):
     key: Key | None
 
 
-class Page(NamedTuple):
+class KeyPage(NamedTuple):
     """One page of expired rows, oldest first: their primary keys, and their raw timestamps in `times`."""
 
     keys: list[Key]
@@ -49,7 +49,7 @@ class Page(NamedTuple):
 
 def find_due(
     conn: Connection, db: SqlContext, subject: SweptTable, branch: int, after: Cursor | None, limit: int = PAGE_SIZE
-) -> Page:
+) -> KeyPage:
     """Return the oldest expired rows that match `subject.branches[branch]`, after the cursor `after`.
 
     Takes no locks.
@@ -67,7 +67,7 @@ def find_due(
         .limit(limit)
     ).all()
     keys = [tuple(getattr(row, label.name) for label in labels) for row in rows]
-    return Page(keys, [row.rl_time for row in rows], len(rows) == limit)
+    return KeyPage(keys, [row.rl_time for row in rows], len(rows) == limit)
 
 
 def rows_of(conn: Connection, db: SqlContext, subject: SweptTable, branch: int, keys: Sequence[Key]) -> list[Any]:

@@ -14,7 +14,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from rowlock.errors import DatabaseUnavailable, LoginRefused
 from rowlock.features.retention.archive import Moved, TargetFailed, move
 from rowlock.features.retention.reports import SweepReport, TableSweep
-from rowlock.features.retention.sql import BATCH, Cursor, Page, find_due, key_of, remove, rows_of
+from rowlock.features.retention.sql import BATCH, Cursor, KeyPage, find_due, key_of, remove, rows_of
 from rowlock.features.retention.sweep_lease import SweepLease, SweepLeaseLost
 from rowlock.features.retention.tables import Guard, SweptTable
 from rowlock.model.error_text import error_class
@@ -162,7 +162,7 @@ class Sweep:
             self._record_error(scan, f"failed with {_error_classes(cause or error)}, and is left until the next sweep")
 
     async def _page(self, scan: Scan) -> None:
-        page: Page = await self._read(find_due, scan.subject, scan.branch, scan.after)
+        page: KeyPage = await self._read(find_due, scan.subject, scan.branch, scan.after)
         for start in range(0, len(page.keys), BATCH):
             if not self._has_time():
                 return

@@ -94,9 +94,9 @@ def note(
     `count` is the number of changed jobs, queues or schedules. `detail` says which, for example `{"id": 42}` or the
     filters of a bulk change, and never has a payload. `by` has at most 255 bytes.
     """
-    told = dict(detail or {})
+    fields = dict(detail or {})
     if db.telemetry is not None:
-        told = {"database": db.name, **told}
+        fields = {"database": db.name, **fields}
 
     def write(conn: Connection, db: Database) -> int:
         made = conn.execute(
@@ -104,7 +104,7 @@ def note(
                 at=database_now(conn, db),
                 action=action.value,
                 # Store ASCII-only JSON, because the caller's connection may use a limited character set.
-                detail=json.dumps(told, default=_plain, separators=(",", ":")),
+                detail=json.dumps(fields, default=_plain, separators=(",", ":")),
                 count=count,
                 actor=None if by is None else db.dialect.as_text(by),
             )
@@ -123,10 +123,12 @@ class AuditContext(NamedTuple):
     by: str | None
 
 
-def note_more(conn: Connection, db: Database, action: Action, told: AuditContext, entry: int | None, count: int) -> int:
+def note_more(
+    conn: Connection, db: Database, action: Action, context: AuditContext, entry: int | None, count: int
+) -> int:
     """Write the audit row of a change, or add `count` to the row `entry` that an earlier transaction wrote."""
     if entry is None:
-        return note(conn, db, action, count=count, detail=told.detail, by=told.by)
+        return note(conn, db, action, count=count, detail=context.detail, by=context.by)
     c = schema.audit.c
     more = schema.audit.update().where(c.id == entry).values(count=c.count + count)
     _in_audit_database(conn, db, lambda conn, _db: conn.execute(more).rowcount)

@@ -36,7 +36,7 @@ AUDITED_IDS = 50
 """The audit row lists the job ids only if there are at most this many."""
 PAGE = 5_000
 """Max ids returned per query."""
-Page = tuple[list[int], int | None]
+IdPage = tuple[list[int], int | None]
 """A sorted list of ids, and the cursor for the next page. The cursor is None on the last page."""
 _COLUMNS = ("id", "job", "fingerprint", "key", "max_attempts", "timeout_ms", "state", "error_category", "run_at")
 ProgressCallback = Callable[[int], object]
@@ -132,15 +132,15 @@ def many(
     """Change all jobs that match, or the `limit` oldest of them, in order of id. Raises `InvalidState`."""
     refuse_state(filter, change.states, change.done)
     yield from change.begin()
-    would: Holders = {}
-    told = AuditContext(audit_context_of(filter), by)
+    planned_keys: Holders = {}
+    audit = AuditContext(audit_context_of(filter), by)
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
         batch, entry, unknown = yield from _batch(
-            change, replace(filter, ids=tuple(ids)), would, entry, told, dry_run=dry_run
+            change, replace(filter, ids=tuple(ids)), planned_keys, entry, audit, dry_run=dry_run
         )
         if dry_run:
-            would.update(batch.keys)
+            planned_keys.update(batch.keys)
         return BulkResult(len(batch.ids), len(batch.conflicts), unknown, tuple(batch.ids), batch.new_ids), entry
 
     return (yield from in_batches(partial(_page, change, filter), next_batch, limit, progress))
@@ -153,15 +153,15 @@ def refuse_state(filter: Filter, states: Sequence[State], done: str) -> None:
 
 
 def in_batches(
-    look: Callable[[int, Connection], Page],
+    find_page: Callable[[int, Connection], IdPage],
     change: Callable[[list[int], int | None], Operation[tuple[BulkResult, int | None]]],
     limit: int | None,
     progress: ProgressCallback | None,
 ) -> Operation[BulkResult]:
-    """Change the jobs that `look` finds, 200 per transaction, until none is left or `limit` are changed.
+    """Change the jobs that `find_page` finds, 200 per transaction, until none is left or `limit` are changed.
 
-    `look` returns the page of ids after a cursor. `change` takes a batch of ids and the audit row's id (None until that
-    row exists). It returns the batch's result and the audit row's id.
+    `find_page` returns the page of ids after a cursor. `change` takes a batch of ids and the audit row's id (None
+    until that row exists). It returns the batch's result and the audit row's id.
     """
     changed: list[int] = []
     new_ids: list[int] = []
@@ -169,7 +169,7 @@ def in_batches(
     after: int | None = 0
     entry: int | None = None
     while after is not None:
-        page: Page = yield Step(partial(look, after))
+        page: IdPage = yield Step(partial(find_page, after))
         ids, after = page
         while ids:
             size = BATCH if limit is None else min(BATCH, limit - len(changed))
@@ -186,28 +186,28 @@ def in_batches(
 
 
 def _batch(
-    change: Change, filter: Filter, would: Holders, entry: int | None, told: AuditContext, *, dry_run: bool
+    change: Change, filter: Filter, planned_keys: Holders, entry: int | None, audit: AuditContext, *, dry_run: bool
 ) -> Operation[_Written]:
-    ids, held = filter.ids or (), dict(would)
+    ids, held = filter.ids or (), dict(planned_keys)
     unseen: list[int] = []
     if change.takes_keys and change.db.dialect.enqueue.checks_keys_on_own_connection:
         rows: list[Row] = yield Step(lambda conn: _rows(conn, change, ids, lock=False))
         held |= yield from held_outside(change.db, rows)
         # The caller's snapshot may also hide old cancel requests, which would cancel the replayed job.
         unseen = yield Step(lambda conn: sorted(cancel_requested(conn, change.db, ids)), On.OUTSIDE_SNAPSHOT)
-    written: _Written = yield Step(lambda conn: _written(conn, change, filter, held, entry, told, dry_run=dry_run))
+    written: _Written = yield Step(lambda conn: _write(conn, change, filter, held, entry, audit, dry_run=dry_run))
     if not dry_run and (late := set(unseen).intersection(written.batch.ids)):
         yield Step(lambda conn: forget(conn, change.db, late))
     return written
 
 
-def _written(
+def _write(
     conn: Connection,
     change: Change,
     filter: Filter,
     held: Holders,
     entry: int | None,
-    told: AuditContext,
+    audit: AuditContext,
     *,
     dry_run: bool,
 ) -> _Written:
@@ -217,7 +217,7 @@ def _written(
         rows = [row for row in rows if row.id in matches]
     batch = change.apply(conn, rows, held, dry_run=dry_run)
     if batch.ids and not dry_run:
-        entry = note_more(conn, change.db, change.action, told, entry, len(batch.ids))
+        entry = note_more(conn, change.db, change.action, audit, entry, len(batch.ids))
     return _Written(batch, entry, change.unknown(conn, batch.ids) if batch.ids else 0)
 
 
@@ -255,13 +255,13 @@ def _columns(db: SqlContext) -> str:
     return ", ".join(db.dialect.quoted(name) for name in _COLUMNS)
 
 
-def _page(change: Change, filter: Filter, after: int, conn: Connection) -> Page:
+def _page(change: Change, filter: Filter, after: int, conn: Connection) -> IdPage:
     ids, following = oldest_page(conn, change.db, filter, change.states, after, change.among())
-    fit: list[int] = []
+    changeable: list[int] = []
     size = change.db.dialect.max_batch
     for start in range(0, len(ids), size):
-        fit += [row.id for row in _rows(conn, change, ids[start : start + size], lock=False)]
-    return fit, following
+        changeable += [row.id for row in _rows(conn, change, ids[start : start + size], lock=False)]
+    return changeable, following
 
 
 def oldest_page(
@@ -271,7 +271,7 @@ def oldest_page(
     states: Sequence[State],
     after: int,
     more: Sequence[ColumnElement[bool]],
-) -> Page:
+) -> IdPage:
     """Return a page of matching ids above `after`, oldest first. `states` applies if the filter has no state."""
     wanted = [*more, *conditions(conn, db, replace(filter, state=None))]
     found: list[int] = []

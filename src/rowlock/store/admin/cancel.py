@@ -55,14 +55,14 @@ def cancel_one(db: Database, id: int, *, by: str | None = None, dry_run: bool = 
     """
     if not 0 <= id <= MAX_ID:
         raise no_record(db, id)
-    left = yield from _batch(db, Filter(), [id], AuditContext({"id": id}, by), None, dry_run=dry_run)
-    if id in left.cancelled:
+    result = yield from _batch(db, Filter(), [id], AuditContext({"id": id}, by), None, dry_run=dry_run)
+    if id in result.cancelled:
         return State.CANCELLED
-    if id in left.asked:
+    if id in result.asked:
         return State.RUNNING
-    if id not in left.seen:
+    if id not in result.seen:
         raise no_record(db, id)
-    raise InvalidState(f"job {id} can't be cancelled: it is {left.seen[id]}, and only pending or running jobs can be")
+    raise InvalidState(f"job {id} can't be cancelled: it is {result.seen[id]}, and only pending or running jobs can be")
 
 
 def cancel_all(
@@ -79,12 +79,12 @@ def cancel_all(
     Raises `InvalidState` for a filter by another state.
     """
     refuse_state(filter, ACTIVE, "cancelled")
-    told = AuditContext(audit_context_of(filter), by)
+    audit = AuditContext(audit_context_of(filter), by)
 
     def next_batch(ids: list[int], entry: int | None) -> Operation[tuple[BulkResult, int | None]]:
-        left = yield from _batch(db, filter, ids, told, entry, dry_run=dry_run)
-        changed = tuple(sorted(left.cancelled | left.asked))
-        return BulkResult(len(changed), 0, ids=changed), left.entry
+        result = yield from _batch(db, filter, ids, audit, entry, dry_run=dry_run)
+        changed = tuple(sorted(result.cancelled | result.asked))
+        return BulkResult(len(changed), 0, ids=changed), result.entry
 
     return (
         yield from in_batches(
@@ -94,7 +94,7 @@ def cancel_all(
 
 
 def _batch(
-    db: Database, filter: Filter, ids: list[int], told: AuditContext, entry: int | None, *, dry_run: bool
+    db: Database, filter: Filter, ids: list[int], audit: AuditContext, entry: int | None, *, dry_run: bool
 ) -> Operation[CancelResult]:
     inside: States = yield Step(lambda conn: _states(conn, db, ids))
     seen = dict(inside)
@@ -108,8 +108,8 @@ def _batch(
     waiting = {id_ for id_, state in seen.items() if state == State.PENDING}
     if dry_run or not (running or waiting):
         return CancelResult(waiting, running, seen, entry)
-    left: CancelResult = yield Step(lambda conn: cancel_or_request(conn, db, waiting, running, told, entry, filter))
-    return left._replace(seen=seen | left.seen)
+    result: CancelResult = yield Step(lambda conn: cancel_or_request(conn, db, waiting, running, audit, entry, filter))
+    return result._replace(seen=seen | result.seen)
 
 
 def _states(conn: Connection, db: Database, ids: Sequence[int]) -> States:
@@ -122,7 +122,7 @@ def cancel_or_request(
     db: Database,
     waiting: set[int],
     running: set[int],
-    told: AuditContext,
+    audit: AuditContext,
     entry: int | None,
     filter: Filter,
 ) -> CancelResult:
@@ -139,10 +139,10 @@ def cancel_or_request(
     # Treat a pending job that another transaction has locked as running, because it may be getting claimed.
     to_request = running | {id_ for id_ in waiting if found.get(id_, State.RUNNING) == State.RUNNING}
     if to_request:
-        db.dialect.note_cancels(conn, db, sorted(to_request), told.by)
+        db.dialect.note_cancels(conn, db, sorted(to_request), audit.by)
     count = len(ending) + len(to_request)
     if count:
-        entry = note_more(conn, db, Action.CANCEL, told, entry, count)
+        entry = note_more(conn, db, Action.CANCEL, audit, entry, count)
     return CancelResult(ending, to_request, found, entry)
 
 

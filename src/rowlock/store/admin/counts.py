@@ -133,9 +133,9 @@ def _sample(conn: Connection, db: SqlContext, state: State) -> tuple[float, Coun
         return 0, Counter()
     low, high = min(ends), max(ends)
     size = high - low + 1
-    chance = random.Random(high)  # noqa: S311 - seeded, so that the estimate is repeatable
+    rng = random.Random(high)  # noqa: S311 - seeded, so that the estimate is repeatable
     part = size / RUNS
-    starts = [low + int(part * (n + chance.random())) for n in range(RUNS)]
+    starts = [low + int(part * (n + rng.random())) for n in range(RUNS)]
     runs = [range(start, min(start + RUN, end)) for start, end in pairwise([*starts, high + 1]) if start < end]
     rows = conn.exec_driver_sql(
         f"SELECT queue, COUNT(*) AS n FROM ({db.dialect.jobs_in_ranges('queue, state', runs)}) AS sampled"

@@ -157,8 +157,8 @@ def _pending(
         why, advice = unknown
         return _Answer(Reason.NO_PROGRAM, [f"it is due, but {why}", advice], {**facts, "unknown_ms": unknown_ms})
     if not has_worker:
-        silence = _silence(announced and now - announced)
-        summary = f"it is due, but no worker has said {silence} that it knows job {record.job!r}"
+        period = _period(announced and now - announced)
+        summary = f"it is due, but no worker has said {period} that it knows job {record.job!r}"
         return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run`"], facts)
     served = serving(conn, db, record.queue)
     if served == []:
@@ -172,7 +172,7 @@ def _pending(
     if record.attempt and token is None:
         why = (
             f"its last attempt ended when its worker died, and of such jobs each worker runs one at a "
-            f"time, because one may have caused that: {_many(before)} before it"
+            f"time, because one may have caused that: {_jobs_ahead(before)} before it"
         )
         return _Answer(Reason.WAITING, ["it is due", why], {**facts, "before": before})
     is_free = any(sum(worker.running.values()) < worker.queues[record.queue] for worker in served or ())
@@ -183,8 +183,8 @@ def _pending(
         )
         return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run` with its program"], facts)
     summary = (
-        f"it is due, and waits until a running worker has a free slot for queue {record.queue!r}: {_many(before)} "
-        f"before it"
+        f"it is due, and waits until a running worker has a free slot for queue {record.queue!r}: "
+        f"{_jobs_ahead(before)} before it"
     )
     clauses = [summary] if served else [summary, "if no worker runs, start `rowlock run`"]
     return _Answer(Reason.WAITING, clauses, {**facts, "before": before})
@@ -202,25 +202,25 @@ def _limited(conn: Connection, db: SqlContext, record: JobRecord) -> _Answer | N
     return None
 
 
-def _unknown(record: JobRecord, versions: KnownVersions, silent: timedelta | None, unknown_ms: int) -> list[str]:
+def _unknown(record: JobRecord, versions: KnownVersions, unseen_for: timedelta | None, unknown_ms: int) -> list[str]:
     """Return why the job may never run, and advice. Return an empty list if another application can run it."""
-    if silent is None or silent > HEARTBEAT_TIMEOUT:
+    if unseen_for is None or unseen_for > HEARTBEAT_TIMEOUT:
         why = (
-            f"no program has said {_silence(silent)} that it knows job {record.job!r} with its signature, and this one "
-            f"doesn't know it"
+            f"no program has said {_period(unseen_for)} that it knows job {record.job!r} with its signature, and "
+            f"this one doesn't know it"
         )
         return [why, f"a worker blocks it after {about(timedelta(milliseconds=unknown_ms))} without such a program"]
     if record.job not in own_jobs(versions):
         return []
     advice = (
-        f"a worker that knows this one was seen {about(silent)} ago: if a deploy has replaced it, add the earlier "
-        f"signature to the job's accepts=…"
+        f"a worker that knows this one was seen {about(unseen_for)} ago: if a deploy has replaced it, add the "
+        f"earlier signature to the job's accepts=…"
     )
     return [f"this program knows job {record.job!r} with another signature", advice]
 
 
-def _silence(silent: timedelta | None) -> str:
-    return "in the last 30 days" if silent is None else f"for {about(silent)}"
+def _period(unseen_for: timedelta | None) -> str:
+    return "in the last 30 days" if unseen_for is None else f"for {about(unseen_for)}"
 
 
 def _cancel(asked: Row[Any]) -> dict[str, object]:
@@ -247,11 +247,11 @@ def _running(record: JobRecord, now: datetime, asked: Row[Any] | None) -> _Answe
     following = State.PENDING if record.attempt < record.max_attempts else State.DEAD
     if asked is not None:
         following = State.CANCELLED
-    left = f"it becomes {following}{' again' if following is State.PENDING else ''}"
+    outcome = f"it becomes {following}{' again' if following is State.PENDING else ''}"
     summary = (
         f"{record.claimed_by} held it until {_time(record.lease_expires_at)} and didn't renew the lease ({attempt})"
     )
-    clauses = [summary, f"{left} within 5 s if a worker is running"]
+    clauses = [summary, f"{outcome} within 5 s if a worker is running"]
     return _Answer(Reason.LEASE_EXPIRED, clauses, {**facts, "next": following.value})
 
 
@@ -298,13 +298,13 @@ def _before(conn: Connection, record: JobRecord, now: datetime) -> int:
 
 
 def _failure(record: JobRecord) -> dict[str, object]:
-    told = {
+    facts = {
         "category": record.error_category,
         "error_class": record.error_class,
         "summary": record.error_summary,
         "place": record.error_location,
     }
-    return {name: value for name, value in told.items() if value is not None}
+    return {name: value for name, value in facts.items() if value is not None}
 
 
 def _after_failure(record: JobRecord) -> list[str]:
@@ -327,7 +327,7 @@ def _time(when: datetime) -> str:
     return f"{when.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
 
 
-def _many(before: int) -> str:
+def _jobs_ahead(before: int) -> str:
     if before >= MAX_BEFORE:
         return f"{MAX_BEFORE:,} due jobs or more are"
     return {0: "no due job is", 1: "1 due job is"}.get(before, f"{before:,} due jobs are")

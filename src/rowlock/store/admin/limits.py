@@ -108,26 +108,26 @@ def change(db: Database, name: str, numbers: Mapping[str, int | None], *, by: st
 
     def write(conn: Connection, *, from_snapshot: bool = False) -> None:
         c = schema.limit.c
-        there = {row.name: row for row in conn.execute(select(schema.limit))}
-        if name not in there:
+        stored = {row.name: row for row in conn.execute(select(schema.limit))}
+        if name not in stored:
             raise NotFound(
-                f"database {db.name!r} has no limit {shown(name)}{did_you_mean(name, there)}; a limit is known "
+                f"database {db.name!r} has no limit {shown(name)}{did_you_mean(name, stored)}; a limit is known "
                 f"when a worker has started that declares it and has a job with it"
             )
-        if numbers.get("set_rate") is not None and there[name].rate is None:
+        if numbers.get("set_rate") is not None and stored[name].rate is None:
             raise ArgumentError(
                 f"limit {shown(name)} has no rate in the program, so there is no window of time for this number; "
                 f"set concurrency, or declare the limit with rate= and every="
             )
-        if from_snapshot and there[name].rate is not None:
+        if from_snapshot and stored[name].rate is not None:
             raise TransactionMisuse(
                 f"rate limit {shown(name)} can't be changed in this transaction, which doesn't see the jobs that "
                 f"began to wait after its snapshot; use READ COMMITTED, or leave out connection="
             )
         conn.execute(schema.limit.update().where(c.name == db.dialect.as_text(name)).values(dict(numbers)))
         _reopen(conn, db, name)
-        told = {column.removeprefix("set_"): value for column, value in numbers.items()}
-        audit.note(conn, db, Action.LIMIT, detail={"limit": name, **told}, by=by)
+        changes = {column.removeprefix("set_"): value for column, value in numbers.items()}
+        audit.note(conn, db, Action.LIMIT, detail={"limit": name, **changes}, by=by)
 
     def write_alone(conn: Connection) -> None:
         with db.limit_lock(conn):

@@ -15,13 +15,13 @@ from rowlock.model.settlement import Phase, State
 from rowlock.store.admin.bulk import BulkResult
 from rowlock.store.admin.records import matching
 from rowlock.web.id_list import MAX_IDS, pack, unpack
-from rowlock.web.page import Page
+from rowlock.web.page import PageContext
 from rowlock.web.pages.parameters import job_filter, whole_number
 from rowlock.web.words import job_count
 
 MAX_CHANGED = 10_000
 """The maximum number of jobs that one request changes. A larger purge continues with further requests."""
-TRIED = 1_000
+MAX_DRY_RUN = 1_000
 """Up to this many jobs, a preview uses an exact dry run. For more, that would be too slow."""
 _OFFERED = {
     State.PENDING: ("run_now", "cancel"),
@@ -48,49 +48,49 @@ def actions_for(state: State | None, *, is_due: bool) -> list[str]:
     return [] if state is None else [each for each in _OFFERED[state] if not (is_due and each == "run_now")]
 
 
-def _action(page: Page) -> str:
-    action = page.asked("action") or ""
+def _action(page: PageContext) -> str:
+    action = page.param("action") or ""
     if action not in DONE:
         raise HTTPException(400, "There is no such action.")
     return action
 
 
-def preview(page: Page) -> Response:
+def preview(page: PageContext) -> Response:
     """Show how many jobs an action would change, and ask for confirmation."""
     if not page.access.act:
         raise HTTPException(403, f"{page.access.name} may read the dashboard, but not change anything.")
-    action, ids, filter = _action(page), page.asked_ids(), job_filter(page)
-    most = MAX_IDS if action == "purge" else MAX_CHANGED
+    action, ids, filter = _action(page), page.selected_ids(), job_filter(page)
+    max_jobs = MAX_IDS if action == "purge" else MAX_CHANGED
     wanted, conflicts = checked_filter(**filter), 0
     found = ids or None
     # For these two actions, the state alone doesn't say whether a job can be changed.
     is_selective = action == "release" or (action == "run_now" and wanted.phase in {None, Phase.DUE})
     if not ids and wanted.state is not None and action in _OFFERED[wanted.state] and not is_selective:
-        found = page.db.run(matching, wanted, wanted.state, most + 1)
-    if ids or found is None or len(found) <= TRIED:
+        found = page.db.run(matching, wanted, wanted.state, max_jobs + 1)
+    if ids or found is None or len(found) <= MAX_DRY_RUN:
         method = _method(page, action)
-        dry: BulkResult = method(ids=found, dry_run=True, limit=most + 1, database=page.database, **filter)
+        dry: BulkResult = method(ids=found, dry_run=True, limit=max_jobs + 1, database=page.database, **filter)
         found, conflicts = list(dry.ids), dry.conflicts
-    return page.draw(
+    return page.render(
         "change.html",
         action=action,
         ids=ids,
-        previewed=pack(found[:most]),
+        previewed=pack(found[:max_jobs]),
         filter=filter,
         count=len(found),
         conflicts=conflicts,
-        most=most,
+        max_jobs=max_jobs,
     )
 
 
-def _change_previewed(page: Page, action: str, previewed: list[int]) -> Response:
+def _change_previewed(page: PageContext, action: str, previewed: list[int]) -> Response:
     """Apply the action to the next chunk of previewed jobs. If more remain, show a progress form that continues."""
     filter, ids, rest = job_filter(page), previewed[:MAX_CHANGED], previewed[MAX_CHANGED:]
     done: BulkResult = _method(page, action)(ids=ids, by=page.by, database=page.database, **filter)
-    changed = (whole_number(page.asked("changed")) or 0) + done.count
-    skipped = (whole_number(page.asked("skipped")) or 0) + len(ids) - done.count - done.conflicts
+    changed = (whole_number(page.param("changed")) or 0) + done.count
+    skipped = (whole_number(page.param("skipped")) or 0) + len(ids) - done.count - done.conflicts
     if rest:
-        return page.draw(
+        return page.render(
             "change_progress.html",
             action=action,
             done=DONE[action],
@@ -104,15 +104,15 @@ def _change_previewed(page: Page, action: str, previewed: list[int]) -> Response
     if skipped:
         message += f" {job_count(skipped)} had changed since the preview, or can't be changed this way."
     if len(ids) == done.count == 1 and action != "purge":
-        return page.back(f"/jobs/{(done.new_ids or ids)[0]}", message)
-    return page.back("/jobs", message, **filter)
+        return page.redirect(f"/jobs/{(done.new_ids or ids)[0]}", message)
+    return page.redirect("/jobs", message, **filter)
 
 
-def change(page: Page) -> Response:
+def change(page: PageContext) -> Response:
     """Apply an action to the selected jobs, or to the previewed jobs that still match the filter."""
-    action, ids, filter = _action(page), page.asked_ids(), job_filter(page)
+    action, ids, filter = _action(page), page.selected_ids(), job_filter(page)
     method = _method(page, action)
-    if previewed := page.asked("previewed"):
+    if previewed := page.param("previewed"):
         return _change_previewed(page, action, unpack(previewed))
     if not ids:
         raise HTTPException(400, "Choose the jobs first.")
@@ -130,11 +130,11 @@ def change(page: Page) -> Response:
             unknown += found.unknown if isinstance(found, BulkResult) else 0
     message = " ".join([_describe(action, BulkResult(count, conflicts, unknown)), *(f"{each}." for each in left[:3])])
     if len(ids) == 1 and action != "purge":
-        return page.back(f"/jobs/{ids[0]}", message)
-    return page.back("/jobs", message, **filter)
+        return page.redirect(f"/jobs/{ids[0]}", message)
+    return page.redirect("/jobs", message, **filter)
 
 
-def _method(page: Page, action: str) -> Callable[..., Any]:
+def _method(page: PageContext, action: str) -> Callable[..., Any]:
     return getattr(page.views.jobs, action)
 
 

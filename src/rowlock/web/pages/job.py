@@ -15,7 +15,7 @@ from rowlock.store.admin import audit
 from rowlock.store.admin.records import JobRecord, phase_of
 from rowlock.store.db import database_now
 from rowlock.store.failed_attempts import FailedAttempt
-from rowlock.web.page import Page
+from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.redaction import visible_attempt, visible_explanation, visible_record
 from rowlock.web.words import explained, headers, readable
@@ -46,28 +46,28 @@ def _steps(record: JobRecord, failed: tuple[FailedAttempt, ...]) -> list[Step]:
     return steps
 
 
-def job(page: Page) -> Response:
+def job(page: PageContext) -> Response:
     """Show one record: what happened, what happens next, and its attempts."""
     id, records = int(page.path["id"]), page.views.jobs
     record = visible_record(page.access, records.get(id, database=page.database))
     why = records.explain(id, error_text=page.access.payloads, database=page.database)
-    said, more = explained(visible_explanation(page.access, why), record)
+    summary, details = explained(visible_explanation(page.access, why), record)
     attempts = records.attempts(id, limit=100, database=page.database)
     stored: dict[str, str] = {}
-    if page.asked("show") and not page.access.payloads:
+    if page.param("show") and not page.access.payloads:
         raise HTTPException(403, f"{page.access.name} may not see arguments and results.")
-    if page.asked("show"):
+    if page.param("show"):
         page.db.run(audit.note, audit.Action.VIEW, detail={"id": id}, by=checked_by(page.by))
         stored["Arguments"] = readable(records.payload(id, database=page.database))
         if (result := records.result(id, database=page.database)) is not None:
             stored["Result"] = readable(result)
     phase = phase_of(record, page.db.run(database_now))
-    return page.draw(
+    return page.render(
         "job.html",
         record=record,
         phase=phase,
-        said=said,
-        more=more,
+        summary=summary,
+        details=details,
         steps=_steps(record, tuple(visible_attempt(page.access, each) for each in attempts)),
         stored=stored,
         limit=timedelta(milliseconds=record.timeout_ms),

@@ -16,7 +16,7 @@ from rowlock.store.admin.records import Filter, JobRecord
 from rowlock.store.admin.scan import count_matches, scan
 from rowlock.store.admin.text_search import id_of
 from rowlock.store.db import database_now
-from rowlock.web.page import Page
+from rowlock.web.page import PageContext
 from rowlock.web.pages.actions import actions_for
 from rowlock.web.pages.parameters import PAGE, job_filter, whole_number
 from rowlock.web.redaction import visible_record
@@ -36,7 +36,7 @@ class JobRow(NamedTuple):
     arguments: str
 
 
-def job_rows(page: Page, found: Sequence[JobRecord]) -> list[JobRow]:
+def job_rows(page: PageContext, found: Sequence[JobRecord]) -> list[JobRow]:
     """Return the rows that `job_table.html` shows."""
     now = page.db.run(database_now)
     payloads = page.db.run(records.payload_prefixes, [each.id for each in found]) if page.access.payloads else {}
@@ -48,17 +48,17 @@ def job_rows(page: Page, found: Sequence[JobRecord]) -> list[JobRow]:
     ]
 
 
-def jobs(page: Page) -> Response:
+def jobs(page: PageContext) -> Response:
     """List jobs. The filters are in the URL, so that a link shows the same to others."""
-    filter, after = job_filter(page), checked_after(whole_number(page.asked("after")))
+    filter, after = job_filter(page), checked_after(whole_number(page.param("after")))
     wanted = checked_filter(**filter)
-    live = not (wanted.search or page.asked("deep"))
+    live = not (wanted.search or page.param("deep"))
     timeout_s = FILTER_S if live else SEARCH_S
     found = page.db.run(scan, wanted, limit=PAGE, after=after, timeout_s=timeout_s)
     rows = job_rows(page, found.items)
     # Also look the search term up as a job id, because the scan may stop before it reaches that job.
     id = id_of(filter.get("search") or "")
-    return page.draw(
+    return page.render(
         "jobs.html",
         rows=rows,
         next=found.next,
@@ -73,7 +73,7 @@ def jobs(page: Page) -> Response:
 
 
 def _tab_counts(
-    page: Page, wanted: Filter, rows: list[JobRow], timeout_s: float, *, all_listed: bool
+    page: PageContext, wanted: Filter, rows: list[JobRow], timeout_s: float, *, all_listed: bool
 ) -> dict[str, str]:
     """Return the number of matches for each tab that can have any. A lower bound ends with "+"."""
     if replace(wanted, state=None, phase=None, queue=None) == Filter():
@@ -91,7 +91,7 @@ def _tab_counts(
     return counts
 
 
-def _queue_counts(page: Page, queue: str | None) -> dict[str, str]:
+def _queue_counts(page: PageContext, queue: str | None) -> dict[str, str]:
     """Return the tabs' counts for one queue, or for all."""
     by_queue = tuple(State) if queue else (State.PENDING,)
     counts = [

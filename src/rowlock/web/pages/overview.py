@@ -8,18 +8,18 @@ from rowlock.admin.status import database_status
 from rowlock.model.problems import Problem, ProblemKind
 from rowlock.store.history import history
 from rowlock.web.chart import throughput
-from rowlock.web.page import Page
+from rowlock.web.page import PageContext
 from rowlock.web.redaction import visible_failure
 
 QUARTERS = 96
 """The number of 15-minute intervals in the overview's chart: one day."""
 
 
-def overview(page: Page) -> Response:
+def overview(page: PageContext) -> Response:
     """Show the overview: the diagnosis first, then the backlog of each queue."""
     found = page.db.run(database_status, page.views.app)
     quarters = page.db.run(history, QUARTERS)
-    return page.draw(
+    return page.render(
         "overview.html",
         chart=throughput(quarters),
         found=found,
@@ -34,7 +34,7 @@ def overview(page: Page) -> Response:
     )
 
 
-def _problems_elsewhere(page: Page) -> list[Problem] | None:
+def _problems_elsewhere(page: PageContext) -> list[Problem] | None:
     """Return the problems that need attention in other databases, or None if they aren't known yet."""
     if len(page.views.app.databases) == 1:
         return []
@@ -43,7 +43,7 @@ def _problems_elsewhere(page: Page) -> list[Problem] | None:
     return [each for each in problems if each.needs_attention and each.database != page.db.name]
 
 
-def _address(page: Page, problem: Problem) -> str:
+def _address(page: PageContext, problem: Problem) -> str:
     """Return the URL of the page that shows a problem's cause."""
     match problem.kind:
         case ProblemKind.NO_WORKERS:

@@ -7,7 +7,7 @@ from typing import cast
 from starlette.exceptions import HTTPException
 
 from rowlock.admin.filters import JobFilter
-from rowlock.web.page import Page
+from rowlock.web.page import PageContext
 
 PAGE = 50
 """The maximum number of rows of a list."""
@@ -15,12 +15,12 @@ _NAMES = ("job", "queue", "key", "lock", "worker")
 _FILTERS = ("state", *_NAMES, "category", "error", "older_than", "since", "batch", "search")
 
 
-def job_filter(page: Page) -> JobFilter:
+def job_filter(page: PageContext) -> JobFilter:
     """Return the job filter that the request specifies. It matches only fields that the user may see."""
-    asked = {name: page.asked_name(name) if name in _NAMES else page.asked(name) for name in _FILTERS}
-    given: dict[str, object] = {name: value for name, value in asked.items() if value}
+    values = {name: page.raw_param(name) if name in _NAMES else page.param(name) for name in _FILTERS}
+    given: dict[str, object] = {name: value for name, value in values.items() if value}
     if "batch" in given:
-        given["batch"] = whole_number(page.asked("batch"))
+        given["batch"] = whole_number(page.param("batch"))
     if "lock" in given and not page.access.payloads:
         raise HTTPException(403, f"{page.access.name} may not see locks, and so can't filter by them.")
     if "search" in given and not page.access.payloads:

@@ -10,18 +10,18 @@ from starlette.responses import Response
 from rowlock.errors import NotFound
 from rowlock.features.schedules import inspection
 from rowlock.store.admin.records import JobRecord
-from rowlock.web.page import Page
+from rowlock.web.page import PageContext
 from rowlock.web.redaction import visible_record
 from rowlock.web.words import readable
 
 PAGE_SIZE = 50
 
 
-def schedules(page: Page) -> Response:
+def schedules(page: PageContext) -> Response:
     """List a page of schedules. The first page also reports broken and late ones."""
-    search, after = page.asked("q"), page.asked("after")
+    search, after = page.param("q"), page.param("after")
     found = page.views.schedules.list(search=search, after=after, limit=PAGE_SIZE + 1, database=page.db.name)
-    return page.draw(
+    return page.render(
         "schedules.html",
         schedules=found[:PAGE_SIZE],
         search=search,
@@ -30,7 +30,7 @@ def schedules(page: Page) -> Response:
     )
 
 
-def schedule(page: Page) -> Response:
+def schedule(page: PageContext) -> Response:
     """Show one schedule, with its last runs."""
     info = page.views.schedules.get(_name(page), database=page.db.name)
     runs: list[JobRecord] = []
@@ -38,39 +38,39 @@ def schedule(page: Page) -> Response:
         with suppress(NotFound):  # deleted by retention, or purged
             runs.append(visible_record(page.access, page.views.jobs.get(id, database=page.db.name)))
     arguments = readable(info.arguments.encode()) if info.arguments and page.access.payloads else None
-    return page.draw("schedule.html", info=info, runs=runs, arguments=arguments)
+    return page.render("schedule.html", info=info, runs=runs, arguments=arguments)
 
 
-def _name(page: Page) -> str:
-    if (name := page.asked_name("name")) is None:
+def _name(page: PageContext) -> str:
+    if (name := page.raw_param("name")) is None:
         raise HTTPException(400, "The schedule's name is missing.")
     return name
 
 
-def change_schedule(page: Page) -> Response:
+def change_schedule(page: PageContext) -> Response:
     """Run, pause, resume, accept, forget or delete a schedule."""
-    name, action, does = _name(page), page.asked("action"), page.views.schedules
+    name, action, api = _name(page), page.param("action"), page.views.schedules
     match action:
         case "run":
-            id = does.run(name, by=page.by, database=page.db.name)
-            return page.back(f"/jobs/{id}", "This extra job runs as soon as a worker is free.")
+            id = api.run(name, by=page.by, database=page.db.name)
+            return page.redirect(f"/jobs/{id}", "This extra job runs as soon as a worker is free.")
         case "pause":
-            does.pause(name, by=page.by, database=page.db.name)
+            api.pause(name, by=page.by, database=page.db.name)
             message = "is paused"
         case "resume":
-            does.resume(name, by=page.by, database=page.db.name)
+            api.resume(name, by=page.by, database=page.db.name)
             message = "goes on"
         case "accept":
-            does.accept(name, by=page.by)
+            api.accept(name, by=page.by)
             message = "follows its new times"
         case "forget":
-            does.forget(name, by=page.by, database=page.db.name)
+            api.forget(name, by=page.by, database=page.db.name)
             message = "is forgotten"
         case "delete":
-            deleted = does.delete(name, by=page.by, database=page.db.name)
+            deleted = api.delete(name, by=page.by, database=page.db.name)
             message = "is deleted" if deleted else "was deleted already"
         case _:
             raise HTTPException(400, "There is no such action.")
-    if page.asked("detail") and action not in ("forget", "delete"):
-        return page.back("/schedule", f"{name} {message}.", name=name)
-    return page.back("/schedules", f"{name} {message}.", q=page.asked("q"), after=page.asked("after"))
+    if page.param("detail") and action not in ("forget", "delete"):
+        return page.redirect("/schedule", f"{name} {message}.", name=name)
+    return page.redirect("/schedules", f"{name} {message}.", q=page.param("q"), after=page.param("after"))
