@@ -173,7 +173,8 @@ def test_a_batch_says_what_it_waits_for(ada: Visitor, jobs: JobGroup, shop: App)
     assert "2 jobs haven't ended yet." in said
     assert f'href="/jobs/{second}"' in said
     assert f"Batch {batch.id} " in ada.text(f"/jobs/{first}")
-    ada.post("/change", action="cancel", id=[first, second])
+    for id in (first, second):
+        ada.post("/change", action="cancel", id=id)
     with shop.worker_thread():
         wait_until(lambda: shop.batches.get(batch.id).ended_at)
     assert "All of its jobs have ended, and summary was enqueued." in ada.text(f"/batches/{batch.id}")
@@ -497,9 +498,13 @@ def test_selected_jobs_change_and_skipped_ones_give_a_reason(shop: App, ada: Vis
     taken, free, other = letters(shop, table, 3)
     table.change(taken, key="one")
     shop.declared_jobs["post"].using(key="one").enqueue("b")
-    assert "Left out: 1 job" in ada.text(f"/change?action=replay&id={taken}&id={free}")
-    said = ada.told(ada.post("/change", action="replay", id=[taken, free]))
-    assert "1 job replayed. 1 job stayed, because newer ones have taken their keys." in said
+    path = f"/change?action=replay&id={taken}&id={free}"
+    assert "Left out: 1 job" in ada.text(path)
+    assert ada.post("/change", action="replay", id=[taken, free]).status_code == 400  # several jobs need a preview
+    fields = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', ada.get(path).text))
+    assert "1 job replayed." in ada.told(ada.post("/change", **fields))
+    said = ada.told(ada.post("/change", action="replay", id=taken))
+    assert "0 jobs replayed. 1 job stayed, because newer ones have taken their keys." in said
     assert table.states([taken, free, other]) == ["dead", "pending", "dead"]
 
 

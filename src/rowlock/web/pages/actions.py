@@ -109,29 +109,21 @@ def _change_previewed(page: PageContext, action: str, previewed: list[int]) -> R
 
 
 def change(page: PageContext) -> Response:
-    """Apply an action to the selected jobs, or to the previewed jobs that still match the filter."""
-    action, ids, filter = _action(page), page.selected_ids(), job_filter(page)
-    method = _method(page, action)
+    """Apply an action to the previewed jobs that still match the filter, or to one job without a preview."""
+    action, ids = _action(page), page.selected_ids()
     if previewed := page.param("previewed"):
         return _change_previewed(page, action, unpack(previewed))
-    if not ids:
-        raise HTTPException(400, "Choose the jobs first.")
-    count = conflicts = unknown = 0
-    left: list[str] = []
-    for id in ids:
-        try:
-            found = method(id, by=page.by, database=page.database)
-        except KeyTaken:
-            conflicts += 1
-        except (InvalidState, NotFound) as error:
-            left.append(str(error))
-        else:
-            count += 1
-            unknown += found.unknown if isinstance(found, BulkResult) else 0
-    message = " ".join([_describe(action, BulkResult(count, conflicts, unknown)), *(f"{each}." for each in left[:3])])
-    if len(ids) == 1 and action != "purge":
-        return page.redirect(f"/jobs/{ids[0]}", message)
-    return page.redirect("/jobs", message, **filter)
+    if len(ids) != 1:
+        raise HTTPException(400, "Choose one job, or open the preview first.")
+    try:
+        done = _method(page, action)(ids[0], by=page.by, database=page.database)
+    except KeyTaken:
+        message = _describe(action, BulkResult(0, 1))
+    except (InvalidState, NotFound) as error:
+        message = f"{_describe(action, BulkResult(0, 0))} {error}."
+    else:
+        message = _describe(action, done if isinstance(done, BulkResult) else BulkResult(1, 0))
+    return page.redirect("/jobs" if action == "purge" else f"/jobs/{ids[0]}", message)
 
 
 def _method(page: PageContext, action: str) -> Callable[..., Any]:
