@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection, Generator, Mapping
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterable, Mapping
 from contextlib import asynccontextmanager, contextmanager
+from io import BytesIO
+from string import punctuation
 from typing import TYPE_CHECKING, Any, cast
+from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
 from flask import Flask, current_app, has_app_context
 from sqlalchemy import Connection
+from werkzeug.exceptions import ClientDisconnected, HTTPException
+from werkzeug.wrappers import Request
 
 from rowlock.app import App
 from rowlock.databases import Databases, Target, configured
@@ -115,6 +120,49 @@ class Rowlock(App):
             else:
                 with _session_in(db, transaction.sync):
                     yield
+
+
+def as_wsgi(dashboard: Callable[..., Any]) -> Callable[..., Iterable[bytes]]:
+    """Return the dashboard as a WSGI application, to mount it beside a Flask application. It needs `a2wsgi`.
+
+    Args:
+        dashboard: The result of `app.dashboard(…)`.
+    """
+    from a2wsgi import ASGIMiddleware
+
+    from rowlock.web.dashboard import FORM_BYTES
+
+    adapter = cast("Callable[..., Iterable[bytes]]", ASGIMiddleware(dashboard))
+
+    def application(environ: dict[str, Any], start_response: Any) -> Iterable[bytes]:
+        try:
+            environ = _well_formed(environ, FORM_BYTES + 1)  # one more, so that the dashboard refuses a larger form
+        except HTTPException as error:
+            return error(environ, start_response)
+        return adapter(environ, start_response)
+
+    return application
+
+
+def _well_formed(environ: dict[str, Any], max_bytes: int) -> dict[str, Any]:
+    """Return a request that a2wsgi can convert. Raises HTTPException if the body is incomplete or too large.
+
+    a2wsgi fails on a URL or number that it can't decode, and reads forever if a body is shorter than announced.
+    """
+    request = Request(environ)
+    request.max_content_length = max_bytes
+    body = request.get_data()
+    if len(body) < (request.content_length or 0):
+        raise ClientDisconnected
+    paths = {name: environ.get(name, "").encode("latin-1") for name in ("SCRIPT_NAME", "PATH_INFO")}
+    return {
+        **environ,
+        **{name: path.decode("utf-8", "replace").encode().decode("latin-1") for name, path in paths.items()},
+        "QUERY_STRING": quote(request.query_string, safe=punctuation),
+        "SERVER_PORT": str((request.server and request.server[1]) or 0),  # some servers take it from the Host header
+        "CONTENT_LENGTH": str(len(body)),
+        "wsgi.input": BytesIO(body),
+    }
 
 
 @contextmanager

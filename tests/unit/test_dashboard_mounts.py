@@ -82,6 +82,19 @@ assert (cancelled.status_code, cancelled.headers["location"]) == (303, f"/jobs/j
 assert client.get(f"/jobs/jobs/{id}").status_code == 200
 assert app.jobs.get(id).state == "cancelled"
 assert app.audit.list().items[0].by == "ann"
+malformed = [
+    ("GET", {"PATH_INFO": "/jobs/in/\\xff/"}, 404),
+    ("GET", {"QUERY_STRING": "search=\\xff"}, 200),
+    ("GET", {"SERVER_PORT": "x"}, 200),
+    ("POST", {"CONTENT_LENGTH": "x"}, 403),
+    ("POST", {"CONTENT_LENGTH": "9999999"}, 413),
+    ("POST", {"CONTENT_LENGTH": "999"}, 400),
+    ("POST", {"CONTENT_LENGTH": "999", "wsgi.input_terminated": True}, 400),
+]
+for method, environ, status in malformed:
+    path = "/jobs/change" if method == "POST" else "/jobs/jobs"
+    response = client.open(path, method=method, data={**form, "token": token}, environ_overrides=environ)
+    assert response.status_code == status, (environ, response.status_code)
 app.close()
 """
 

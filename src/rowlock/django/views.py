@@ -13,10 +13,10 @@ from django.conf import global_settings, settings
 from django.contrib import admin
 from django.contrib.auth.decorators import login_not_required
 from django.contrib.auth.views import redirect_to_login
-from django.core.exceptions import PermissionDenied
+from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import connections
 from django.db.transaction import non_atomic_requests
-from django.http import HttpResponse
+from django.http import HttpResponse, UnreadablePostError
 from django.urls import NoReverseMatch, is_valid_path, reverse
 from django.views.decorators.csrf import csrf_exempt
 
@@ -68,7 +68,11 @@ def dashboard(request: Any, path: str = "") -> HttpResponse:
         "headers": [(name.encode(), str(value).encode("latin-1", "replace")) for name, value in headers.items()],
         _ACCESS: access,
     }
-    return async_to_sync(_call)(scope, request.body)
+    try:
+        body = request.body
+    except (ValueError, UnreadablePostError):
+        raise BadRequest("The request is incomplete, or its Content-Length isn't a number.") from None
+    return async_to_sync(_call)(scope, body)
 
 
 def _is_staff(request: Any) -> bool:

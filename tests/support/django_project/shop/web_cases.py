@@ -37,6 +37,12 @@ class Permissions(TestCase):  # contract: G3, G6
         self.client.logout()
         self.assertRedirects(self.client.get(self.page), f"/admin/login/?next={self.page}")
 
+    def test_malformed_requests(self):
+        self.grant("view_job")
+        assert self.client.get("/ops/jobs/in/%ff/").status_code == 404
+        assert self.client.get(self.page, QUERY_STRING="a=\xff").status_code == 400
+        assert self.client.get(self.page, CONTENT_LENGTH="x").status_code == 400
+
     def test_dashboard_follows_the_admin_site(self):
         self.grant("view_job")
         assert self.client.get(self.page).status_code == 200
