@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import pytest
 
-from rowlock import App
+from rowlock import App, JobGroup
 from rowlock.errors import NotFound
 from rowlock.store.admin.explain import explain
 from rowlock.store.admin.release import Known
@@ -203,3 +203,32 @@ def test_the_explain_and_release_commands(cli: Callable[..., Result], table: Job
     assert cli("jobs", "release", "--yes", "--json").json == {"count": 1, "conflicts": 0, "dry_run": False}
     assert [row.state for row in table.rows()] == ["pending", "pending", "blocked"]
     assert "'telegram' at all" in cli("jobs", "release", str(other), "--yes").sentence
+
+
+class OldLine(TypedDict):
+    tags: list[str]
+
+
+class NewLine(TypedDict):
+    tags: dict[str, int]
+
+
+@pytest.mark.parametrize("state", ["pending", "blocked"])
+def test_explain_shows_how_the_signature_changed(app_factory: Any, table: JobTable, state: str) -> None:
+    # contract: H4
+    def before(to: str, order: int, lines: list[OldLine], copy: bool = False, same: int = 0) -> None: ...
+    def after(cc: str, order: str | None, lines: list[NewLine], copy: bool, same: int = 0, new: int = 0) -> None: ...
+
+    old, new = JobGroup(), JobGroup()
+    old.job(name="send", max_attempts=1, timeout=5)(before)
+    new.job(name="send", max_attempts=1, timeout=5)(after)
+    id = app_factory(old).declared_jobs["send"].enqueue("ann", 7, []).id
+    if state == "blocked":
+        table.change(id, state=state, error_category="schema_mismatch", finished_at=table.now())
+    assert app_factory(new).jobs.explain(id).facts["signature_changes"] == [
+        "'to' was removed",
+        "'cc' was added",
+        "'copy' is now required",
+        "'lines.tags' changed from list[str] to dict[str, int]",
+        "'order' changed from int to str | None",
+    ]

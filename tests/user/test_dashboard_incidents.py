@@ -149,6 +149,7 @@ def test_a_deploy_changed_a_signature(deploy: Deploy, ann: Operator) -> None:  #
         ann.sees("accepts=")
         ann.clicks("No worker knows the signature of 2 due jobs")
         ann.finds_cause("'mail.send' with .* signature")
+        ann.sees("'recipient' was removed, 'recipients' was added")
     fixed.job(name="mail.send", accepts=[upgrade])(send)
     with fixed.worker_thread():
         wait_for(new, "succeeded", 2)

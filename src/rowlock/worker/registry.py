@@ -230,7 +230,13 @@ class KnownVersions(Mapping[JobVersion, Known]):
             raise KeyError(version)
         covers = self._db.writes_alone and job.has_handler and job.transactional
         lease_ms = round(lease_of(job, self._lease, self._db).total_seconds() * 1000) if covers else None
-        return Known(tuple(job.names), lease_ms, runs=job.has_handler, timeout_max_ms=self._timeout_max_ms)
+        return Known(
+            tuple(job.names),
+            lease_ms,
+            runs=job.has_handler,
+            timeout_max_ms=self._timeout_max_ms,
+            schema=job._parameters.schema,
+        )
 
     def __iter__(self) -> Iterator[JobVersion]:
         return iter(self._versions)

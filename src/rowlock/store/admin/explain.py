@@ -12,6 +12,7 @@ from sqlalchemy import Row, and_, func, or_, select
 from sqlalchemy.engine import Connection
 
 from rowlock.model.durations import about
+from rowlock.model.payload.signature_changes import signature_changes
 from rowlock.model.problems import command_hint
 from rowlock.model.settlement import ErrorCategory, State
 from rowlock.store import payload_schemas, schema
@@ -110,6 +111,9 @@ def explain(
     else:
         answer = _ended(db, record, versions)
     notes = [_cancel_clause(asked)] if record.state is State.RUNNING and asked is not None else []
+    if record.state in {State.PENDING, State.BLOCKED} and (changes := _signature_changes(db, record, versions)):
+        notes.append(f"in this program's signature, {', '.join(changes)}")
+        answer.facts["signature_changes"] = changes
     if record.state is State.PENDING and record.expires_at is not None and record.expires_at > now:
         notes.append(f"it expires at {_time(record.expires_at)}")
         answer.facts["expires_at"] = record.expires_at
@@ -217,6 +221,15 @@ def _unknown(record: JobRecord, versions: KnownVersions, unseen_for: timedelta |
         f"earlier signature to the job's accepts=…"
     )
     return [f"this program knows job {record.job!r} with another signature", advice]
+
+
+def _signature_changes(db: SqlContext, record: JobRecord, versions: KnownVersions) -> list[str]:
+    """Return how the declared signature differs from the job's stored one, if this application can't read that."""
+    stored = db.payload_schemas.get(record.fingerprint)
+    if stored is None or JobVersion(record.job, record.fingerprint) in versions:
+        return []
+    present = next((versions[each].schema for each in versions if each.job == record.job), None)
+    return [] if present is None else signature_changes(stored, present)
 
 
 def _period(unseen_for: timedelta | None) -> str:

@@ -33,6 +33,8 @@ class Known(NamedTuple):
     runs: bool = True
     """Whether this application has the job's handler."""
     timeout_max_ms: int = JobSettings().timeout_max_ms
+    schema: str | None = None
+    """The payload schema of the job's present signature."""
 
 
 KnownVersions = Mapping[JobVersion, Known]
