@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from support.databases import Database, new_name
-from support.django_site import DRIVERS, Site
+from support.django_site import DRIVERS, Site, all_drivers
 
 pytestmark = [pytest.mark.rest, pytest.mark.timeout(300)]
 
@@ -261,6 +261,87 @@ def test_open_atomic_block_does_not_swallow_later_writes(database: Database, tmp
         """,
         migrate=True,
     )
+
+
+OPEN_TRANSACTIONS = """
+from django.db import connection
+
+def execute(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+def driver_autocommit_off():
+    if connection.vendor == "mysql":
+        return execute("SET autocommit = 0")
+    connection.ensure_connection()
+    setattr(connection.connection, *(("isolation_level", "") if connection.vendor == "sqlite" else ("autocommit", False)))
+
+STEPS = {
+    "begin": lambda: execute("/* raw */ begin"),
+    "commit": lambda: execute("COMMIT"),
+    "atomic": lambda: transaction.atomic().__enter__(),
+    "off": lambda: transaction.set_autocommit(False),
+    "driver-off": driver_autocommit_off,
+    "raise": lambda: 1 / 0,
+}
+
+@task(max_attempts=1)
+def steps(script):
+    for step in script.split():
+        STEPS.get(step, lambda: Note.objects.create(text=step))()
+
+@task(max_attempts=1)
+async def asteps(script):
+    await sync_to_async(steps.func)(script)
+
+@task(max_attempts=1, transactional=True)
+def steps_on_commit(script):
+    transaction.on_commit(lambda: steps.func(script))
+"""
+
+
+@all_drivers
+def test_open_transaction_does_not_swallow_writes(database: Database, driver: str, tmp_path: Path) -> None:
+    # contract: G2
+    settings = "OPTIONS['SETTINGS'] = {'job': {'workers': 1}}; DB['CONN_MAX_AGE'] = None"
+    site = Site(tmp_path, database.url, driver, settings)
+    with (site.folder / "shop/tasks.py").open("a") as file:
+        file.write(OPEN_TRANSACTIONS)
+    site.run(
+        """
+        from rowlock.errors import TransactionMisuse
+
+        with app.worker_thread():
+            for task, script, errors in [
+                (tasks.steps, "begin lost", [TransactionMisuse]),
+                (tasks.steps, "begin lost raise", [ZeroDivisionError]),
+                (tasks.steps, "begin kept commit", []),
+                (tasks.steps, "off lost", [TransactionMisuse]),
+                (tasks.steps, "driver-off lost", [TransactionMisuse]),
+                (tasks.steps, "driver-off kept commit", []),
+                (tasks.asteps, "begin lost", [TransactionMisuse]),
+                (tasks.asteps, "atomic lost", [TransactionMisuse]),
+                (tasks.steps_on_commit, "begin lost", []),
+            ]:
+                result, later = task.enqueue(script), tasks.write.enqueue("later")
+                assert [each.exception_class for each in finished(result).errors] == errors, script
+                assert finished(later).errors == []
+                assert texts() == ["kept"] * ("kept" in script) + ["later"], script
+                Note.objects.all().delete()
+        """,
+        migrate=True,
+    )
+
+
+@pytest.mark.parametrize(("importer", "words"), [("shop/models.py", "(rowlock.E001)"), ("urls.py", "SettingsError")])
+def test_missing_app_fails_the_check(importer: str, words: str, tmp_path: Path) -> None:  # contract: G5
+    site = Site(tmp_path, "sqlite:///site.db", settings="INSTALLED_APPS = ['shop']")
+    declared = "try: from django.tasks import task\nexcept ImportError: from django_tasks import task\n"
+    (site.folder / "urls.py").write_text("urlpatterns = []")
+    (site.folder / importer).write_text(f"{declared}@task\ndef work(): pass\nurlpatterns = []")
+    output = site.manage("check", code=1)
+    assert words in output
+    assert '"rowlock.django" to INSTALLED_APPS' in output
 
 
 ASYNC_CALLS = """

@@ -10,6 +10,7 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.core.signals import setting_changed
 from django.db import connections
+from django.db.backends.signals import connection_created
 from sqlalchemy import Connection
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
 from typing_extensions import override
@@ -18,11 +19,11 @@ from rowlock.app import App
 from rowlock.connections import Async, Sync
 from rowlock.databases import Databases
 from rowlock.declare.group import JobGroup
-from rowlock.django import registry, results
+from rowlock.django import begin_watch, registry, results
 from rowlock.django.config import Config, get_config
 from rowlock.django.database import DjangoDatabase
 from rowlock.django.databases import DjangoDatabases
-from rowlock.django.middleware import atomic_guard
+from rowlock.django.middleware import transaction_guard
 from rowlock.django.runner import TaskRunner, silence_duplicate_logs
 from rowlock.django.shared_database import SharedDatabase
 from rowlock.django.task_job import TaskJob
@@ -198,6 +199,7 @@ class DjangoApp(App):
             # Without this, each thread's stale connection would fail one task after a database restart.
             entry["CONN_HEALTH_CHECKS"] = True
         self.database.vendor.configure_for_worker(entries[self.database.alias])
+        connection_created.connect(begin_watch.install)
 
     def _django_connections(self, ctx: Context) -> Any:
         job = self.declared_jobs.get(ctx.job) or next(each for each in self.subscriptions if each.name == ctx.job)
@@ -205,7 +207,7 @@ class DjangoApp(App):
 
     @contextmanager
     def _sync_attempt(self) -> Generator[None]:
-        with self.database.attempt_scope(), atomic_guard():
+        with self.database.attempt_scope(), transaction_guard():
             yield
 
     def drain_if_test(self) -> bool:

@@ -15,6 +15,7 @@ from rowlock.django import registry
 from rowlock.django.application import get_app
 from rowlock.django.arguments import to_json_value
 from rowlock.django.compat import BaseTaskBackend, TaskResultDoesNotExist, signals
+from rowlock.django.config import require_installed
 from rowlock.django.task import Task
 from rowlock.django.task_job import TaskJob, new_result
 from rowlock.errors import NotFound
@@ -33,6 +34,8 @@ class Backend(BaseTaskBackend):
     def validate_task(self, task: Any) -> None:
         """Check a task, and register it by name. Django calls this for each `@task`. Raises `InvalidTask`."""
         super().validate_task(task)
+        if apps.ready:  # if the URLconf imports the first task, Django has already chosen its checks without ours
+            require_installed()
         registry.register(task)
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:

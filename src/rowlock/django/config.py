@@ -76,11 +76,16 @@ class Config(NamedTuple):
         return Settings.load({**given, "database": database}).with_errors(self.options.get("ERRORS"))
 
 
+def require_installed() -> None:
+    """Raise `SettingsError` if `INSTALLED_APPS` doesn't have Rowlock."""
+    if not any(name.startswith("rowlock.django") for name in settings.INSTALLED_APPS):
+        raise SettingsError('Rowlock is not installed in this project; add "rowlock.django" to INSTALLED_APPS')
+
+
 @cache
 def get_config() -> Config:
     """Return the configuration. Raises `SettingsError`."""
-    if not any(name.startswith("rowlock.django") for name in settings.INSTALLED_APPS):
-        raise SettingsError('Rowlock is not installed in this project; add "rowlock.django" to INSTALLED_APPS')
+    require_installed()
     backends: dict[str, BackendConfig] = {}
     merged: dict[str, Any] = {}
     for alias, entry in getattr(settings, "TASKS", {}).items():

@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from rowlock.django.connection import BorrowedConnection, django_errors
 from rowlock.django.dialects import vendor_of
-from rowlock.django.middleware import async_connections, atomic_guard, sync_connections
+from rowlock.django.middleware import async_connections, transaction_guard, sync_connections
 from rowlock.django.transaction import AtomicTransaction
 from rowlock.errors import SettingsError
 from rowlock.features.installed import FEATURES
@@ -151,7 +151,7 @@ class DjangoDatabase(Database):
 
     def _begin_atomic(self, source: Any, block: ExitStack) -> AtomicTransaction:
         wrapper = self.wrapper
-        block.enter_context(atomic_guard())  # for the `on_commit` callbacks
+        block.enter_context(transaction_guard())  # for the `on_commit` callbacks
         try:
             block.enter_context(self._atomic())
             conn = self.borrow()

@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy import URL, Engine, create_engine
 from typing_extensions import override
 
+from rowlock.django import begin_watch
 from rowlock.errors import UnsupportedDatabase
 from rowlock.store import sockets
 from rowlock.store.dialects.connector import CONNECT_TIMEOUT_S
@@ -60,6 +61,14 @@ class Vendor:
 
     def before_task(self, raw: Any) -> None:
         """Prepare Django's driver connection for a transactional task."""
+
+    def autocommits(self, raw: Any) -> bool:
+        """Return whether a driver connection is in autocommit mode, without a query."""
+        raise NotImplementedError
+
+    def in_transaction(self, wrapper: Any, has_raised: bool) -> bool:
+        """Return whether a task has left a transaction open. This sends no query after an ordinary task."""
+        raise NotImplementedError
 
     def is_in_memory(self, wrapper: Any) -> bool:
         """Return whether only Django's connection can reach the database."""
@@ -127,6 +136,14 @@ class PostgreSQL(Vendor):
         return cursor
 
     @override
+    def autocommits(self, raw: Any) -> bool:
+        return raw.autocommit
+
+    @override
+    def in_transaction(self, wrapper: Any, has_raised: bool) -> bool:
+        return wrapper.connection.info.transaction_status in (2, 3)  # libpq's INTRANS and INERROR
+
+    @override
     def warning(self, entry: dict[str, Any]) -> tuple[str, str] | None:
         level = getattr(entry["OPTIONS"].get("isolation_level"), "name", None)
         if level not in ("REPEATABLE_READ", "SERIALIZABLE"):
@@ -158,6 +175,24 @@ class MySQL(Vendor):
         if hasattr(raw, "fileno"):  # mysqlclient
             sockets.remember(raw)
 
+    @override
+    def autocommits(self, raw: Any) -> bool:
+        return raw.get_autocommit()
+
+    @override
+    def in_transaction(self, wrapper: Any, has_raised: bool) -> bool:
+        raw = wrapper.connection
+        # The watch doesn't see `callproc`, and a procedure that fails leaves its transaction open.
+        if not (begin_watch.may_have_begun(wrapper) or has_raised) and self.autocommits(raw):
+            return False
+        try:
+            with closing(raw.cursor()) as cursor:
+                cursor.execute("SET TRANSACTION READ WRITE")  # only MariaDB has @@in_transaction
+        except wrapper.Database.Error as error:
+            return error.args[:1] == (1568,)  # "... while a transaction is in progress"
+        raw.rollback()  # resets the access mode of the next transaction
+        return False
+
 
 class SQLite(Vendor):
     """SQLite, in a file or in memory."""
@@ -173,6 +208,14 @@ class SQLite(Vendor):
     @override
     def target(self, wrapper: Any) -> Target:
         return self.url(wrapper)
+
+    @override
+    def autocommits(self, raw: Any) -> bool:
+        return raw.isolation_level is None
+
+    @override
+    def in_transaction(self, wrapper: Any, has_raised: bool) -> bool:
+        return wrapper.connection.in_transaction
 
     @override
     def is_in_memory(self, wrapper: Any) -> bool:
@@ -200,14 +243,14 @@ class SQLite(Vendor):
         )
 
 
-_VENDORS = {"postgresql": PostgreSQL(), "mysql": MySQL(), "sqlite": SQLite()}
+VENDORS = {"postgresql": PostgreSQL(), "mysql": MySQL(), "sqlite": SQLite()}
 
 
 def vendor_of(wrapper: Any) -> Vendor:
     """Return the vendor of a Django connection. Raises `UnsupportedDatabase`."""
-    if wrapper.vendor not in _VENDORS:
+    if wrapper.vendor not in VENDORS:
         raise UnsupportedDatabase(
             f"DATABASES[{wrapper.alias!r}] uses {wrapper.settings_dict['ENGINE']}, which Rowlock doesn't support; "
             f"name a PostgreSQL, MySQL, MariaDB or SQLite database in the option DATABASE"
         )
-    return _VENDORS[wrapper.vendor]
+    return VENDORS[wrapper.vendor]

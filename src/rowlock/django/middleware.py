@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Generator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import Any
 
 import django.db
 from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
+from rowlock.django.dialects import VENDORS
 from rowlock.errors import TransactionMisuse
 
 
@@ -24,35 +26,85 @@ def sync_connections() -> Generator[None]:
 
 @asynccontextmanager
 async def async_connections() -> AsyncGenerator[None]:
-    """Give the block its own thread for ORM calls. By default, all async tasks would share a single thread."""
+    """Give the block its own thread for ORM calls. By default, all async tasks would share a single thread.
+
+    Raises `TransactionMisuse` like `transaction_guard`.
+    """
+    has_raised = True
     async with ThreadSensitiveContext():
         try:
             yield
+            has_raised = False
         finally:
-            await sync_to_async(connections.close_all)()
+            error = await sync_to_async(_close_all)(has_raised)
+    if error is not None:
+        raise error
 
 
 @contextmanager
-def atomic_guard() -> Generator[None]:
-    """Roll back each `atomic()` that the block leaves open, and raise `TransactionMisuse` unless the block raises.
+def transaction_guard() -> Generator[None]:
+    """Roll back each transaction that the block leaves open, and raise `TransactionMisuse` unless the block raises.
 
-    Otherwise later tasks on this thread would succeed inside a transaction that never commits.
+    Otherwise this task and later ones on its thread would succeed inside a transaction that never commits.
     """
-    depths = {wrapper.alias: len(wrapper.atomic_blocks) for wrapper in connections.all(initialized_only=True)}
-    error = None
+    depths = {
+        wrapper.alias: len(wrapper.atomic_blocks)
+        for wrapper in connections.all(initialized_only=True)
+        if wrapper.connection is not None and not wrapper.autocommit
+    }
+    has_raised = True
     try:
         yield
+        has_raised = False
     finally:
-        for wrapper in connections.all(initialized_only=True):
-            for block in reversed(wrapper.atomic_blocks[depths.get(wrapper.alias, 0) :]):
-                error = TransactionMisuse(
-                    f"an atomic() block on DATABASES[{wrapper.alias!r}] was left open, so its writes are rolled back; "
-                    f"exit it before you return, and close any generator that yields inside it"
-                )
-                with suppress(django.db.Error):  # Django closes a connection that it can't roll back
-                    block.__exit__(type(error), error, None)
+        error = _roll_back(depths, has_raised)
     if error is not None:
         raise error
+
+
+def _roll_back(depths: Mapping[str, int], has_raised: bool) -> TransactionMisuse | None:
+    """Roll back this thread's open transactions, and return the error to report, if any.
+
+    `depths` has the connections that were in a transaction before, each with its number of `atomic()` blocks.
+    """
+    error = None
+    for wrapper in connections.all(initialized_only=True):
+        for block in reversed(wrapper.atomic_blocks[depths.get(wrapper.alias, 0) :]):
+            error = TransactionMisuse(
+                f"an atomic() block on DATABASES[{wrapper.alias!r}] was left open, so its writes are rolled back; "
+                f"exit it before you return, and close any generator that yields inside it"
+            )
+            with suppress(django.db.Error):  # Django closes a connection that it can't roll back
+                block.__exit__(type(error), error, None)
+        if wrapper.alias not in depths and _end_manual_transaction(wrapper, has_raised):
+            error = TransactionMisuse(
+                f"a transaction on DATABASES[{wrapper.alias!r}] was left open, so its writes are rolled back; "
+                f"commit it before you return, or use atomic() instead of BEGIN or set_autocommit(False)"
+            )
+    return error
+
+
+def _end_manual_transaction(wrapper: Any, has_raised: bool) -> bool:
+    """Close a connection that is in a transaction or has autocommit off. Return whether it was in a transaction."""
+    raw, vendor = wrapper.connection, VENDORS.get(wrapper.vendor)
+    if raw is None or vendor is None or not wrapper.settings_dict["AUTOCOMMIT"]:
+        return False
+    is_open = False
+    with suppress(django.db.Error, wrapper.Database.Error):  # a broken connection has no transaction
+        is_open = vendor.in_transaction(wrapper, has_raised)
+        if is_open or not vendor.autocommits(raw):
+            try:
+                wrapper.rollback()  # Django never closes an in-memory database
+            finally:
+                wrapper.close()  # psycopg2's rollback ignores a raw BEGIN
+    return is_open
+
+
+def _close_all(has_raised: bool) -> TransactionMisuse | None:
+    try:
+        return _roll_back({}, has_raised)
+    finally:
+        connections.close_all()
 
 
 def _close_old_connections() -> None:

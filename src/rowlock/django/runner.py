@@ -15,7 +15,7 @@ from rowlock.django import results
 from rowlock.django.compat import TaskContext, TaskResultStatus, signals
 from rowlock.django.config import get_config
 from rowlock.django.database import DjangoDatabase
-from rowlock.django.middleware import atomic_guard
+from rowlock.django.middleware import transaction_guard
 from rowlock.django.task_job import CallInfo, TaskJob, django_time
 from rowlock.model.settings.settings import Settings
 from rowlock.model.settlement import State
@@ -137,7 +137,7 @@ class TaskRunner:
         with self._app.database.attempt_scope():
             for event, result in batch:
                 try:
-                    with atomic_guard():
+                    with transaction_guard():
                         self._send_finished(event, result)
                 except BaseException as error:  # noqa: BLE001 - not even a receiver's SystemExit may stop the worker
                     log_failure(error, "job %s (%r): can't send the signal task_finished", event.id, event.job)
