@@ -83,7 +83,7 @@ class Diagnosis:
         yield Problem(
             ProblemKind.NO_WORKERS,
             "No worker is running" + (f", and {_are(due, 'job')} due" if due else ""),
-            "Start one with `rowlock run`. If one should be running, its log says why it stopped.",
+            f"Start one with `{self._db.program} run`. If one should be running, its log says why it stopped.",
             needs_attention=abandoned or any(self._older(each.oldest, GRACE) for each in waiting),
             count=due,
         )
@@ -195,7 +195,7 @@ class Diagnosis:
             by_job = Counter[str | None]()
             for each in groups:
                 by_job.update({each.job: each.count, None: each.count})
-            advice = "Fix the cause. Then `rowlock jobs run-now` skips the rest of the back-off."
+            advice = f"Fix the cause. Then `{self._db.program} jobs run-now` skips the rest of the back-off."
             is_high = any(_is_high(count, self._attempts(job)[1]) for job, count in by_job.items())
             yield replace(_of_groups(ProblemKind.RETRYING, groups, advice), needs_attention=is_high)
 

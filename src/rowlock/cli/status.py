@@ -38,29 +38,29 @@ def status(
     """
     with closing(application(app)) as loaded_app:
         found = loaded_app.status(database=database, max_wait=max_wait)
-        several = len(loaded_app.databases) > 1
+        several, program = len(loaded_app.databases) > 1, loaded_app._program
     if json:
-        problems = [asdict(each) | {"command": _command(each, app)} for each in found.problems]
+        problems = [asdict(each) | {"command": _command(program, each, app)} for each in found.problems]
         databases = [{name: getattr(each, name) for name in ("name", *COUNTS)} for each in found.databases]
         output.document({"needs_attention": found.needs_attention, "problems": problems, "databases": databases})
     else:
-        _print(found, app, several=several)
+        _print(found, program, app, several=several)
     if found.needs_attention:
         raise typer.Exit(1)
 
 
-def _command(problem: Problem, app: str | None) -> str | None:
-    return shlex.join(["rowlock", *problem.command, *([app] if app else [])]) if problem.command else None
+def _command(program: str, problem: Problem, app: str | None) -> str | None:
+    return f"{program} {shlex.join([*problem.command, *([app] if app else [])])}" if problem.command else None
 
 
-def _print(found: Status, app: str | None, *, several: bool) -> None:
+def _print(found: Status, program: str, app: str | None, *, several: bool) -> None:
     if not found.needs_attention:
         output.line("Nothing needs attention.\n")
     for each in found.problems:
         label, where = "PROBLEM" if each.needs_attention else "notice", f"[{each.database}] " if several else ""
         output.line(output.readable(f"{label:9}{where}{each.summary}"))
         output.line(output.readable(f"{'':9}{each.advice}"))
-        if command := _command(each, app):
+        if command := _command(program, each, app):
             output.line(output.readable(f"{'':9}$ {command}"))
         output.line("")
     if rows := [(each.name, *(f"{getattr(each, name):,}" for name in COUNTS)) for each in found.databases]:

@@ -28,6 +28,7 @@ def workers(app: Application = None, database: DatabaseOption = None, json: Json
     """
     with closing(application(app)) as loaded_app:
         found = loaded_app.workers.list(database=database)
+        program = loaded_app._program
     if json:
         output.document([asdict(each) for each in found])
         return
@@ -44,7 +45,7 @@ def workers(app: Application = None, database: DatabaseOption = None, json: Json
     ]
     output.table(("worker", "state", "started", "version", "slots", "running"), rows)
     if not rows:
-        typer.echo("No worker is running. `rowlock run` starts one.")
+        typer.echo(f"No worker is running. `{program} run` starts one.")
 
 
 def _counts(numbers: Mapping[str, int]) -> str:

@@ -36,6 +36,8 @@ T = TypeVar("T")
 class DjangoDatabase(Database):
     """The Django database `alias`. With `url`, Rowlock's own connections use that address instead."""
 
+    program = "manage.py rowlock"
+    full_errors_option = 'OPTIONS["ERRORS"] = "full"'
     wrong_database_advice = "the option URL in TASKS must lead to the same database as DATABASES"
     signal_pause_s = 0.02
     """The pause between two batches of `task_finished` signals. Each batch costs a thread switch."""

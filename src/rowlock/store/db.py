@@ -31,7 +31,10 @@ class SqlContext:
     PgBouncer. Raises `UnsupportedDatabase`.
     """
 
+    # How hints name commands and options. A framework's database overrides these.
+    program = "rowlock"
     migrate_advice = "run `rowlock migrate`, or app.migrate()"
+    full_errors_option = 'App(errors="full")'
 
     def __init__(
         self, name: str, url: URL, *, clock: Clock = SYSTEM, wait_ms: int = 2_000, pooler: bool = False

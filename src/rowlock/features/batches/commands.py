@@ -32,14 +32,15 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
     """
     with closing(application_for(app, database)) as loaded_app:
         batch = loaded_app.batches.get(id, database=database)
+        program = loaded_app._program
     if json:
         output.document(asdict(batch))
         return
-    output.line(output.readable(_sentence(batch, database)) + "\n")
+    output.line(output.readable(_sentence(batch, program, database)) + "\n")
     output.table(("field", "value"), [(name, cell(value)) for name, value in asdict(batch).items()])
 
 
-def _sentence(batch: BatchStatus, database: str | None) -> str:
+def _sentence(batch: BatchStatus, program: str, database: str | None) -> str:
     if batch.ended_at is not None:
         return f"batch {batch.id} has ended, and job {batch.callback_id} ({batch.job!r}) was enqueued"
     left = batch.waiting + batch.blocked
@@ -48,5 +49,5 @@ def _sentence(batch: BatchStatus, database: str | None) -> str:
     count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"
     return (
         f"batch {batch.id} is open: {count} ended, for example {batch.waits_for}; "
-        f"{command_hint(database, 'jobs', 'explain', batch.waits_for)}"
+        f"{command_hint(program, database, 'jobs', 'explain', batch.waits_for)}"
     )

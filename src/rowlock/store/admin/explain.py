@@ -33,7 +33,6 @@ HIDDEN = "(hidden)"
 MAX_BEFORE = 1_000
 SOON = timedelta(seconds=5)
 """A worker with a free slot is expected to claim a due job within this time."""
-_NO_TEXT = "; the exception's text isn't kept, but App(errors=\"full\") keeps it next time"
 
 
 class Reason(StrEnum):
@@ -149,25 +148,27 @@ def _pending(
     unknown = [] if here else _unknown(record, versions, announced and now - announced, unknown_ms)
     if record.run_at > now:
         summary = f"it is not due before {_time(record.run_at)}, in {about(record.run_at - now)}"
-        clauses = [summary, *_after_failure(record), *unknown]
+        clauses = [summary, *_after_failure(db, record), *unknown]
         return _Answer(Reason.NOT_DUE, clauses, {"until": record.run_at, **_failure(record)})
     since = paused_since(conn, record.queue)
     if since is not None:
         summary = f"it is due, and its queue {record.queue!r} has been paused since {_time(since)}"
         facts = {"due_since": record.run_at, "queue": record.queue, "paused_at": since}
-        return _Answer(Reason.PAUSED, [summary], facts, "; " + command_hint(db.name, "queues", "resume", record.queue))
+        resume = command_hint(db.program, db.name, "queues", "resume", record.queue)
+        return _Answer(Reason.PAUSED, [summary], facts, f"; {resume}")
     facts = {"due_since": record.run_at, "known_here": here, "announced_at": announced}
     if unknown:
         why, advice = unknown
         return _Answer(Reason.NO_PROGRAM, [f"it is due, but {why}", advice], {**facts, "unknown_ms": unknown_ms})
+    start = f"start `{db.program} run`"
     if not has_worker:
         period = _period(announced and now - announced)
         summary = f"it is due, but no worker has said {period} that it knows job {record.job!r}"
-        return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run`"], facts)
+        return _Answer(Reason.NO_WORKER, [summary, start], facts)
     served = serving(conn, db, record.queue)
     if served == []:
         summary = f"it is due, but no worker is running that serves queue {record.queue!r}"
-        return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run`"], {**facts, "queue": record.queue})
+        return _Answer(Reason.NO_WORKER, [summary, start], {**facts, "queue": record.queue})
     if held := _limited(conn, db, record):
         return held._replace(facts=facts | held.facts)
     facts["queue"] = record.queue
@@ -185,12 +186,12 @@ def _pending(
             f"it is due, and workers of queue {record.queue!r} have free slots, so none of them seems to know job "
             f"{record.job!r}"
         )
-        return _Answer(Reason.NO_WORKER, [summary, "start `rowlock run` with its program"], facts)
+        return _Answer(Reason.NO_WORKER, [summary, f"{start} with its program"], facts)
     summary = (
         f"it is due, and waits until a running worker has a free slot for queue {record.queue!r}: "
         f"{_jobs_ahead(before)} before it"
     )
-    clauses = [summary] if served else [summary, "if no worker runs, start `rowlock run`"]
+    clauses = [summary] if served else [summary, f"if no worker runs, {start}"]
     return _Answer(Reason.WAITING, clauses, {**facts, "before": before})
 
 
@@ -277,13 +278,15 @@ def _ended(db: SqlContext, record: JobRecord, versions: KnownVersions) -> _Answe
         case State.CANCELLED:
             return _Answer(Reason.CANCELLED, [f"it was cancelled{at}"], facts)
         case State.DEAD:
-            summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_error_clause(record)}"
-            hint = f"; {command_hint(db.name, 'jobs', 'replay', record.id)}, or purge it"
+            summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_error_clause(db, record)}"
+            hint = f"; {command_hint(db.program, db.name, 'jobs', 'replay', record.id)}, or purge it"
             return _Answer(Reason.DEAD, [summary], {**facts, **_failure(record)}, hint)
         case _:
             remedies, advice = _remedy(record, versions)
             summary = f"it was blocked{at} as {record.error_category}, and lost no attempt"
-            hint = f": {command_hint(db.name, 'jobs', 'release', record.id)}" if "release" in remedies else ""
+            hint = (
+                f": {command_hint(db.program, db.name, 'jobs', 'release', record.id)}" if "release" in remedies else ""
+            )
             return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 
 
@@ -320,20 +323,21 @@ def _failure(record: JobRecord) -> dict[str, object]:
     return {name: value for name, value in facts.items() if value is not None}
 
 
-def _after_failure(record: JobRecord) -> list[str]:
+def _after_failure(db: SqlContext, record: JobRecord) -> list[str]:
     if not record.error_category:
         return []
     if not record.attempt:  # the job was replayed, so the error predates the replay
-        return [f"before it was replayed it ended{_error_clause(record)}"]
-    return [f"attempt {record.attempt} of {record.max_attempts} ended{_error_clause(record)}"]
+        return [f"before it was replayed it ended{_error_clause(db, record)}"]
+    return [f"attempt {record.attempt} of {record.max_attempts} ended{_error_clause(db, record)}"]
 
 
-def _error_clause(record: JobRecord) -> str:
+def _error_clause(db: SqlContext, record: JobRecord) -> str:
     parts = [part for part in (record.error_category, record.error_class, record.error_summary) if part]
     if not parts:
         return ""
     place = f", at {record.error_location}" if record.error_location else ""
-    return f" ({': '.join(parts)}{place}){_NO_TEXT if record.error_class and not record.error_summary else ''}"
+    no_text = f"; the exception's text isn't kept, but {db.full_errors_option} keeps it next time"
+    return f" ({': '.join(parts)}{place}){no_text if record.error_class and not record.error_summary else ''}"
 
 
 def _time(when: datetime) -> str:

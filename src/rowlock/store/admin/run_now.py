@@ -39,7 +39,8 @@ class RunNow(Change):
     @override
     def why_not(self, row: Any) -> str | None:
         if row.state == State.PENDING and self.db.dialect.from_db(row.run_at) <= self._now:
-            return f"it is due already; {command_hint(self.db.name, 'jobs', 'explain', row.id)} says what it waits for"
+            explain = command_hint(self.db.program, self.db.name, "jobs", "explain", row.id)
+            return f"it is due already; {explain} says what it waits for"
         return super().why_not(row)
 
     @override

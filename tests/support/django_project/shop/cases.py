@@ -9,7 +9,7 @@ from datetime import date, timedelta
 import pytest
 from django.conf import settings
 from django.core.checks import run_checks
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import IntegrityError, connection, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 from django.utils import timezone
@@ -198,6 +198,18 @@ class Tasks(TestCase):  # contract: G1
             tasks.task(unlisted).using(queue_name="other").enqueue()
         assert "IMPORTS" in logs.output[0]
         assert "QUEUES" in logs.output[1]
+
+    def test_hints_name_manage_py_and_options(self):  # contract: G3
+        failed = finished(tasks.break_query.enqueue(), allow_failures=True)
+        out = io.StringIO()
+        for command in (("jobs", "explain", failed.id), ("jobs", "explain", tasks.echo.enqueue().id), ("workers",)):
+            call_command("rowlock", *command, stdout=out)
+        with suppress(CommandError):
+            call_command("rowlock", "status", stdout=out)
+        said = " ".join(out.getvalue().split())
+        for hint in ('OPTIONS["ERRORS"]', "`manage.py rowlock jobs replay", "$ manage.py rowlock jobs"):
+            assert hint in said, said
+        assert "`rowlock" not in said
 
     def test_commands(self):  # contract: G3
         tasks.echo.enqueue()

@@ -8,6 +8,7 @@ from django.contrib.auth.models import Permission, User
 from django.test import TestCase
 
 from rowlock.django import app
+from rowlock.django.testing import drain
 from shop import tasks
 
 LIST = "/admin/rowlock/job/"
@@ -42,6 +43,13 @@ class Permissions(TestCase):  # contract: G3, G6
         assert self.client.get("/ops/jobs/in/%ff/").status_code == 404
         assert self.client.get(self.page, QUERY_STRING="a=\xff").status_code == 400
         assert self.client.get(self.page, CONTENT_LENGTH="x").status_code == 400
+
+    def test_hints_name_manage_py_and_options(self):
+        self.grant("view_job")
+        self.assertContains(self.client.get("/ops/jobs/workers"), "<code>manage.py rowlock run</code>")
+        id = tasks.fail.enqueue().id
+        drain(allow_failures=True)
+        self.assertContains(self.client.get(f"/ops/jobs/jobs/{id}"), "<code>OPTIONS[&#34;ERRORS&#34;]")
 
     def test_dashboard_follows_the_admin_site(self):
         self.grant("view_job")
