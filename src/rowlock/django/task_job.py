@@ -46,9 +46,12 @@ class CallInfo(msgspec.Struct, omit_defaults=True):
     def read(cls, headers: Mapping[str, str]) -> CallInfo:
         """Decode the job's "django" header. Return defaults if it is invalid, or missing as in scheduled jobs."""
         try:
-            return msgspec.json.decode(headers.get(HEADER, "{}"), type=cls)
-        except msgspec.MsgspecError:
+            info = msgspec.json.decode(headers.get(HEADER, "{}"), type=cls)
+            for moment in (info.enqueued_at, info.run_after):
+                django_time(moment)  # overflows at the ends of the calendar
+        except (msgspec.MsgspecError, OverflowError):
             return cls()
+        return info
 
 
 class TaskJob:

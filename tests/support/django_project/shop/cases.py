@@ -192,6 +192,14 @@ class Tasks(TestCase):  # contract: G1
                 cursor.execute("UPDATE rowlock_job SET headers = %s", [json.dumps({"django": header})])
             assert (finished(result).return_value, tasks.echo.get_result(result.id).task.priority) == (1, 0)
 
+    @override_settings(USE_TZ=False)
+    def test_header_time_without_a_local_time_is_ignored(self):
+        result = tasks.echo.enqueue(1)
+        with connection.cursor() as cursor:
+            header = json.dumps({"django": '{"run_after": "9999-12-31T23:00:00Z"}'})
+            cursor.execute("UPDATE rowlock_job SET headers = %s", [header])
+        assert finished(result).return_value == 1
+
     def test_warnings_for_unserved_tasks(self):
         any_queue = override_settings(TASKS={"default": {"BACKEND": "rowlock.django.Backend", "QUEUES": []}})
         with any_queue, self.assertLogs("rowlock") as logs:
