@@ -274,7 +274,8 @@ def driver_autocommit_off():
     if connection.vendor == "mysql":
         return execute("SET autocommit = 0")
     connection.ensure_connection()
-    setattr(connection.connection, *(("isolation_level", "") if connection.vendor == "sqlite" else ("autocommit", False)))
+    name, value = ("isolation_level", "") if connection.vendor == "sqlite" else ("autocommit", False)
+    setattr(connection.connection, name, value)
 
 STEPS = {
     "begin": lambda: execute("/* raw */ begin"),
@@ -297,6 +298,17 @@ async def asteps(script):
 @task(max_attempts=1, transactional=True)
 def steps_on_commit(script):
     transaction.on_commit(lambda: steps.func(script))
+
+@task(max_attempts=1)
+def call_procedure():
+    with connection.cursor() as cursor:
+        cursor.callproc("fails")
+
+@task
+def session_status():
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW SESSION STATUS LIKE 'Questions'")
+        return int(cursor.fetchone()[1])
 """
 
 
@@ -328,6 +340,13 @@ def test_open_transaction_does_not_swallow_writes(database: Database, driver: st
                 assert finished(later).errors == []
                 assert texts() == ["kept"] * ("kept" in script) + ["later"], script
                 Note.objects.all().delete()
+            if connection.vendor == "mysql":
+                tasks.execute("CREATE PROCEDURE fails() BEGIN START TRANSACTION; SIGNAL SQLSTATE '45000'; END")
+                finished(tasks.call_procedure.enqueue())
+                finished(tasks.write.enqueue("later"))
+                assert texts() == ["later"]
+                first, second = (finished(tasks.session_status.enqueue()).return_value for _ in range(2))
+                assert second == first + 1  # no statement follows an ordinary task
         """,
         migrate=True,
     )

@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING
 import django
 
 if TYPE_CHECKING or django.VERSION < (6, 0):
-    import django_tasks.checks  # noqa: F401 - registers the check of all backends, as importing `django.tasks` does
+    # Register the check of all backends, as importing `django.tasks` does.
+    import django_tasks.checks  # noqa: F401  # pyright: ignore[reportUnusedImport]
     from django_tasks import signals
     from django_tasks.backends.base import BaseTaskBackend
     from django_tasks.base import Task, TaskContext, TaskError, TaskResult, TaskResultStatus

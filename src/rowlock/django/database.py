@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from rowlock.django.connection import BorrowedConnection, django_errors
 from rowlock.django.dialects import vendor_of
-from rowlock.django.middleware import async_connections, transaction_guard, sync_connections
+from rowlock.django.middleware import async_connections, sync_connections, transaction_guard
 from rowlock.django.transaction import AtomicTransaction
 from rowlock.errors import SettingsError
 from rowlock.features.installed import FEATURES
