@@ -186,11 +186,6 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         return self._parts.databases.all()
 
     @property
-    def _program(self) -> str:
-        """How hints name the command line of this application."""
-        return next((db.program for db in self.databases.values()), "rowlock")
-
-    @property
     def schemas(self) -> tuple[str, ...]:
         """The schemas that the settings list in `database.<name>.schemas`."""
         return tuple(dict.fromkeys(db.tenant for db in self.databases.values() if db.tenant is not None))

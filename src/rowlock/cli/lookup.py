@@ -97,6 +97,11 @@ def application_for(argument: str | None, database: str | None) -> App:
     return found
 
 
+def program_of(app: App) -> str:
+    """Return how hints name the command line of this application."""
+    return next((db.program for db in app.databases.values()), "rowlock")
+
+
 def _chosen(argument: str | None) -> Reference:
     if argument is not None:
         return Reference(argument, "APP")

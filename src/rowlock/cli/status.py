@@ -11,7 +11,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application, program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def status(
     """
     with closing(application(app)) as loaded_app:
         found = loaded_app.status(database=database, max_wait=max_wait)
-        several, program = len(loaded_app.databases) > 1, loaded_app._program
+        several, program = len(loaded_app.databases) > 1, program_of(loaded_app)
     if json:
         problems = [asdict(each) | {"command": _command(program, each, app)} for each in found.problems]
         databases = [{name: getattr(each, name) for name in ("name", *COUNTS)} for each in found.databases]

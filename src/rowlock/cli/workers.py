@@ -10,7 +10,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application
+from rowlock.cli.lookup import application, program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
 
 
@@ -28,7 +28,7 @@ def workers(app: Application = None, database: DatabaseOption = None, json: Json
     """
     with closing(application(app)) as loaded_app:
         found = loaded_app.workers.list(database=database)
-        program = loaded_app._program
+        program = program_of(loaded_app)
     if json:
         output.document([asdict(each) for each in found])
         return

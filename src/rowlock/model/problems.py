@@ -64,6 +64,6 @@ def database_option(database: str | None) -> tuple[str, ...]:
     return () if database in (None, "default") else ("--database", database)
 
 
-def command_hint(program: str, database: str | None, *words: object) -> str:
+def command_hint(database: str | None, *words: object, program: str = "rowlock") -> str:
     """Return a command of `program` for this database, in backticks."""
     return f"`{program} {shlex.join([*map(str, words), *database_option(database)])}`"

@@ -10,7 +10,7 @@ import typer
 
 from rowlock.cli import output
 from rowlock.cli.failing import exit_on_error
-from rowlock.cli.lookup import application_for
+from rowlock.cli.lookup import application_for, program_of
 from rowlock.cli.options import Application, DatabaseOption, Json
 from rowlock.cli.records import MAX_BIGINT, cell
 from rowlock.model.problems import command_hint
@@ -32,7 +32,7 @@ def show(id: Id, app: Application = None, database: DatabaseOption = None, json:
     """
     with closing(application_for(app, database)) as loaded_app:
         batch = loaded_app.batches.get(id, database=database)
-        program = loaded_app._program
+        program = program_of(loaded_app)
     if json:
         output.document(asdict(batch))
         return
@@ -49,5 +49,5 @@ def _sentence(batch: BatchStatus, program: str, database: str | None) -> str:
     count = "1 job hasn't" if left == 1 else f"{left} jobs haven't"
     return (
         f"batch {batch.id} is open: {count} ended, for example {batch.waits_for}; "
-        f"{command_hint(program, database, 'jobs', 'explain', batch.waits_for)}"
+        f"{command_hint(database, 'jobs', 'explain', batch.waits_for, program=program)}"
     )

@@ -154,7 +154,7 @@ def _pending(
     if since is not None:
         summary = f"it is due, and its queue {record.queue!r} has been paused since {_time(since)}"
         facts = {"due_since": record.run_at, "queue": record.queue, "paused_at": since}
-        resume = command_hint(db.program, db.name, "queues", "resume", record.queue)
+        resume = command_hint(db.name, "queues", "resume", record.queue, program=db.program)
         return _Answer(Reason.PAUSED, [summary], facts, f"; {resume}")
     facts = {"due_since": record.run_at, "known_here": here, "announced_at": announced}
     if unknown:
@@ -279,14 +279,13 @@ def _ended(db: SqlContext, record: JobRecord, versions: KnownVersions) -> _Answe
             return _Answer(Reason.CANCELLED, [f"it was cancelled{at}"], facts)
         case State.DEAD:
             summary = f"it died{at} after attempt {record.attempt} of {record.max_attempts}{_error_clause(db, record)}"
-            hint = f"; {command_hint(db.program, db.name, 'jobs', 'replay', record.id)}, or purge it"
+            hint = f"; {command_hint(db.name, 'jobs', 'replay', record.id, program=db.program)}, or purge it"
             return _Answer(Reason.DEAD, [summary], {**facts, **_failure(record)}, hint)
         case _:
             remedies, advice = _remedy(record, versions)
             summary = f"it was blocked{at} as {record.error_category}, and lost no attempt"
-            hint = (
-                f": {command_hint(db.program, db.name, 'jobs', 'release', record.id)}" if "release" in remedies else ""
-            )
+            release = command_hint(db.name, "jobs", "release", record.id, program=db.program)
+            hint = f": {release}" if "release" in remedies else ""
             return _Answer(Reason.BLOCKED, [summary, advice], {**facts, **_failure(record), "remedies": remedies}, hint)
 
 

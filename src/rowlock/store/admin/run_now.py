@@ -39,7 +39,7 @@ class RunNow(Change):
     @override
     def why_not(self, row: Any) -> str | None:
         if row.state == State.PENDING and self.db.dialect.from_db(row.run_at) <= self._now:
-            explain = command_hint(self.db.program, self.db.name, "jobs", "explain", row.id)
+            explain = command_hint(self.db.name, "jobs", "explain", row.id, program=self.db.program)
             return f"it is due already; {explain} says what it waits for"
         return super().why_not(row)
 

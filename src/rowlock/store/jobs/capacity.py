@@ -134,7 +134,7 @@ class Capacity:
         if numbers is _UNKNOWN:
             return "no worker has started yet that declares it"
         if numbers.is_set and 0 in (numbers.concurrency, numbers.rate):
-            reset = command_hint(self._db.program, self._db.name, "limits", "reset", limit.partition(":")[0])
+            reset = command_hint(self._db.name, "limits", "reset", limit.partition(":")[0], program=self._db.program)
             return f"it is set to 0, so none can start until {reset}"
         if numbers.concurrency is not None and running >= numbers.concurrency:
             return f"{numbers.concurrency} can run at once, and {running} are"
