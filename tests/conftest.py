@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import logging
 import os
 import shutil
 import tempfile
@@ -64,6 +65,12 @@ def pytest_configure(config: pytest.Config) -> None:
         folder = config.option.basetemp = tempfile.mkdtemp(prefix="rl-tests-", dir=own.scratch())
         config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
     config.option.loadscopereorder = False  # pytest-xdist would sort the files by their number of tests
+    logging.getLogger("asyncio").addFilter(_is_not_a_cancelled_connect)
+
+
+def _is_not_a_cancelled_connect(record: logging.LogRecord) -> bool:
+    """A cancelled asyncpg connect leaves a failed future, which is logged when it is collected in any later test."""
+    return "<Future finished exception=ConnectionError('unexpected connection_lost() call')>" not in record.getMessage()
 
 
 @pytest.fixture(scope="session", autouse=True)

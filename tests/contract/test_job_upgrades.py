@@ -364,7 +364,10 @@ def test_another_schema_waits_for_a_program_that_knows_it(version: Callable[...,
     theirs = new.job.enqueue(example(after))
     with old.app.worker_thread():  # and old workers those of the new producers
         old.ends(made)
-        assert old.state(theirs) == (State.PENDING, 0, None)
+        if change == "no longer optional":  # an `int` fits the old `int | None`
+            old.ends(theirs)
+        else:
+            assert old.state(theirs) == (State.PENDING, 0, None)
     stray = old.job.enqueue(example(before))
     with impatient.app.worker_thread():  # nobody has announced it: set aside whole, no attempt spent
         wait_until(lambda: impatient.state(stray)[0] is not State.PENDING)
