@@ -90,7 +90,7 @@ class LockSession(HandlerTransaction):
         return table_dialect(self.db).session_id(self.sync)
 
     def take(self, limit: int, skip: Skip) -> list[Claimed]:
-        """Claim at most `limit` due records. This session keeps them locked."""
+        """Claim at most `limit` due records. The database session keeps them locked."""
         self._require_same()
         if self.db.pooler:
             self._prepare_session()
