@@ -13,6 +13,7 @@ from contextlib import (
 )
 from dataclasses import dataclass, field, replace
 from os import PathLike
+from pathlib import Path
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
@@ -31,6 +32,7 @@ from rowlock.declare import checks
 from rowlock.declare.declarations import Declarations, groups_of
 from rowlock.declare.group import JobDecorators, JobGroup, groups
 from rowlock.declare.hooks import HookDecorators
+from rowlock.declare.strict import refuse_loose_types
 from rowlock.errors import DeclarationError, EnqueueValueError, WrongDatabase
 from rowlock.features.batches.block import NewBatch
 from rowlock.features.batches.callbacks import callback_of
@@ -38,6 +40,7 @@ from rowlock.features.batches.operations import Batches
 from rowlock.features.installed import FEATURES
 from rowlock.features.queue_tables.model.declarations import DeclaredSubscriptions
 from rowlock.features.queue_tables.model.subscription import Subscription
+from rowlock.features.queue_tables.publishing import wake_subscription
 from rowlock.features.results.operations import Results
 from rowlock.features.retention.declarations import RetentionDeclarations
 from rowlock.features.retention.operations import RetentionView
@@ -52,8 +55,9 @@ from rowlock.model.enqueue_options import Enqueued, EnqueueRequest
 from rowlock.model.job import Call, ConfiguredJob, Job
 from rowlock.model.job_options import AttemptLimits
 from rowlock.model.limits import Limit, read_limit
-from rowlock.model.settings.settings import Settings
+from rowlock.model.settings.settings import DEFAULT_FILE, Settings
 from rowlock.model.source_location import caller, site_of
+from rowlock.model.validation import shown
 from rowlock.store import migrations
 from rowlock.store import operation as operate
 from rowlock.store.database import Database
@@ -107,17 +111,21 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         url_or_engine: The database named "default": a URL (sqlite:///file, postgresql://, mysql://, mariadb://), an
             Engine, an AsyncEngine, or the pair `(engine, async_engine)`.
         databases: Other databases by name.
-        settings: The path of the settings file, or its content as a dict.
+        settings: The path of the settings file, or its content as a dict. By default `config/setting.json` in the
+            working directory, if that file exists.
         include: Groups of jobs, or names of modules that contain groups.
         max_attempts: 1..100, the default for jobs that don't get one from their declaration or group.
         timeout: The default timeout: seconds, a timedelta or a string such as "5m", at most `job.timeout_max_ms`.
         errors: "full" stores the text and the traceback of each failure, up to 8 KB. They can contain secrets. "safe",
             the default, stores the exception's class and location, and only the text of a `SafeError`.
         lifespan: A function that returns an async context manager, for resources that handlers share. Each worker
-            enters it before its first claim, and leaves it after its last attempt. Handlers find what it yields at
-            `ctx.state`.
+            enters it before it checks your tables, and leaves it after its last attempt. Handlers find what it yields
+            at `ctx.state`.
         schedule_changes: What happens after the times of a declared schedule have changed. With "refuse", no worker
             starts until the change is accepted. With "follow", it applies once no live worker declares the old times.
+        strict: Follow the rules of Dever's durable jobs where Rowlock's defaults are more lenient. Jobs must be fully
+            typed, and run only with a declared signature. Unknown jobs are blocked at once. No frames of an error are
+            stored. All missed runs are made up. On SQLite, a given lease must cover the job's timeout.
 
     Raises:
         DeclarationError: A value has a wrong type or is out of bounds.
@@ -136,12 +144,19 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         errors: Literal["safe", "full"] | None = None,
         lifespan: Callable[[], AbstractAsyncContextManager[Any]] | None = None,
         schedule_changes: Literal["refuse", "follow"] = "refuse",
+        strict: bool = False,
     ) -> None:
         self._site = site_of(caller())
         self._features = FEATURES
         self._loaded_from: str | None = None
         """The APP that the command line loaded, for example "shop:create_app()"."""
+        if type(strict) is not bool:
+            raise DeclarationError(f"App: strict is {shown(strict)}; give True or False")
+        if settings is None and Path(DEFAULT_FILE).exists():
+            settings = DEFAULT_FILE
         loaded = Settings.load(settings).with_errors(errors)
+        if strict:
+            loaded = loaded.with_strict()
         self._parts = Parts(loaded, self._configure(url_or_engine, databases, loaded))
         self._binding = Binding()
         self._open_state = opener(lifespan)
@@ -275,11 +290,16 @@ class App(JobDecorators, HookDecorators, RetentionDeclarations):
         self._declared.add_jobs(jobs)
 
     def _on_job(self, job: Job[Any, Any]) -> None:
+        if self.settings.job.strict:
+            refuse_loose_types(self, job)
         self._schedules.check_job(job)
         self._retain_for_dedupe(job)
 
     def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         self._subscriptions.add(subscriptions, self._declared.settings)
+
+    def _published(self, subscription: Subscription[Any], conn: Connection) -> None:
+        wake_subscription(self, subscription, conn)
 
     def queue(self, name: str, *, workers: int | None = None) -> None:
         """Declare a queue, and how many of its jobs one process runs at once.

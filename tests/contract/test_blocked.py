@@ -150,7 +150,7 @@ def test_a_stored_timeout_that_outlasts_the_lease_is_an_invalid_policy(engine: s
     # contract: S4, L5
     made = Post(engine, leases="declared")
 
-    @made.jobs.job(max_attempts=3, timeout=30, name="books", transactional=True)
+    @made.jobs.job(max_attempts=3, timeout=30, name="books", transactional=True, lease=60)
     def books() -> None: ...
 
     with made.case:

@@ -13,7 +13,6 @@ from sqlalchemy.orm import Session
 
 from rowlock import App, Dead, Lease, Lifecycle, Outcome, QueueTable, Retention
 from rowlock.errors import ConnectionTypeError, EncodeError, StartRefused
-from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.sql.time_precision import aware
 from rowlock.model.payload.codec import bytes_of
 from rowlock.model.settlement import Returned
@@ -240,11 +239,3 @@ def test_only_rows_that_are_done_are_swept(app_factory: Callable[..., App], engi
         assert case.app.retention.plan(dry_run=True)[-1].due == 1
         assert case.sweep().swept == 1
     assert values(engine, table.c.id) == [1, 2, 4]
-
-
-def test_a_lease_is_as_long_as_the_settings_say(live: Live) -> None:
-    # contract: Q5
-    live.app.subscribe(Queue(live, "lease").described, timeout=5)(nothing)
-    [subscription] = live.app.subscriptions
-    registry = RowRegistry(live.store, subscription, live.app.settings.job, largest_lease=False)
-    assert registry.timing.lease_ms == live.app.settings.job.lease_ms == 60_000

@@ -23,7 +23,7 @@ jobs = JobGroup()
 post = declared(jobs)
 
 
-@jobs.job(max_attempts=3, timeout=30, name="books", transactional=True)
+@jobs.job(max_attempts=3, timeout=30, name="books", transactional=True, lease=60)
 def books(letter: Letter) -> None: ...
 
 

@@ -271,7 +271,7 @@ def test_a_late_run_does_not_count_as_missed(office: Office) -> None:
         ({}, 4 * 7, 4 * 2),
         ({"catch_up": "all", "catch_up_max": timedelta(days=3)}, 4 * 3, 4 * 6),
         ({"catch_up": "all", "catch_up_max": timedelta(days=30)}, 4 * 9, 0),
-        ({"catch_up": "all", "catch_up_max": 60}, 0, 4 * 9),
+        ({"catch_up": "all", "catch_up_max": 60}, 1, 4 * 9 - 1),
         ({"catch_up": "latest"}, 1, 4 * 9 - 1),
         ({"catch_up": "none"}, 0, 4 * 9),
     ],

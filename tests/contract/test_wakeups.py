@@ -12,9 +12,10 @@ from typing import Any
 import psycopg
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from rowlock import App, JobGroup
+from rowlock import App, JobGroup, Lease, QueueTable
 from rowlock.store import notify_throttle, schema
 from rowlock.worker.claim.producer import LeaseClaimer
 from rowlock.worker.maintenance import listener
@@ -27,6 +28,15 @@ SIGNALS = pytest.mark.databases("postgresql", "sqlite", reason="K4: the others c
 POSTGRESQL = pytest.mark.databases("postgresql", reason="K4: the others have no notifications")
 NEVER_MS = 60_000
 """A poll interval that no test waits for."""
+
+
+NUMBERS = sa.Table(
+    "numbers",
+    sa.MetaData(),
+    sa.Column("id", sa.Integer, primary_key=True),
+    sa.Column("body", sa.Text),
+    sa.Column("locked_until", sa.DateTime),
+)
 
 
 class Woken:
@@ -93,8 +103,16 @@ class Program:
             self.ran.append(number)
 
         self.note = note
+        self.jobs = jobs
         entry = {"url": database.url, "notify": notify}
         self.app = app_factory(jobs, settings={"database": {"default": entry}, "job": {"poll_ms": NEVER_MS}})
+
+    def subscribe(self) -> Any:
+        @self.jobs.subscribe(QueueTable(NUMBERS, id="id", payload="body", lease="locked_until", claim=Lease()))
+        async def take(number: str) -> None:
+            self.ran.append(int(number))
+
+        return take
 
     @asynccontextmanager
     async def resting_worker(self) -> AsyncIterator[None]:
@@ -129,6 +147,39 @@ async def test_a_worker_of_this_process_starts_a_job_at_once(program: Callable[.
     async with own.resting_worker():
         await own.note.aenqueue(1)
         await own.until_ran(1)
+
+
+@pytest.mark.foundation("a published row wakes its subscription")
+async def test_a_published_row_wakes_its_subscription_in_this_process(
+    program: Callable[..., Program], engine: sa.Engine
+) -> None:
+    # contract: K4
+    own = program(notify=False)
+    take = own.subscribe()
+    NUMBERS.create(engine)
+    async with own.resting_worker():
+        with Session(engine) as session, session.begin():
+            take.insert("1", connection=session)
+        await own.until_ran(1)
+
+
+@SIGNALS
+@pytest.mark.parametrize("how", ["insert", "ainsert"])
+async def test_a_published_row_wakes_its_subscription_in_another_process(
+    program: Callable[..., Program], engine: sa.Engine, async_engine: Any, how: str
+) -> None:
+    # contract: K4
+    here, there = program(), program()
+    take, _ = here.subscribe(), there.subscribe()
+    NUMBERS.create(engine)
+    async with there.resting_worker():
+        if how == "insert":
+            with engine.begin() as conn:
+                take.insert("1", connection=conn)
+        else:
+            async with async_engine() as own, AsyncSession(own) as session, session.begin():
+                await take.ainsert("1", connection=session)
+        await there.until_ran(1)
 
 
 @SIGNALS

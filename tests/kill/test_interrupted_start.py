@@ -32,7 +32,7 @@ async def test_each_lost_reply_is_an_outage(app_factory, jobs, database_url: str
             app = app_factory(jobs, url=proxy.url, migrate=False)
             proxy.after(b"", "reset", skip=request)
             try:
-                await startup.prepare(app)
+                await startup.prepare(app, startup.planned(app))
             except DatabaseUnavailable:
                 pass
             finally:

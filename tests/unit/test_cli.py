@@ -518,7 +518,7 @@ def test_a_program_that_has_only_life_cycles_is_a_worker(cli: Cli, folder: Path)
     [
         ({"http": {"app": "nowhere:api"}}, "start"),
         ({"http": {"app": "news:APP"}, "runtime": {"mode": "all"}}, "start"),
-        ({"runtime": {"mode": "all"}}, "start"),
+        ({"runtime": {"mode": "api"}}, "start"),
         ({"database": {"default": {"url": "postgresql://h/d", "pool": 1}}}, "pool"),
     ],
     ids=["http", "no application", "mode", "pool"],

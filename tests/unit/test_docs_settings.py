@@ -60,7 +60,7 @@ def test_a_default_on_the_page_is_that_of_the_code(part: str) -> None:
         value = getattr(settings, name)
         if isinstance(value, int):
             cells = rows()[f"{part}.{name}"].split("|")
-            assert cells[2].strip() == f"{value:,}", name
+            assert cells[2].strip() == (str(value).lower() if isinstance(value, bool) else f"{value:,}"), name
 
 
 def test_the_tables_of_options_are_complete() -> None:

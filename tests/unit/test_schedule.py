@@ -145,8 +145,9 @@ def test_consecutive_passes_enqueue_each_missed_minute_once(seed: int) -> None:
             assert len(one.times) <= 256
             made, left_out, last = [*made, *one.times], left_out + one.missed, one.cursor
         floor = max(NOON, current - back)
-        assert made == list(Cron(cron).between(floor, current)), (cron, now, back)
-        assert left_out == Cron(cron).count(NOON, floor)
+        newest = list(Cron(cron).between(NOON, current))[-1:]
+        assert made == (list(Cron(cron).between(floor, current)) or newest), (cron, now, back)
+        assert left_out == Cron(cron).count(NOON, current) - len(made)
 
 
 def test_count_is_the_number_of_minutes() -> None:

@@ -96,6 +96,7 @@ def test_the_example_settings_file_loads(tmp_path: Path) -> None:
                 "sweep_ms": 60000,
                 "timeout_max_ms": 3_600_000,
                 "errors": "safe",
+                "strict": False,
             },
             "web": {"host": "127.0.0.1", "port": 8001, "path": "/"},
         }

@@ -18,6 +18,8 @@ from typing import (
     overload,
 )
 
+from sqlalchemy.engine import Connection
+
 from rowlock.errors import DeclarationError
 from rowlock.features.batches.ended import BatchEnded
 from rowlock.features.queue_tables.model.decorators import BatchSubscriber, Subscriber
@@ -94,6 +96,10 @@ class Host(Enqueuer, Protocol):
 
     def _adopt_subscriptions(self, subscriptions: Sequence[Subscription[Any]]) -> None:
         """Add subscriptions, all or none."""
+        ...
+
+    def _published(self, subscription: Subscription[Any], conn: Connection) -> None:
+        """Wake the subscription's workers, because `conn` has inserted a row for it."""
         ...
 
 
@@ -315,12 +321,16 @@ class JobGroup(JobDecorators):
     def _subscribe(
         self, frame: FrameType, handler: Callable[..., Any], table: QueueTable, options: Mapping[str, object]
     ) -> Subscription[Any]:
-        new = subscription(frame, handler, table, options, database=self.database)
+        new = subscription(frame, handler, table, options, database=self.database, on_insert=self._published)
         refuse_twice(new, self._subscriptions)
         if self.app is not None:
             self.app._adopt_subscriptions([new])
         self._subscriptions.append(new)
         return new
+
+    def _published(self, subscription: Subscription[Any], conn: Connection) -> None:
+        if self.app is not None:
+            self.app._published(subscription, conn)
 
     def _add_job(
         self,
@@ -331,6 +341,8 @@ class JobGroup(JobDecorators):
         names: Mapping[str, Any],
         handler: Callable[..., Any] | None,
         site: Site,
+        *,
+        can_be_typed: bool = True,
     ) -> Job[Any, Any]:
         policy = read_policy(options, _OPTIONS, job=where, name=name, database=self.database)
         if schedule := read_schedule(options, job=where):
@@ -343,6 +355,7 @@ class JobGroup(JobDecorators):
         )
         if policy.lock is not None and (why := policy.lock.unknown_field(job._template_fields)):
             raise DeclarationError(why)
+        job._can_be_typed = can_be_typed
         job._inherit(self._defaults)
         if self.app is not None:
             self.app._adopt([job])

@@ -1,9 +1,12 @@
-"""What `rowlock check --strict` reports: things that work, but that a fully typed program shouldn't have."""
+"""What `rowlock check --strict` reports and `App(strict=True)` refuses: jobs that work, but aren't fully typed."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
+from rowlock.errors import DeclarationError
+from rowlock.model.job import Job
 from rowlock.worker.application import AppView
 from rowlock.worker.feature import features_of
 from rowlock.worker.findings import Finding
@@ -16,8 +19,20 @@ _ADVICE = {
 
 def strict_findings(app: AppView) -> Iterator[Finding]:
     """Yield untyped parameters, unions other than optional, and what the features find."""
-    for job in dict.fromkeys(job for job in app.declared_jobs.values() if job._can_be_typed):
-        for code, path in job._parameters.loosely_typed:
-            yield Finding(job.file, job.line, code, f"job {job.name!r}: {path} {_ADVICE[code]}")
-        for feature in features_of(app):
-            yield from feature.check_strict(job)
+    for job in dict.fromkeys(app.declared_jobs.values()):
+        yield from _of_job(app, job)
+
+
+def refuse_loose_types(app: AppView, job: Job[Any, Any]) -> None:
+    """Raise `DeclarationError` if `rowlock check --strict` would report the job."""
+    if found := [finding.message for finding in _of_job(app, job)]:
+        raise DeclarationError(f"{job.file}:{job.line}: the application is strict, and {'. Also, '.join(found)}")
+
+
+def _of_job(app: AppView, job: Job[Any, Any]) -> Iterator[Finding]:
+    if not job._can_be_typed:
+        return
+    for code, path in job._parameters.loosely_typed:
+        yield Finding(job.file, job.line, code, f"job {job.name!r}: {path} {_ADVICE[code]}")
+    for feature in features_of(app):
+        yield from feature.check_strict(job)

@@ -84,8 +84,7 @@ class TaskJob:
             read_options({**checked, "key": "any"}, max_timeout=MAX_DELAY)
         except ValueError as error:
             raise DeclarationError(f"{where}: {error}") from None
-        self.job = group._add_job(where, name, parameters, declared, {}, handler_of(self), site)
-        self.job._can_be_typed = False
+        self.job = group._add_job(where, name, parameters, declared, {}, handler_of(self), site, can_be_typed=False)
 
     def prepare(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any], now: datetime | None) -> Call:
         """Return a call of `task`, which may differ from the declared one by `using`. The arguments must be JSON."""

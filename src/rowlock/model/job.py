@@ -437,7 +437,7 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         self._kept_result = result
         """The codec of the job's results. None without `keep_result`."""
         self._can_be_typed = True
-        """False for Django's tasks, where annotations have no effect. `rowlock check --strict` skips those."""
+        """False for Django's tasks, where annotations have no effect. The strict rules for types skip those."""
 
     def __repr__(self) -> str:
         return f"<Job {self.name!r} ({PurePath(self.file).name}:{self.line})>"
@@ -507,6 +507,12 @@ class Job(ConfiguredJob[P], Generic[P, H]):
         return self._handler
 
     @property
+    def _strict(self) -> bool:
+        """Whether the job belongs to an `App(strict=True)`."""
+        app = self._owner.app
+        return app is not None and app.settings.job.strict
+
+    @property
     def has_handler(self) -> bool:
         """False if the handler lives in another program."""
         return self._handler is not None
@@ -557,6 +563,8 @@ class Job(ConfiguredJob[P], Generic[P, H]):
 
     def _knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
         """Return whether payloads with this fingerprint can be decoded, given the stored schemas by fingerprint."""
+        if self._strict and self._can_be_typed and not self._versions.is_declared(fingerprint):
+            return False
         return self._versions.knows(fingerprint, schemas)
 
     def _decode(self, fingerprint: str, payload: bytes | str) -> Arguments:

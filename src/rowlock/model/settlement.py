@@ -169,11 +169,13 @@ def decide(
     backoff: Backoff,
     jitter: float = 0.0,
     keep_texts: bool = False,
+    keep_frames: bool = True,
 ) -> Settlement:
     """Return the settlement of an attempt that ended in `end`. Never raises, whatever the handler did.
 
     `attempt` is 1 for the first. Without `max_attempts`, attempts are unlimited. `jitter` is a random number in 0..1.
-    `keep_texts` stores every exception's message and traceback, which can contain secrets.
+    `keep_texts` stores every exception's message and traceback, which can contain secrets. `keep_frames` stores file,
+    line and function of the innermost frames.
     """
     last = max_attempts is not None and attempt >= max_attempts
 
@@ -187,7 +189,7 @@ def decide(
             category=category,
             error_class=None if error is None else error_class(error),
             summary=(full_summary if keep_texts else safe_summary)(error),
-            location=location(raised),
+            location=location(raised) if keep_frames else None,
             text=full_text(raised) if keep_texts else None,
         )
 

@@ -119,6 +119,10 @@ class Source:
     queue: str
     versions: VersionSet
     claimed_by: str
+    lease_margin_ms: int | None = None
+    """On SQLite, a claim makes the lease at least this much longer than the row's timeout. None turns that off."""
+    given_leases: tuple[str, ...] = ()
+    """The names of the jobs whose lease is never extended in this way."""
 
 
 class Claimed(NamedTuple):

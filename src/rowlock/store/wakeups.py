@@ -27,5 +27,9 @@ class Wakeups:
             if each.created and request.run_at is None and not request.delay_ms
         }
         if queues:
-            for wake in tuple(self.workers):
-                wake(queues)
+            self.wake(queues)
+
+    def wake(self, queues: Collection[str]) -> None:
+        """Wake the workers of these queues."""
+        for wake in tuple(self.workers):
+            wake(queues)

@@ -111,6 +111,7 @@ def settings_of(app: App) -> Settings:
         timeout_max_ms=own.timeout_max_ms,
         payload_max=own.payload_max,
         errors=own.errors,
+        strict=own.strict,
     )
     schemas = {
         name: DatabaseSettings(schema=each.schema, schemas=each.schemas)

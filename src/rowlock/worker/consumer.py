@@ -40,11 +40,6 @@ class Consumer(Protocol):
         ...
 
     @property
-    def short_leases(self) -> Sequence[str]:
-        """The names of the queues whose handlers may run longer than their lease on SQLite."""
-        ...
-
-    @property
     def warnings(self) -> Sequence[str]:
         """The messages to log at startup."""
         ...

@@ -31,9 +31,11 @@ def not_configured(where: str, database: str, databases: Mapping[str, Database])
     )
 
 
-def handler_problems(handler: DeclaredHandler, lease: timedelta | None, db: Database) -> Iterator[tuple[str, str]]:
+def handler_problems(
+    handler: DeclaredHandler, lease: timedelta | None, db: Database, *, strict: bool = False
+) -> Iterator[tuple[str, str]]:
     """Yield a code and a message if the handler's declared `lease` is too short, or its driver is missing."""
-    if why := lease_problem(handler, lease, db):
+    if why := lease_problem(handler, lease, db, strict=strict):
         yield "lease", why
     if handler.transactional and handler.is_async and (why := db.driver_problem(is_async=True)):
         yield "driver", f"{handler.where}: {why}"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any, Protocol
 
-from rowlock.errors import StartRefused
 from rowlock.model.job import Job
+from rowlock.model.settings.settings import Settings
 from rowlock.store.database import Database
 
 LEASE_MARGIN = timedelta(seconds=10)
@@ -37,27 +37,35 @@ class DeclaredHandler(Protocol):
         ...
 
 
-def lease_of(job: Job[Any, Any], default: timedelta, db: Database) -> timedelta:
-    """Return the lease of a job. Raises `StartRefused` if the declared one is too short."""
-    return effective_lease(job, job.lease, default, db)
+def given_lease(job: Job[Any, Any], settings: Settings) -> timedelta | None:
+    """Return the lease that Rowlock must not change: the job's own or, in a strict application, a given setting."""
+    return job.lease or (settings.given_lease if settings.job.strict else None)
 
 
-def effective_lease(served: DeclaredHandler, given: timedelta | None, default: timedelta, db: Database) -> timedelta:
-    """Return the lease duration to use. `given` is the declared lease. Raises `StartRefused` if it is too short."""
-    if not db.writes_alone:
-        return given or default
+def must_cover_timeout(job: Job[Any, Any], settings: Settings, db: Database) -> bool:
+    """Return whether the job may run only under a lease that is longer than its timeout."""
+    return db.writes_alone and (job.transactional or settings.job.strict)
+
+
+def lease_of(job: Job[Any, Any], settings: Settings, db: Database) -> timedelta:
+    """Return the lease of a job. On SQLite, a claim extends a derived one if the stored timeout needs that."""
+    given = given_lease(job, settings)
     if given is None:
-        return max(default, served.timeout + LEASE_MARGIN)
-    if why := lease_problem(served, given, db):
-        raise StartRefused(why)
-    return served.timeout + LEASE_MARGIN if served.transactional and given <= served.timeout else given
+        default = timedelta(milliseconds=settings.job.lease_ms)
+        return max(default, job.timeout + LEASE_MARGIN) if db.writes_alone else default
+    return covering(job, given) if must_cover_timeout(job, settings, db) else given
 
 
-def lease_problem(served: DeclaredHandler, given: timedelta | None, db: Database) -> str | None:
-    """Return why the declared lease is too short on this database, or None."""
-    if given is None or not served.transactional or not outlives_lease(served.timeout, given, db):
+def covering(served: DeclaredHandler, given: timedelta) -> timedelta:
+    """Return a given lease that must cover the timeout. Only the test kit starts with one that is too short."""
+    return given if given > served.timeout else served.timeout + LEASE_MARGIN
+
+
+def lease_problem(served: DeclaredHandler, given: timedelta | None, db: Database, *, strict: bool) -> str | None:
+    """Return why the given lease is too short on this database, or None."""
+    if given is None or not (served.transactional or strict) or not outlives_lease(served.timeout, given, db):
         return None
-    if db.clock.bound is not None:  # in the test kit, `effective_lease` extends the lease instead
+    if db.clock.bound is not None:  # in the test kit, `covering` extends the lease instead
         return None
     return (
         f"{served.where}: its lease of {given.total_seconds():g} s doesn't cover "

@@ -1,4 +1,4 @@
-"""Enter the application's lifespan before the first claim, and exit it after the last attempt."""
+"""Enter the application's lifespan before its tables are checked, and exit it after the last attempt."""
 
 from __future__ import annotations
 
@@ -41,14 +41,18 @@ class Lifespan:
         self._open = open
         self._over = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self.state: Any = None
+        """The value that the lifespan has yielded."""
 
-    async def start(self, on_stuck: Callable[[str], None]) -> Any:
-        """Enter the lifespan and return the value that it yields. Exceptions propagate.
+    async def start(self, on_stuck: Callable[[str], None]) -> None:
+        """Enter the lifespan, unless it is open already. Exceptions propagate.
 
         If the context manager ends by itself, for example because a task of its task group failed, call `on_stuck`.
         """
+        if self._task is not None:
+            return
         opened: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        task = self._task = asyncio.create_task(self._keep_open(opened), name="rowlock lifespan")
+        task = asyncio.create_task(self._keep_open(opened), name="rowlock lifespan")
         try:
             await asyncio.wait({task, opened}, return_when=asyncio.FIRST_COMPLETED)
         except BaseException:
@@ -58,7 +62,7 @@ class Lifespan:
             await task  # re-raises the lifespan's exception
         why = "the lifespan of App(…) ended, so ctx.state is no longer usable"
         task.add_done_callback(lambda _: None if self._over.is_set() else on_stuck(why))
-        return opened.result()
+        self._task, self.state = task, opened.result()
 
     async def _keep_open(self, opened: asyncio.Future[Any]) -> None:
         async with self._open() as state:
@@ -66,13 +70,14 @@ class Lifespan:
             await self._over.wait()
 
     async def stop(self) -> None:
-        """Leave the context manager. Never raises."""
-        if self._task is None:
+        """Leave the context manager, if it is open. Never raises."""
+        task, self._task = self._task, None
+        if task is None:
             return
         self._over.set()
-        await asyncio.wait({self._task}, timeout=CLOSE_S)
-        if not self._task.done():
+        await asyncio.wait({task}, timeout=CLOSE_S)
+        if not task.done():
             log.warning("the lifespan of App(…) didn't close within %g s, and was cancelled", CLOSE_S)
-            await end_all([self._task])
-        elif not self._task.cancelled() and (error := self._task.exception()) is not None:
+            await end_all([task])
+        elif not task.cancelled() and (error := task.exception()) is not None:
             log_failure(error, "the lifespan of App(…) failed")

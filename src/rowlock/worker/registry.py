@@ -9,6 +9,7 @@ from typing import Any
 
 from rowlock.errors import StartRefused
 from rowlock.model.backoff import Backoff
+from rowlock.model.durations import whole_ms
 from rowlock.model.job import Job
 from rowlock.model.job_options import MAX_ATTEMPTS
 from rowlock.model.settlement import (
@@ -29,7 +30,8 @@ from rowlock.worker import process_name
 from rowlock.worker.application import AppView
 from rowlock.worker.attempts.handler import HandlerSpec, Refused
 from rowlock.worker.feature import consumed_tables
-from rowlock.worker.lease_length import lease_of
+from rowlock.worker.lease_length import LEASE_MARGIN, given_lease, lease_of, must_cover_timeout
+from rowlock.worker.monitoring.error_log import log
 
 
 class JobHandler(HandlerSpec):
@@ -83,18 +85,14 @@ class JobRegistry:
         self.claimed_names = {name for job in self.jobs for name in job.names}
         """The job names that the worker claims."""
         settings = app.settings.job
-        default = (
-            timedelta(milliseconds=settings.lease_max_ms)
-            if largest_lease
-            else timedelta(milliseconds=settings.lease_ms)
-        )
+        largest = timedelta(milliseconds=settings.lease_max_ms)
         self.backoff = backoff = Backoff(
             timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
         )
         self.specs: dict[tuple[str, str], JobHandler] = {}
         self.names: dict[str, Job[Any, Any]] = {}
         for job in self.jobs:
-            lease = default if largest_lease else lease_of(job, default, db)
+            lease = largest if largest_lease else lease_of(job, app.settings, db)
             overrun_s = (job.overrun or _overrun(settings.overrun_ms) or lease).total_seconds()
             for name in job.names:
                 self.names[name] = job
@@ -110,6 +108,9 @@ class JobRegistry:
         """The concurrency and rate limits that the known jobs use."""
         self._timeout_max_ms = settings.timeout_max_ms
         self._keep_texts = settings.errors == "full"
+        self._settings = app.settings
+        self._given_leases = tuple(name for name, job in self.names.items() if given_lease(job, app.settings))
+        self._warned: set[str] = set()
 
     batch_size: int | None = None
     """Always None, because a job's handler takes one record per call."""
@@ -145,9 +146,26 @@ class JobRegistry:
         if not (
             1 <= record.attempt <= record.max_attempts <= MAX_ATTEMPTS
             and 1 <= record.timeout_ms <= self._timeout_max_ms
-        ) or (spec.transactional and self.db.writes_alone and record.lease_ms <= record.timeout_ms):
+        ):
             raise Refused(Blocked(ErrorCategory.INVALID_POLICY))
+        if record.lease_ms <= record.timeout_ms and self.db.writes_alone:
+            self._check_short_lease(spec.job, record)
         return spec
+
+    def _check_short_lease(self, job: Job[Any, Any], record: Claimed) -> None:
+        """Block a job whose given lease doesn't cover its stored timeout, or warn once if the start hasn't."""
+        if must_cover_timeout(job, self._settings, self.db):
+            raise Refused(Blocked(ErrorCategory.INVALID_POLICY))
+        if job.timeout_ms < record.lease_ms and job.name not in self._warned:
+            self._warned.add(job.name)
+            log.warning(
+                "job %d (%r): its lease of %g s is shorter than its stored timeout of %g s. SQLite has one writer at a "
+                "time, so a write transaction that outlasts the lease makes it run again; give a longer lease, or none",
+                record.id,
+                job.name,
+                record.lease_ms / 1000,
+                record.timeout_ms / 1000,
+            )
 
     def decide(self, end: End, record: Claimed, jitter: float) -> Settlement:
         """Return the settlement for an attempt that ended with `end`."""
@@ -164,6 +182,7 @@ class JobRegistry:
             backoff=backoff,
             jitter=jitter,
             keep_texts=self._keep_texts,
+            keep_frames=not self._settings.job.strict,
         )
 
     @property
@@ -188,7 +207,7 @@ class JobRegistry:
     def _source(self, queue: str, versions: Iterable[tuple[str, str]]) -> Source:
         claimed = (version for version in versions if version[0] in self.claimed_names)
         lease_ms = {version: round(self.specs[version].lease_s * 1000) for version in claimed}
-        return Source(queue, VersionSet(lease_ms), process_name.name())
+        return Source(queue, VersionSet(lease_ms), process_name.name(), whole_ms(LEASE_MARGIN), self._given_leases)
 
 
 def jobs_of(app: AppView, db: Database) -> list[Job[Any, Any]]:
@@ -220,7 +239,7 @@ class KnownVersions(Mapping[JobVersion, Known]):
     def __init__(self, app: AppView, db: Database) -> None:
         self._db = db
         self._timeout_max_ms = app.settings.job.timeout_max_ms
-        self._lease = timedelta(milliseconds=app.settings.job.lease_ms)
+        self._settings = app.settings
         self._jobs = {name: job for name, job in app.declared_jobs.items() if job.database == db.declared_name}
         self._versions = versions_of(app, db)
 
@@ -228,8 +247,9 @@ class KnownVersions(Mapping[JobVersion, Known]):
         job = self._jobs[version.job]
         if not job._knows(version.fingerprint, self._db.payload_schemas):
             raise KeyError(version)
-        covers = self._db.writes_alone and job.has_handler and job.transactional
-        lease_ms = round(lease_of(job, self._lease, self._db).total_seconds() * 1000) if covers else None
+        settings, db = self._settings, self._db
+        is_fixed = job.has_handler and given_lease(job, settings) and must_cover_timeout(job, settings, db)
+        lease_ms = whole_ms(lease_of(job, settings, db)) if is_fixed else None
         return Known(
             tuple(job.names),
             lease_ms,

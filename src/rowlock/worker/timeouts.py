@@ -26,9 +26,14 @@ async def bounded(db: Database, statement: Coroutine[Any, Any, T], seconds: floa
         async with asyncio.timeout(seconds):
             return await statement
     except TimeoutError:
-        raise DatabaseUnavailable(
-            f"database {db.name!r} did not answer within {seconds:g} s; check that it runs, and that its URL is right"
-        ) from None
+        raise no_answer(db, seconds) from None
+
+
+def no_answer(db: Database, seconds: float) -> DatabaseUnavailable:
+    """Return the error for a database that hasn't answered in time."""
+    return DatabaseUnavailable(
+        f"database {db.name!r} did not answer within {seconds:g} s; check that it runs, and that its URL is right"
+    )
 
 
 async def end_all(tasks: Iterable[asyncio.Future[Any]]) -> None:

@@ -123,6 +123,10 @@ class Worker:
     def _all_consumers(self) -> list[Consumer]:
         return [each for consumers in self.consumers.values() for each in consumers]
 
+    async def enter_lifespan(self) -> None:
+        """Enter the application's lifespan, which may create the tables that a start checks. `stop` leaves it."""
+        await self._lifespan.start(self._stuck)
+
     async def start(
         self, *, on_stuck: Callable[[], None] = lambda: None, max_memory_mb: int | None = None, owns_loop: bool = True
     ) -> None:
@@ -158,6 +162,8 @@ class Worker:
             for each in feature.worker_services(self._app, self._resources, outages)
         ]
         self.health.report_started()
+        if self.failed_by is not None:  # the lifespan ended while the tables were checked
+            on_stuck()
 
     def stop_claiming(self) -> None:
         """Stop claiming and starting jobs. This only sets a flag, so it is safe in a signal handler."""
@@ -177,6 +183,7 @@ class Worker:
         """
         if self._resources is None:
             self._release_locks()
+            await self._lifespan.stop()
             return True
         if self._stopping is None:
             self._stopping = asyncio.Task(self._stop(grace), loop=self._resources.loop, name="rowlock stop")
@@ -207,7 +214,7 @@ class Worker:
 
     async def _build(self, slots: int | None = None, max_memory_mb: int | None = None) -> None:
         """Create the `DatabaseWorker`s. `slots` overrides every queue's concurrency, unless it is None."""
-        state = await self._lifespan.start(self._stuck)
+        await self.enter_lifespan()
         loop, app = asyncio.get_running_loop(), self._app
         names = [
             name for name in self.jobs if self.served.get(name) or any(each.slots for each in self.consumers[name])
@@ -230,7 +237,7 @@ class Worker:
             jitter=self._jitter,
             tally=app._meter.begin(),
             on_stuck=self._stuck,
-            state=state,
+            state=self._lifespan.state,
             max_memory_mb=max_memory_mb,
         )
         if self._owns_loop:

@@ -12,7 +12,7 @@ from typing_extensions import override
 from rowlock.features.queue_tables.checks import TRY_S, refuse_useless_locks, subscription_findings
 from rowlock.features.queue_tables.handler import RowRegistry
 from rowlock.features.queue_tables.lock_sessions.monitor import SessionMonitor
-from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, declared_lease, is_held
+from rowlock.features.queue_tables.model.claim_forms import AdvisoryLock, is_held
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.single_process import SingleProcessLock
 from rowlock.features.queue_tables.sql import startup_check
@@ -26,7 +26,6 @@ from rowlock.worker.claim.transaction_slots import TransactionSlots
 from rowlock.worker.consumer import Consumer, ConsumerFeature, ConsumerServices
 from rowlock.worker.feature import ConsumedTable
 from rowlock.worker.findings import Finding
-from rowlock.worker.lease_length import outlives_lease
 from rowlock.worker.lease_renewer import RenewalService
 from rowlock.worker.monitoring.outage import ServiceHealth
 from rowlock.worker.resources import WorkerResources
@@ -112,15 +111,6 @@ class TableConsumer(Consumer):
 
     @property
     @override
-    def short_leases(self) -> Sequence[str]:
-        return [
-            each.name
-            for each in self._subscriptions
-            if outlives_lease(each.timeout, declared_lease(each.table.claim), self._db)
-        ]
-
-    @property
-    @override
     def warnings(self) -> Sequence[str]:
         return [warning for each in self._subscriptions for warning in each.startup_warnings()]
 
@@ -166,7 +156,7 @@ class TableConsumer(Consumer):
         )
 
     def _rows(self, subscription: Subscription[Any]) -> RowRegistry:
-        return RowRegistry(self._db, subscription, self._app.settings.job, largest_lease=self._largest_lease)
+        return RowRegistry(self._db, subscription, self._app.settings, largest_lease=self._largest_lease)
 
 
 def _prepare_table(conn: Connection, db: Database, rows: RowRegistry) -> None:

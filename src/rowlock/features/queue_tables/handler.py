@@ -7,19 +7,18 @@ from datetime import timedelta
 from typing import Any
 
 from rowlock.errors import CorruptPayload
-from rowlock.features.queue_tables.model.claim_forms import Lease, declared_lease
+from rowlock.features.queue_tables.model.claim_forms import DEFAULT_LEASE, Lease, declared_lease
 from rowlock.features.queue_tables.model.settlement import decide_row
 from rowlock.features.queue_tables.model.subscription import Subscription
 from rowlock.features.queue_tables.sql.candidates import UNREADABLE
 from rowlock.features.queue_tables.sql.table_queue import Timing
-from rowlock.model.backoff import Backoff
 from rowlock.model.outcomes import Dead, Retry
-from rowlock.model.settings.settings import JobSettings
+from rowlock.model.settings.settings import Settings
 from rowlock.model.settlement import Blocked, End, Raised, Returned, Settlement, State
 from rowlock.store.database import Database
 from rowlock.store.types import Claimed
 from rowlock.worker.attempts.handler import HandlerSpec
-from rowlock.worker.lease_length import effective_lease
+from rowlock.worker.lease_length import LEASE_MARGIN, covering
 from rowlock.worker.monitoring.error_log import log
 
 
@@ -53,20 +52,16 @@ class RowRegistry:
     """A subscription's handler, with the timing and retry policy for its rows."""
 
     def __init__(
-        self, db: Database, subscription: Subscription[Any], settings: JobSettings, *, largest_lease: bool
+        self, db: Database, subscription: Subscription[Any], settings: Settings, *, largest_lease: bool
     ) -> None:
         self.db = db
         self.subscription = subscription
         self.batch_size = subscription.batch_size
-        self.backoff = subscription.backoff or Backoff(
-            timedelta(milliseconds=settings.retry_base_ms), timedelta(milliseconds=settings.retry_max_ms)
-        )
-        if largest_lease:
-            lease = timedelta(milliseconds=settings.lease_max_ms)
-        else:
-            lease = row_lease(subscription, timedelta(milliseconds=settings.lease_ms), db)
-        overrun = subscription.overrun or timedelta(milliseconds=settings.overrun_ms or 0) or lease
-        poll = subscription.poll or timedelta(milliseconds=settings.poll_ms)
+        job = settings.job
+        self.backoff = subscription.backoff or job.backoff
+        lease = timedelta(milliseconds=job.lease_max_ms) if largest_lease else row_lease(subscription, settings, db)
+        overrun = subscription.overrun or timedelta(milliseconds=job.overrun_ms or 0) or lease
+        poll = subscription.poll or timedelta(milliseconds=job.poll_ms)
         self.timing = Timing(_ms(lease), _ms(subscription.timeout), _ms(poll))
         self._spec = RowHandler(subscription, overrun.total_seconds())
         self._end = "it is marked as dead" if subscription.dead_letter is None else "it goes to the dead letter"
@@ -131,7 +126,13 @@ def _ms(span: timedelta) -> int:
     return round(span.total_seconds() * 1000)
 
 
-def row_lease(subscription: Subscription[Any], default: timedelta, db: Database) -> timedelta:
-    """Return the lease duration for a subscription's rows. Raises `StartRefused` if the declared lease is too short."""
+def row_lease(subscription: Subscription[Any], settings: Settings, db: Database) -> timedelta:
+    """Return the lease of a subscription's rows. Under a lock, it is only the default of `overrun`."""
     claim = subscription.table.claim
-    return effective_lease(subscription, declared_lease(claim), default, db) if isinstance(claim, Lease) else default
+    if not isinstance(claim, Lease):
+        return timedelta(milliseconds=settings.job.lease_ms)
+    own = declared_lease(claim)
+    lease = own or settings.given_lease or DEFAULT_LEASE
+    if not (subscription.transactional and db.writes_alone):
+        return lease
+    return covering(subscription, own) if own else max(lease, subscription.timeout + LEASE_MARGIN)

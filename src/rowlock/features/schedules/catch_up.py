@@ -40,6 +40,7 @@ def with_backlog(schedule: Schedule, backlog: Sequence[datetime], planned: Plan)
     times = [*backlog, *planned.times]
     if "all" in map(schedule.catch_up_of, schedule.triggers):
         kept = [time for time in backlog if planned.cursor - time < schedule.catch_up_max] + list(planned.times)
+        kept = kept or times[-1:]
     else:
         kept = [time for time in times[-1:] if schedule.catch_up != "none" or planned.cursor - time < MINUTE]
     return planned._replace(times=kept, missed=planned.missed + len(times) - len(kept))
@@ -57,7 +58,9 @@ def without_expired(planned: Plan, request: EnqueueRequest, now: datetime) -> Pl
 
 def _due(schedule: Schedule, trigger: Trigger, cursor: datetime, now: datetime, limit: int) -> list[datetime]:
     policy = schedule.catch_up_of(trigger)
-    if policy == "all":
-        return list(islice(trigger.between(now - min(now - cursor, schedule.catch_up_max), now), limit))
+    since = now - min(now - cursor, schedule.catch_up_max)
+    if policy == "all" and ((times := list(islice(trigger.between(since, now), limit))) or since == cursor):
+        return times
+    # The newest missed run stays, however old it is. `catch_up_max` is only meant to prevent a flood.
     latest = trigger.previous(now + timedelta.resolution)
-    return [latest] if latest > cursor and (policy == "latest" or now - latest < MINUTE) else []
+    return [latest] if latest > cursor and (policy != "none" or now - latest < MINUTE) else []

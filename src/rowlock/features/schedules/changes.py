@@ -53,6 +53,7 @@ def _redefine(conn: Connection, db: Database, definition: Definition, rows: Sequ
         if old.fingerprint == definition.schedule.fingerprint:
             cursor, backlog = row.cursor_at, row.backlog_times
         else:
+            old = old.without_catch_up_max() if definition.job._strict else old
             due = with_backlog(old, row.backlog_times, plan(old, row.cursor_at, now, MAX_BACKLOG))
             backlog = due.times[:MAX_BACKLOG]
     next_at = None if paused else backlog[0] if backlog else definition.schedule.next(cursor)

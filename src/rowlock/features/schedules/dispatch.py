@@ -130,6 +130,8 @@ class Dispatcher:
             schedule, call = resolved
             if call.job not in self._jobs:
                 continue
+            if call.job._strict:
+                schedule = schedule.without_catch_up_max()
             row, ids, paused = locked, [locked.id], locked.paused_at is not None
             if locked.declared:
                 if not (group := self._with_aliases(conn, db, locked)):

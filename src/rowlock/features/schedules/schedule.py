@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import lru_cache
 from hashlib import sha256
@@ -35,7 +35,7 @@ class ScheduleOptions(TypedDict, total=False):
     catch_up: Literal["all", "latest", "none"] | None
     """Which missed runs to enqueue after downtime. The default is "all" for cron, and "latest" for an interval."""
     catch_up_max: Duration | None
-    """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given."""
+    """How far catch_up="all" looks back, 1 minute..366 days; 7 days if not given. The newest missed run stays."""
     overlap: Literal["allow", "skip"] | None
     """With "skip", a run is skipped while the previous one is pending or running. "allow" if not given."""
 
@@ -64,6 +64,10 @@ class Schedule:
     def catch_up_of(self, trigger: Trigger) -> str:
         """Return the catch-up policy of one of the triggers."""
         return self.catch_up or ("latest" if isinstance(trigger, Every) else "all")
+
+    def without_catch_up_max(self) -> Schedule:
+        """Return the schedule as a strict application plans it. There, catch_up="all" looks back without a bound."""
+        return replace(self, catch_up_max=timedelta.max)
 
     def times(self, after: datetime) -> Iterator[datetime]:
         """Yield the scheduled times after `after`, in order."""

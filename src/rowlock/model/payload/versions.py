@@ -61,6 +61,12 @@ class Versions:
         self.declared[old.fingerprint] = old
         self._upgrades[old.fingerprint] = upgrade
 
+    def is_declared(self, fingerprint: str) -> bool:
+        """Return whether a declared signature has this fingerprint, also as `declare(input=…)` computes it."""
+        return fingerprint in self.declared or any(
+            fingerprint == each.unnamed_fingerprint for each in self.declared.values()
+        )
+
     def knows(self, fingerprint: str, schemas: Mapping[str, str]) -> bool:
         """Return whether payloads with this fingerprint can be decoded. `schemas` maps fingerprints to schemas."""
         if fingerprint not in self._readers and fingerprint in schemas:

@@ -19,6 +19,9 @@ from rowlock.model.settings.reader import Node, bounds_of, fields_of, read, read
 from rowlock.model.settings.url import Password, Url
 from rowlock.model.validation import QUEUE_BYTES
 
+DEFAULT_FILE = "config/setting.json"
+"""The file that `App` reads if it gets no settings. The path is relative to the working directory."""
+
 Mode = Literal["api", "worker", "all"]
 _Slots: TypeAlias = Annotated[int, Meta(ge=1, le=256)]
 # The schema name is interpolated into SQL, and PostgreSQL cuts names at 63 bytes.
@@ -109,6 +112,8 @@ class JobSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     errors: Literal["safe", "full"] = "safe"
     """What the database keeps of a failure. "full" adds the text and the traceback, which can contain secrets."""
+    strict: bool = False
+    """Whether the strict rules apply, as with `App(strict=True)`."""
 
     @property
     def lease_max_ms(self) -> int:
@@ -180,6 +185,13 @@ class Settings(_Sections, frozen=True, kw_only=True):
         job = _read({"job": {"errors": errors}}, "App(errors=…)").job
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, errors=job.errors))
 
+    def with_strict(self) -> Settings:
+        """Return a copy with `job.strict` set. Raises `SettingsError` if the settings turn it off."""
+        if self.given("job.strict") and not self.job.strict:
+            raise SettingsError(f"{self.origin}: job.strict is false, but App has strict=True; give it in one place")
+        unknown_ms = self.job.unknown_ms if self.given("job.unknown_ms") else 0
+        return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, strict=True, unknown_ms=unknown_ms))
+
     def with_workers(self, slots: int) -> Settings:
         """Return the settings with another `job.workers`."""
         return msgspec.structs.replace(self, job=msgspec.structs.replace(self.job, workers=slots))
@@ -204,6 +216,16 @@ class Settings(_Sections, frozen=True, kw_only=True):
     def given(self, path: str) -> bool:
         """Return whether the setting at `path`, such as `job.queues.billing`, was set explicitly."""
         return path in self.paths
+
+    @property
+    def given_lease(self) -> timedelta | None:
+        """`job.lease_ms` if it was set explicitly, else None."""
+        return timedelta(milliseconds=self.job.lease_ms) if self.given("job.lease_ms") else None
+
+    @property
+    def file(self) -> str | None:
+        """The path of the file that the settings came from, or None."""
+        return None if self.origin == "settings" else self.origin
 
     @staticmethod
     def bounds() -> dict[str, IntType | LiteralType]:
@@ -252,7 +274,8 @@ def _read(source: object, origin: str) -> Settings:
         Node(settings.web.path, "web.path", origin).refuse('a path such as "/rowlock"')
     if "health" in paths and settings.health.port is None:
         raise SettingsError(f"{origin}: health.port is missing; say on which port to serve health, or remove health")
-    return msgspec.structs.replace(settings, origin=origin, paths=paths)
+    settings = msgspec.structs.replace(settings, origin=origin, paths=paths)
+    return settings.with_strict() if job.strict else settings
 
 
 def _paths(source: object, above: str = "") -> Iterator[str]:

@@ -36,6 +36,9 @@ class EnqueueHooks(ABC):
     ) -> Found:
         """Return each key's latest succeeded job, if it was created within the last `window_ms`."""
 
+    def notify(self, conn: Connection, db: DialectContext, queue: str) -> None:  # noqa: B027 - optional hook
+        """Wake this queue's workers in other processes when the caller commits. `insert` does that by itself."""
+
     def reads_snapshot(self, conn: Connection) -> bool:
         """Return whether the caller's transaction reads from a snapshot that hides later commits."""
         return False

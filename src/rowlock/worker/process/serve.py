@@ -63,7 +63,7 @@ async def run(
 
     `mode` restricts `runtime.mode`. `queues` selects the queues, None for all. With `wait`, wait for a database that
     is down; otherwise raise `DatabaseUnavailable` within 5 s. Call this on the main thread. Raises the errors of
-    `startup.prepare`.
+    `startup.planned` and `startup.prepare`.
     """
     startup.refuse_green_threads()
     SIGNALS.install()
@@ -78,9 +78,13 @@ async def run(
             if (asgi := startup.asgi_of(app, asked)) is not None:
                 live.prepare_http(app, asgi)
             with live.health_served(app):
-                worker = await live.unless_stopped(startup.prepare(app, queues=queues, wait=wait, dead=dead))
-                if worker is not None:
-                    drained = await _serve(app, live, None if asked == "api" else worker)
+                worker, idle = startup.planned(app, queues=queues), asked == "api"
+                try:
+                    await live.unless_stopped(startup.prepare(app, worker, wait=wait, dead=dead, idle=idle))
+                    if not live.stopped.is_set():
+                        drained = await _serve(app, live, None if idle else worker)
+                finally:
+                    await worker.stop(0.0)  # leaves the lifespan if the worker has never started
     finally:
         await _close(app)
         SIGNALS.finish()
@@ -132,13 +136,13 @@ async def embedded(
     live = _Live(asyncio.get_running_loop())
     idle = app.settings.runtime.mode == "api" or any(other.http for other in _live.get(app, ()))
     with live.known(app):
-        worker = await startup.prepare(app, queues=queues)
-        if idle:
-            yield worker
-            return
+        startup.refuse_green_threads()
+        worker = startup.planned(app, queues=queues)
         try:
-            await live.start(worker, owns_loop=owns_loop)
-            live.on_stop(lambda: worker.stop(_grace_s(app)))
+            await startup.prepare(app, worker, idle=idle)
+            if not idle:
+                await live.start(worker, owns_loop=owns_loop)
+                live.on_stop(lambda: worker.stop(_grace_s(app)))
             yield worker
         finally:
             await worker.stop(_grace_s(app))

@@ -8,6 +8,8 @@ from functools import partial
 from time import monotonic
 from typing import Any, TypeVar
 
+from sqlalchemy.engine import Connection
+
 from rowlock.errors import DatabaseUnavailable, NotMigrated, StartRefused
 from rowlock.model.validation import counted
 from rowlock.store.admin.pause import paused
@@ -27,27 +29,28 @@ from rowlock.worker.multi_primary import multi_primary_problem
 from rowlock.worker.process.http import application
 from rowlock.worker.registry import served_databases
 from rowlock.worker.threads import on_a_thread
-from rowlock.worker.timeouts import bounded
+from rowlock.worker.timeouts import bounded, end_all, no_answer
 from rowlock.worker.worker import Worker
 
 FAIL_FAST_S = 4.0  # without `wait`, startup must fail within 5 s
 TRY_S = 30.0
 """The timeout of one startup step with `wait`. It allows for another process's migration."""
+TICK_S = 0.1
 MAX_NAMED = 10
 T = TypeVar("T")
 
 
 async def prepare(
-    app: AppView, *, queues: Collection[str] | None = None, wait: bool = False, dead: Collection[str] = ()
-) -> Worker:
-    """Validate, migrate and check everything. Return a worker that can be started.
+    app: AppView, worker: Worker, *, wait: bool = False, dead: Collection[str] = (), idle: bool = False
+) -> None:
+    """Migrate, enter the lifespan and check everything. The caller must stop the `planned` worker, also if this raises.
 
     With `wait`, wait for a database that is down; otherwise raise `DatabaseUnavailable` within 5 s. The leases of the
-    `dead` workers are expired immediately. Raises `StartRefused`, `NotMigrated`, `SchemaTooNew`, and the application's
-    validation errors.
+    `dead` workers are expired immediately. An `idle` worker won't be started, so it needs neither the lifespan nor the
+    queue tables. Raises `StartRefused`, `NotMigrated`, `SchemaTooNew`, and whatever the lifespan raises.
     """
-    refuse_green_threads()
-    worker = planned(app, queues=queues)
+    if app.settings.file is not None:
+        log.info("read the settings from %s", app.settings.file)
     databases = [db for db in app.databases.values() if db.tenant is None]
     installations: dict[str, str] = {}
     for db in databases:
@@ -63,11 +66,15 @@ async def prepare(
         await _check_engines_match(db, installation)
         installations[installation] = db.name
         db.remember_installation(installation)
+    if idle:
+        for db in databases:
+            worker.restrict(db.name, [])
+    else:
+        await worker.enter_lifespan()
     for db in databases:
         queues = await _retry_while_unavailable(partial(_check_database, app, db, worker, dead), wait=wait)
         _warn(db, worker, sorted(queues))
     await _prepare_tenants(app, worker, dead)
-    return worker
 
 
 async def _prepare_tenants(app: AppView, worker: Worker, dead: Collection[str]) -> None:
@@ -131,7 +138,6 @@ def _warn(db: Database, worker: Worker, paused_queues: Sequence[str]) -> None:
     """Log startup warnings, such as short leases and paused queues."""
     short = [job.name for job in worker.jobs[db.name].jobs if outlives_lease(job.timeout, job.lease, db)]
     for consumer in worker.consumers[db.name]:
-        short += consumer.short_leases
         for warning in consumer.warnings:
             log.warning("%s", warning)
     if short:  # on SQLite, a long transaction can prevent the renewal of a lease
@@ -197,12 +203,14 @@ def mode_of(app: AppView, mode: str | None) -> str:
     jobs = has_work(app)
     http = app.settings.http.app is not None
     services = any(feature.has_work(app) for feature in features_of(app))
-    if jobs and mode is None and of_file is None and origin != "settings":
+    if jobs and mode is None and of_file is None and app.settings.file is not None:
         raise StartRefused(
             f"{origin}: runtime.mode is missing; an application with jobs says there what this deployment runs: api, "
             f"worker or all"
         )
     asked = mode or of_file or ("all" if jobs and http else "worker" if jobs or (services and not http) else "api")
+    if asked == "all" and not (http and (jobs or services)):  # it runs whatever the program has
+        asked = "api" if http else "worker"
     if asked != "worker" and not http:
         raise StartRefused(
             f"mode {asked!r} serves HTTP, and {origin} names no application: http.app is missing; add it"
@@ -210,8 +218,8 @@ def mode_of(app: AppView, mode: str | None) -> str:
         )
     if asked != "api" and not (jobs or services):
         raise StartRefused(
-            f"mode {asked!r} runs jobs, but this application has no job with a handler, no subscription and no life "
-            f"cycle; declare one, or name its module in App(include=[…])"
+            f"mode {mode or of_file or asked!r} runs jobs, but this application has no job with a handler, no "
+            f"subscription and no life cycle; declare one, or name its module in App(include=[…])"
         )
     return asked
 
@@ -246,18 +254,42 @@ async def _retry_while_unavailable(step: Callable[[], Awaitable[T]], *, wait: bo
         await asyncio.sleep(pauses.next())
 
 
-async def _migrate(db: Database, seconds: float) -> list[str]:
-    """Migrate the database. `seconds` limits the wait for a response, but not creating or upgrading tables."""
+async def _reach(db: Database, seconds: float) -> None:
+    """Raise `DatabaseUnavailable` unless the database answers a trivial query within `seconds`.
+
+    The time is counted in ticks of the event loop. So it doesn't run while this process imports a driver, or gets no
+    CPU, which isn't the database's fault.
+    """
+    answer = asyncio.ensure_future(bounded(db, db.aread(_ping), TRY_S))
     try:
-        await bounded(db, db.aread(verify), seconds)
+        for _ in range(round(seconds / TICK_S)):
+            await asyncio.wait({answer}, timeout=TICK_S)
+            if answer.done():
+                return answer.result()
+        raise no_answer(db, seconds)
+    finally:
+        await end_all([answer])
+
+
+def _ping(conn: Connection, _db: Database) -> None:
+    conn.exec_driver_sql("SELECT 1").close()
+
+
+async def _migrate(db: Database) -> list[str]:
+    """Migrate the database. Creating or upgrading tables has no time limit."""
+    try:
+        await bounded(db, db.aread(verify), TRY_S)
     except NotMigrated:
         pass
     else:
-        return await bounded(db, db.arun(migrate), seconds)  # the schema is current, so this only repairs it
+        return await bounded(db, db.arun(migrate), TRY_S)  # the schema is current, so this only repairs it
     return await db.arun(migrate)
 
 
 async def _installation(db: Database, seconds: float, *, automatic: bool) -> str:
-    if automatic and (made := await _migrate(db, seconds)):
+    """Return the id of Rowlock's tables. `seconds` limits only the wait for the first answer."""
+    if not db.dialect.one_writer:
+        await _reach(db, seconds)
+    if automatic and (made := await _migrate(db)):
         log.info("database %r: %s Rowlock's tables", db.name, "made" if "rowlock_job" in made else "upgraded")
-    return await bounded(db, db.aread(verify), seconds)
+    return await bounded(db, db.aread(verify), TRY_S)

@@ -16,14 +16,15 @@ from rowlock.model.job_options import LEASE_MAX, LEASE_MIN
 from rowlock.model.validation import check_span, check_text, shown
 
 TEMPLATE_BYTES = 1024
+DEFAULT_LEASE = timedelta(seconds=30)
 
 
 @dataclass(frozen=True, slots=True, init=False)
 class Lease:
     """Claims a row by writing an expiry time to it, and a token if the table has a token column.
 
-    `seconds` is the lease duration, 100 ms..2 days. The default is the setting `job.lease_ms`, extended on SQLite to
-    cover the timeout. Raises `DeclarationError`.
+    `seconds` is the lease duration, 100 ms..2 days. The default is `job.lease_ms` if the settings give it, else 30 s.
+    For a transactional handler on SQLite, the default also covers the timeout. Raises `DeclarationError`.
     """
 
     seconds: float | None

@@ -7,7 +7,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import PurePath
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar
+
+from sqlalchemy.util import greenlet_spawn
 
 from rowlock.errors import DeclarationError, DirectCall
 from rowlock.features.queue_tables.model.dead_letter import DeadLetter, read_dead_letter
@@ -40,6 +42,8 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session, scoped_session
 
 H = TypeVar("H")
+OnInsert: TypeAlias = Callable[["Subscription[Any]", "Connection"], None]
+"""A callback that gets the subscription, and the connection that has inserted a row."""
 
 
 @dataclass(frozen=True, eq=False, repr=False, kw_only=True)
@@ -77,6 +81,7 @@ class Subscription(Generic[H]):
     """Whether the handler takes the row itself, because the table has no payload."""
     _signature: Signature
     _codec: Codec | None
+    _on_insert: OnInsert
 
     def __repr__(self) -> str:
         return f"<Subscription {self.name!r} ({PurePath(self.file).name}:{self.line})>"
@@ -129,7 +134,7 @@ class Subscription(Generic[H]):
     def insert(
         self, value: object = None, /, *, connection: Session | scoped_session[Any] | Connection, **columns: Any
     ) -> Any:
-        """Insert a row as the handler will read it, in the caller's transaction. Return its id.
+        """Insert a row as the handler will read it, in the caller's transaction, and wake the workers. Return its id.
 
         `value` is what the handler takes: one row, also for a batch. Give other columns by their names, for example
         `account=7`. If the handler takes the row itself, there are only columns. Raises `EncodeError` for a value that
@@ -140,7 +145,9 @@ class Subscription(Generic[H]):
             **columns: The values of other columns by name.
         """
         what = f"subscription {self.name!r}: insert"
-        return new_id(self.table, execute(connection, self._row(value, columns, what), is_async=False, what=what))
+        result = execute(connection, self._row(value, columns, what), is_async=False, what=what)
+        self._on_insert(self, result.connection)
+        return new_id(self.table, result)
 
     async def ainsert(
         self,
@@ -152,7 +159,9 @@ class Subscription(Generic[H]):
     ) -> Any:
         """`insert` for async code, with the same arguments, result and errors."""
         what = f"subscription {self.name!r}: ainsert"
-        return new_id(self.table, await execute(connection, self._row(value, columns, what), is_async=True, what=what))
+        result = await execute(connection, self._row(value, columns, what), is_async=True, what=what)
+        await greenlet_spawn(self._on_insert, self, result.connection)
+        return new_id(self.table, result)
 
     def _row(self, value: object, columns: Mapping[str, object], what: str) -> Insert:
         encode = None if self._codec is None else self._codec.encode
@@ -160,7 +169,13 @@ class Subscription(Generic[H]):
 
 
 def subscription(
-    frame: FrameType, handler: Callable[..., Any], table: QueueTable, options: Mapping[str, object], *, database: str
+    frame: FrameType,
+    handler: Callable[..., Any],
+    table: QueueTable,
+    options: Mapping[str, object],
+    *,
+    database: str,
+    on_insert: OnInsert,
 ) -> Subscription[Any]:
     """Create the subscription for `handler`, declared in `frame`. `database` is the `JobGroup`'s default.
 
@@ -208,6 +223,7 @@ def subscription(
         takes_row=codec is not None and "payload" not in table.roles,
         _signature=signature,
         _codec=codec,
+        _on_insert=on_insert,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy.engine import Connection, TwoPhaseTransaction
@@ -37,17 +38,28 @@ class PostgreSQLEnqueue(DialectPart, EnqueueHooks):
             arrays = sql.arrays_of(rows)
             params = rows[0]._asdict() | arrays | db.now_params()
             statement = sql.insert_many(now, tuple(arrays), rows[0].exact, any(row.is_limited for row in rows))
-        # PostgreSQL doesn't allow NOTIFY in a two-phase transaction.
-        notifies = db.has_signals and not isinstance(conn.get_transaction(), TwoPhaseTransaction)
-        due = {row.queue for row in rows if notifies and (row.exact or not (row.run_at or row.delay_ms))}
-        autocommit = self.dialect.connector.driver_autocommits(conn.connection.dbapi_connection)
-        with db.notify_throttle.inserting(due, autocommit=autocommit) as queues:
+        due = {row.queue for row in rows if row.exact or not (row.run_at or row.delay_ms)}
+        with self._to_notify(conn, db, due) as queues:
             if queues:
                 params |= {"notify": sql.array_text(queues), "channel": channel_of(db)}
                 made = self._insert_and_notify(conn, statement, params)
             else:
                 made = fetch(conn, sql.cached_text(statement, "token", "id"), params)
         return [Inserted(row.token, row.id) for row in made]
+
+    def notify(self, conn: Connection, db: DialectContext, queue: str) -> None:
+        if conn.dialect.name != "postgresql":  # a unit test may insert on any connection
+            return
+        with self._to_notify(conn, db, {queue}) as queues:
+            if queues:
+                conn.execute(sql.cached_text(sql.NOTIFY_QUEUE), {"channel": channel_of(db), "queue": queue})
+
+    def _to_notify(self, conn: Connection, db: DialectContext, due: set[str]) -> AbstractContextManager[list[str]]:
+        """Return a block that yields those of the queues for which it must send NOTIFY."""
+        # PostgreSQL doesn't allow NOTIFY in a two-phase transaction.
+        notifies = db.has_signals and not isinstance(conn.get_transaction(), TwoPhaseTransaction)
+        autocommit = self.dialect.connector.driver_autocommits(conn.connection.dbapi_connection)
+        return db.notify_throttle.inserting(due if notifies else (), autocommit=autocommit)
 
     def _insert_and_notify(self, conn: Connection, statement: str, params: dict[str, Any]) -> list[Any]:
         return fetch(conn, sql.cached_text(statement + sql.AND_NOTIFY, "token", "id", "count"), params)

@@ -235,6 +235,7 @@ SELECT CAST(:job AS text), {value["fingerprint"]}, {value["payload"]}, {value["k
 
 AND_NOTIFY = """,
   (SELECT count(pg_notify(:channel, name)) FROM unnest(CAST(CAST(:notify AS text) AS text[])) AS name)"""
+NOTIFY_QUEUE = "SELECT pg_notify(:channel, :queue)"
 """An extra RETURNING expression that sends NOTIFY once per queue if any row was inserted."""
 
 

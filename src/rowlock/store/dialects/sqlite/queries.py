@@ -7,6 +7,8 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import Any
 
+from rowlock.model.durations import whole_ms
+from rowlock.model.job_options import TIMEOUT_MAX
 from rowlock.store.dialects.claim_queries import LEASE_MS, runnable
 from rowlock.store.types import UNPARK, Records
 from rowlock.store.utc_datetime import from_text, to_text
@@ -27,19 +29,24 @@ def places(count: int) -> int:
 
 
 @lru_cache(maxsize=64)
-def take(room: int) -> str:
+def take(room: int, given_leases: int) -> str:
     """Claim those of the jobs `id0`, `id1`, … that are still due. A job's token is the claim's nonce and its id.
 
-    Payload, key and headers are returned as bytes, so that invalid UTF-8 fails only its own job.
+    Payload, key and headers are returned as bytes, so that invalid UTF-8 fails only its own job. A lease covers
+    the row's timeout and `margin_ms`, except for the job names `given0`, `given1`, and so on.
     """
+    # Without the cap, one damaged timeout would overflow the lease's end and fail every claim.
+    covering_ms = f"""coalesce(CASE WHEN job NOT IN ({", ".join(f":given{n}" for n in range(given_leases))})
+                     THEN min(timeout_ms, {whole_ms(TIMEOUT_MAX)}) + :margin_ms END, 0)"""
     return f"""
 UPDATE rowlock_job AS t NOT INDEXED
    SET state = 'running', attempt = attempt + 1, token = :nonce || printf('%x', id), {UNPARK},
-       lease_expires_at = rowlock_plus_ms(:rl_now, {LEASE_MS}), claimed_by = :claimed_by, claimed_at = :rl_now
+       lease_expires_at = rowlock_plus_ms(:rl_now, max({LEASE_MS}, {covering_ms})),
+       claimed_by = :claimed_by, claimed_at = :rl_now
  WHERE id IN ({", ".join(f":id{n}" for n in range(room))}) AND state = 'pending' AND run_at <= :rl_now
    AND {runnable(":rl_now")}
 RETURNING id, job, fingerprint, CAST(payload AS BLOB) AS payload, CAST(key AS BLOB) AS key, priority, run_at, attempt,
-          max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token,
+          max_attempts, timeout_ms, CAST(headers AS BLOB) AS headers, token, {covering_ms} AS covering_ms,
           id IN (SELECT k.id FROM rowlock_cancel k) AS cancelled"""
 
 

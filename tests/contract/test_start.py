@@ -1,0 +1,115 @@
+"""What a start reads and runs, and in which order (M1, M3, M5, K6)."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from rowlock import App, JobGroup, Lease, QueueTable
+from rowlock.errors import SettingsError, StartRefused
+from rowlock.store import migrations
+from rowlock.testing import TestApp
+from rowlock.worker.process import startup
+from support.waiting import wait_until_async
+
+
+@pytest.mark.foundation("settings are strict, and come from config/setting.json")
+async def test_the_settings_file_is_found_and_named(
+    jobs: JobGroup, ping: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    # contract: M1
+    monkeypatch.chdir(tmp_path)
+    file = tmp_path / "config/setting.json"
+    file.parent.mkdir()
+    file.write_text(json.dumps({"database": {"default": {"url": "sqlite:///real.db"}}, "job": {"workers": 9}}))
+    app = App(include=[jobs])
+    assert (app.settings.job.workers, App(settings={}).settings.job.workers) == (9, 4)
+    with TestApp(app) as case:
+        ping.enqueue()
+        assert await case.adrain() == 1
+    assert not (tmp_path / "real.db").exists()
+    with caplog.at_level(logging.INFO, "rowlock"):
+        async with app.worker():
+            assert "read the settings from config/setting.json" in caplog.messages
+    await app.aclose()
+    file.write_text(json.dumps({"job": {"worker": 9}}))
+    with pytest.raises(SettingsError, match=r"config/setting\.json: there is no setting job\.worker"):
+        App()
+
+
+@pytest.mark.foundation("one program runs as api, worker or all")
+def test_mode_all_runs_whatever_the_program_has() -> None:
+    # contract: M3
+    def ping() -> None: ...
+
+    def mode(*, job: bool, http: bool) -> str:
+        app = App(settings={"runtime": {"mode": "all"}, "http": {"app": "shop:api"} if http else {}})
+        if job:
+            app.job(max_attempts=1, timeout=1)(ping)
+        return startup.mode_of(app, None)
+
+    assert (mode(job=True, http=True), mode(job=True, http=False)) == ("all", "worker")
+    assert mode(job=False, http=True) == "api"
+    with pytest.raises(StartRefused, match="mode 'all' runs jobs, but this application has no job"):
+        mode(job=False, http=False)
+
+
+@pytest.mark.foundation("a start hook runs before the table is checked")
+async def test_the_lifespan_is_entered_before_a_queue_table_is_checked(
+    app_factory: Callable[..., App], jobs: JobGroup, engine: sa.Engine
+) -> None:
+    # contract: K6, M5
+    columns = sa.Column("id", sa.Integer, primary_key=True), sa.Column("locked_until", sa.DateTime)
+    table, steps = sa.Table("mail", sa.MetaData(), *columns), list[str]()
+
+    @asynccontextmanager
+    async def lifespan() -> AsyncIterator[None]:
+        if steps:  # the first start finds no table
+            table.create(engine)
+            with engine.begin() as conn:
+                conn.execute(table.insert())
+        steps.append("entered")
+        yield
+        steps.append("left")
+
+    @jobs.subscribe(QueueTable(table, id="id", lease="locked_until", claim=Lease()))
+    async def send() -> None:
+        steps.append("ran")
+
+    app = app_factory(jobs, lifespan=lifespan)
+    with pytest.raises(StartRefused, match="mail"):
+        async with app.worker():
+            pass
+    assert steps == ["entered", "left"]
+    async with app.worker():
+        await wait_until_async(lambda: "ran" in steps)
+    await app.aclose()
+    assert steps[2:] == ["entered", "ran", "left"]
+
+
+@pytest.mark.databases("postgresql", "mariadb", "mysql", reason="M5: on SQLite a start has no time limit")
+async def test_a_busy_process_does_not_blame_the_database(app: App, ping: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # contract: M5
+    def slowly(step: Callable[..., Any]) -> Callable[..., Any]:
+        def run(*arguments: Any) -> Any:
+            end = time.monotonic() + 1.1
+            while time.monotonic() < end:  # holds the event loop, like a process that gets no CPU
+                pass
+            return step(*arguments)
+
+        return run
+
+    monkeypatch.setattr(startup, "FAIL_FAST_S", 1.0)
+    monkeypatch.setattr(startup, "_ping", slowly(startup._ping))
+    monkeypatch.setattr(startup, "migrate", slowly(migrations.migrate))
+    async with app.worker():
+        assert ping.enqueue().created
+    await app.aclose()
